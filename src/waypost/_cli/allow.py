@@ -81,8 +81,10 @@ def grant_options(command: Callable[..., int | None]) -> Callable[..., int | Non
         grants = Grants(
             namespace="" if namespace == NO_NAMESPACE else namespace.lower(), **patterns
         )
+
         for field in "calls", "register", "resolve", "operate", "agent", "nomad":
             _refuse_lists(field, patterns[field])
+
         return command(grants=grants, **options)
 
     click.option(
@@ -92,6 +94,7 @@ def grant_options(command: Callable[..., int | None]) -> Callable[..., int | Non
         help="The default namespace of the clients, or / for none. It also applies to the services "
         "and keys in the other options.",
     )(with_grants)
+
     for field, (metavar, text) in reversed(_GRANT_OPTIONS.items()):
         flag = f"--{field.replace('_', '-')}"
         click.option(flag, multiple=True, metavar=metavar, help=text)(with_grants)
@@ -111,7 +114,7 @@ def _refuse_lists(option: str, names: tuple[str, ...]) -> None:
     """Reject ``--resolve a,b``, which would be one valid name and grant neither service."""
     for name in names:
         if "," in name:
-            repeated = " ".join(f"--{option} {each.strip()}" for each in name.split(",") if each)
+            repeated = " ".join(f"--{option} {part.strip()}" for part in name.split(",") if part)
             raise click.UsageError(
                 f"--{option} takes one name, but got {name!r}. Repeat the option: {repeated}."
             )
@@ -216,22 +219,26 @@ def allow(
     validate_identity_name(name)
     if expires is not None and not round(expires * 1000):
         raise click.UsageError("--expires must be at least 1ms. Omit it for a permanent token.")
+
     _refuse_lists("deploy", deploy)
     grants = _combined(grants, Grants(admin=admin, viewer=viewer, deploy=deploy))
     if add:
         if grants == Grants():
             raise click.UsageError("--add needs a permission. Pass one, such as --calls SERVICE.")
         return run(_add(server, name, grants), f"change the identity {name}", server)
+
     own = () if no_register or name in WITHOUT_TOKEN else (name,)
     if grants.calls:
         grants = _combined(grants, Grants(register=own))
     elif grants == Grants(namespace=grants.namespace):
         grants = msgspec.structs.replace(grants, register=own, resolve=("*",))
+
     token = "" if name in WITHOUT_TOKEN else _token_from(token_file)
     sha256 = sha256_of(token) if token else b""
     request = AccessRequest(
         "allow", name, grants, sha256, round((expires or 0) * 1000), replace, anyway
     )
+
     is_new = not token_file
     return run(
         _allow(server, request, token, _Delivery(file, token_only), is_new=is_new),
@@ -279,10 +286,12 @@ def rotate(
     The tokens that machines hold for their programs end only with '--old 0s'. That also ends the
     tokens that NAME has obtained with its grant --deploy.
     """
+
     token = _token_from(token_file)
     request = AccessRequest(
         "rotate", name, sha256=sha256_of(token), ms=round(old * 1000), anyway=anyway
     )
+
     work = _rotate(server, request, token, _Delivery(file, token_only), is_new=token_file is None)
     return run(work, f"rotate the token of {name}", server)
 
@@ -300,6 +309,7 @@ def revoke(name: str, yes: bool, server: str) -> int | None:
 def _token_from(file: Path | None) -> str:
     if file is None:
         return token_of(secrets.token_bytes(SECRET_BYTES))
+
     token = file.read_text(errors="replace").strip()
     validate_token(token)
     return token
@@ -315,17 +325,19 @@ def _combined(grants: Grants, more: Grants) -> Grants:
 
 
 async def _add(server: str, name: str, more: Grants) -> int:
-    known = (await request_access(server, AccessRequest("list", name))).identities
-    if not known:
+    existing = (await request_access(server, AccessRequest("list", name))).identities
+    if not existing:
         raise Rejected(
             f"The identity {name!r} does not exist. To create it, omit --add and list all of its "
             "permissions."
         )
-    before = known[0].grants
+
+    before = existing[0].grants
     request = AccessRequest("allow", name, _combined(before, more), replaces=True, previous=before)
     state = await request_access(server, request)
     if state.warning:
         warn(state.warning)
+
     output.print_event(
         f"Identity {name} may {grants_text(state.identities[0].grants)}. Its tokens are unchanged.",
         "allowed" if state.outcome else "unchanged",
@@ -337,10 +349,11 @@ async def _add(server: str, name: str, more: Grants) -> int:
 async def _allow(
     server: str, request: AccessRequest, token: str, delivery: _Delivery, *, is_new: bool
 ) -> int:
-    known = (await request_access(server, AccessRequest("list", request.name))).identities
-    if request.replaces and known:
-        require_namespace_option(known[0].grants)
-    if is_new and known:  # The identity already exists, so do not replace its tokens.
+    existing = (await request_access(server, AccessRequest("list", request.name))).identities
+    if request.replaces and existing:
+        require_namespace_option(existing[0].grants)
+
+    if is_new and existing:  # The identity already exists, so do not replace its tokens.
         request = msgspec.structs.replace(request, sha256=b"")
         token = ""
         if delivery.file is not None and not delivery.file.exists():
@@ -348,17 +361,21 @@ async def _allow(
                 "The identity already exists, and its token cannot be retrieved. Run 'waypost "
                 f"rotate {request.name} --output {delivery.file}' for a new one."
             )
+
     state = await request_access(server, request)
     if state.warning:
         warn(state.warning)
-    had_expiry = any(each.ends_in_ms > 0 or each.is_expired for each in known[:1])
+
+    had_expiry = any(each.ends_in_ms > 0 or each.is_expired for each in existing[:1])
     if had_expiry and state.identities and state.identities[0].ends_in_ms < 0:
         warn(f"Identity {request.name} no longer expires. To change that, add --expires.")
+
     if token and (is_new or delivery.file or delivery.is_token_only):
         _deliver_token(request.name, token, server, state, delivery)
         if delivery.file and output.is_for_people():
             echo(f"Identity {request.name} may {grants_text(request.grants)}.")
         return exits.OK
+
     changed = "allowed" if state.outcome else "unchanged"
     is_hidden = is_new and request.name not in WITHOUT_TOKEN
     more = ""
@@ -369,12 +386,14 @@ async def _allow(
     if token:  # The user already has the token, so print a placeholder in its place.
         text = connection_string_for("TOKEN", server, state, namespace)
         more = f" Its clients connect with WAYPOST={text}"
+
     output.print_event(
         f"Identity {request.name} is {changed}.{more}",
         changed,
         name=request.name,
         registry=connection_string_for("", server, state, namespace),
     )
+
     if is_hidden and delivery.file is not None:
         warn(f"Identity {request.name} already exists, so {delivery.file} is left unchanged.")
     elif is_hidden and not output.is_for_people() and not is_json_chosen():
@@ -393,6 +412,7 @@ async def _rotate(
         if not is_new or (confirmed := await _state_with(token, server, request.name)) is None:
             raise
         state = confirmed
+
     _deliver_token(request.name, token, server, state, delivery)
     if state.warning:
         warn(state.warning)
@@ -411,10 +431,11 @@ async def _state_with(token: str, server: str, name: str) -> AccessState | None:
 
 async def _revoke(server: str, name: str, *, confirm: bool) -> int:
     state = await request_access(server, AccessRequest("list", name))
-    count = sum(each.instances for each in state.identities)
+    count = sum(identity.instances for identity in state.identities)
     if confirm and count and sys.stdin.isatty():
         instances = output.count_text(count, "instance")
         click.confirm(f"Revoking {name} also deregisters its {instances}. Continue?", abort=True)
+
     state = await request_access(server, AccessRequest("revoke", name))
     output.print_event(
         f"Revoked {name} and deregistered {output.count_text(state.outcome, 'instance')}.",
@@ -430,9 +451,9 @@ async def _list(server: str) -> int:
     if output.is_for_people():
         _print_state(state)
     else:
-        identities = [msgspec.structs.asdict(each) for each in state.identities]
-        for each, view in zip(identities, state.identities, strict=True):
-            each["grants"] = msgspec.structs.asdict(view.grants)
+        identities = [msgspec.structs.asdict(view) for view in state.identities]
+        for identity, view in zip(identities, state.identities, strict=True):
+            identity["grants"] = msgspec.structs.asdict(view.grants)
         output.print_json({"enforced": state.is_enforced, "identities": identities})
     return exits.OK
 
@@ -450,7 +471,9 @@ def _deliver_token(
 
     Pipes and files get the same format as terminals, so the output works as an environment file.
     """
-    namespace = next((each.grants.namespace for each in state.identities if each.name == name), "")
+    namespace = next(
+        (identity.grants.namespace for identity in state.identities if identity.name == name), ""
+    )
     text = connection_string_for(token, server, state, namespace)
     if delivery.is_token_only:
         deliver(token, delivery.file, {"name": name, "token": token})

@@ -63,9 +63,10 @@ async def _audit(ago_ms: int, kind: int, server: str) -> int:
                 if kind == wire.ACCESS_LOG:
                     rows.append((*who, line["what"], "; ".join(line["about"]), str(line["count"])))
                 else:
-                    rows += [(*who, *_shown(did)) for did in line["did"]]
+                    rows += [(*who, *_shown(event)) for event in line["did"]]
             else:
                 click.echo(visible_json(text))
+
     if output.is_for_people():
         last = "COUNT" if kind == wire.ACCESS_LOG else "ERROR"
         output.print_table(("TIME", "ACTOR", "ADDRESS", "PROTOCOL", "EVENT", "DETAILS", last), rows)
@@ -81,6 +82,7 @@ async def _compare(ago_ms: int, server: str) -> int:
     """Report the revisions at which a node's audit log differs from that of most other nodes."""
     cluster = await request_cluster(server, admin_wire.ClusterRequest("status"))
     trails, skipped = await _read_all(cluster.members, ago_ms, server)
+
     # Each node is queried at a slightly different time, so the logs can start at different
     # revisions. Compare only the revisions that all logs cover.
     first = max(min(trail, default=0) for trail in trails.values())
@@ -92,6 +94,7 @@ async def _compare(ago_ms: int, server: str) -> int:
         for name, trail in trails.items():
             if 2 * counts[trail.get(revision)] <= len(trails):
                 differing[name].append(revision)
+
     if output.is_for_people():
         rows = [
             (
@@ -112,6 +115,7 @@ async def _compare(ago_ms: int, server: str) -> int:
         output.print_json(
             {"first": first, "last": cluster.commit, "differing": differing, "skipped": skipped}
         )
+
     return exits.NOT_AS_WANTED if any(differing.values()) else exits.OK
 
 
@@ -120,38 +124,42 @@ async def _read_all(
 ) -> tuple[dict[str, dict[int, bytes]], dict[str, str]]:
     """Return the digests of each node's audit log, and the reason for each skipped node."""
     registry = parse_connection_string(server)
-    trails: dict[str, dict[int, bytes]] = {}
+    logs: dict[str, dict[int, bytes]] = {}
     skipped: dict[str, str] = {}
+
     for member in members:
         if member.role == "away":
             skipped[member.name] = "unreachable"
             continue
+
         addresses = [member.address] if member.address else registry.addresses
         node = connection_text(registry.token, addresses, registry.fingerprint)
+
         # Send a request only for its side effect: the node applies all committed log entries
         # before it responds, which brings its audit log up to date.
         await request_access(node, admin_wire.AccessRequest("list"))
         try:
-            trails[member.name] = await _digests(node, ago_ms)
+            logs[member.name] = await _digests(node, ago_ms)
         except Rejected:
             skipped[member.name] = "no audit log"
-    if not trails:
+
+    if not logs:
         raise Rejected(
             "No reachable node has an audit log, which needs a data directory. See "
             "docs/how-to/security.md#audit-log."
         )
-    return trails, skipped
+    return logs, skipped
 
 
 async def _digests(server: str, ago_ms: int) -> dict[int, bytes]:
     """Return a mapping from each revision to a hash of its audit log entries."""
-    found: dict[int, bytes] = {}
+    digests: dict[int, bytes] = {}
     async for chunk in read_audit(server, ago_ms):
         for text in chunk.splitlines():
             with contextlib.suppress(ValueError, KeyError):  # Treat a corrupt line as missing.
                 line = json.loads(text)
                 revision = line["revision"]
-                found[revision] = hashlib.sha256(found.get(revision, b"") + text).digest()
+                digests[revision] = hashlib.sha256(digests.get(revision, b"") + text).digest()
                 if line["did"] == [{"what": AUDIT_GAPS}]:
-                    found.clear()  # Each node may have discarded different lines before this one.
-    return found
+                    digests.clear()  # Each node may have discarded different lines before this one.
+    return digests

@@ -35,6 +35,7 @@ def write_bundle(file: Path, seeds: Iterable[Address], registry: ConnectionStrin
         if not nodes and isinstance(error, Denied | Unauthenticated):
             raise error
         warn(f"The bundle lacks the node {name}. {sentence(error.message)}")
+
     missing = {name: error.code for name, error in failures.items()}
     bundle = {
         "created": datetime.now(UTC),
@@ -42,6 +43,7 @@ def write_bundle(file: Path, seeds: Iterable[Address], registry: ConnectionStrin
         "missing": missing,
         "nodes": nodes,
     }
+
     replace_private(file, msgspec.json.format(msgspec.json.encode(bundle)) + b"\n")
     output.print_result(
         {"file": str(file), "nodes": list(nodes), "missing": missing},
@@ -65,6 +67,7 @@ async def _collect(
             nodes[part["status"]["node"]] = part
 
     await asyncio.gather(*map(add, seeds))
+
     others: dict[Address, str] = {
         parse_addresses(member["address"])[0]: member["name"]
         for part in nodes.values()
@@ -72,6 +75,7 @@ async def _collect(
         if member["address"] and member["name"] not in nodes
     }
     await asyncio.gather(*map(add, others.keys() - errors.keys()))
+
     return nodes, {others.get(address, str(address)): error for address, error in errors.items()}
 
 
@@ -84,4 +88,5 @@ async def _fetch(address: Address, registry: ConnectionString | None) -> Any:
         raise TimedOut(f"It did not respond within {RESPONSE_S:g} s. Check its log.") from None
     finally:
         connection.abort("request completed")
+
     return msgspec.json.decode(wire.decode_bytes(body))

@@ -83,8 +83,10 @@ async def _connected(
             programs = list[ProgramHealth]()
             with suppress(WaypostError):  # The name may select another site, for example.
                 programs = await core_of(registry).programs(name) if name else []
+
             if programs:
                 raise type(error)(not_a_service(programs[0].name, programs[0].kind)) from None
+
             hint = await _nearest(registry, name, instance_id)
             raise type(error)(error.message + hint) from None
 
@@ -105,7 +107,8 @@ async def _nearest(registry: "waypost.Registry", service: str, instance_id: str)
                     f" The instance is registered at site {record.site}. Use --server to "
                     "connect to a node at that site."
                 )
-    services = {each.shown_service for each in (await registry.services()).services}
+
+    services = {summary.shown_service for summary in (await registry.services()).services}
     namespace = core_of(registry).namespace
     if (full_name := service and namespace.qualify(service)) not in services:
         hint = did_you_mean(full_name, services)
@@ -113,6 +116,7 @@ async def _nearest(registry: "waypost.Registry", service: str, instance_id: str)
             source = NAMESPACE_SOURCES[namespace.source]
             return f" The name means {full_name!r}, because of the namespace from {source}.{hint}"
         return hint
+
     instances = (await registry.resolve(service, health="any")).instances
     return did_you_mean(instance_id, [instance.id for instance in instances])
 
@@ -125,7 +129,7 @@ async def default_namespace(server: str, option: str | None) -> str:
 
 def in_namespace(registry: "waypost.Registry", items: Iterable[_Item]) -> list[_Item]:
     """Return the items of a list that are in the default namespace, or all if there is none."""
-    return [each for each in items if is_listed(registry, each.service)]
+    return [item for item in items if is_listed(registry, item.service)]
 
 
 def is_listed(registry: "waypost.Registry", service: str) -> bool:

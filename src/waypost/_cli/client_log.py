@@ -13,6 +13,7 @@ def log_warnings() -> None:
         from waypost._calls import access_log
 
         access_log.read_variable()  # 'waypost up' imports the module before it forks a replica.
+
     # The access log can fill a pipe, which must not block the proxy's thread at its next warning.
     handler = Unhindered() if has_access_log else logging.StreamHandler()
     handler.setFormatter(OneLine("waypost: %(message)s"))

@@ -114,6 +114,7 @@ def init(**options: Any) -> int | None:
     """
     if not options["etcd"]:
         raise click.UsageError("Only a registry in etcd needs this command. Add --etcd URL.")
+
     settings = etcd_settings(**options)
     require_server()
     from waypost._server.engine.etcd.log_setup import init_registry
@@ -122,6 +123,7 @@ def init(**options: Any) -> int | None:
     async def create() -> None:
         with closing(EtcdClient(settings)) as client:
             is_new = await init_registry(client, settings.prefix)
+
         prefix = settings.prefix
         if is_new:
             words = f"Created an empty registry under {prefix}. You can start the nodes now."
@@ -210,6 +212,7 @@ def rotate(
             "The secret in --secret-file stops working after the rotation. Provide the new "
             "secret with --to FILE."
         )
+
     secret = read_cluster_secret(to).text if to else ""
     request = AccessRequest(
         "finish-rotation" if finish else "rotate-secret",
@@ -221,13 +224,14 @@ def rotate(
 
     async def send_request() -> None:
         if not finish and sys.stdin.isatty():
-            for each in (await request_cluster(server, ClusterRequest("status"))).members:
-                stays = each.name not in without if each.votes else each.name in learners
+            for member in (await request_cluster(server, ClusterRequest("status"))).members:
+                stays = member.name not in without if member.votes else member.name in learners
                 warn(
-                    f"Node {each.name} at {each.address} will "
+                    f"Node {member.name} at {member.address} will "
                     f"{'get the secret' if stays else 'be excluded'}."
                 )
             click.confirm("Rotate the cluster secret?", abort=True, err=True)
+
         if finish:
             warn(
                 "Finishing cuts off the TLS clients that trust only the old CA, and the "
@@ -235,6 +239,7 @@ def rotate(
             )
             if not anyway and sys.stdin.isatty():
                 click.confirm("Finish the rotation?", abort=True, err=True)
+
         state = await request_access(server, request)
         if not output.is_for_people():
             output.print_json({"fingerprint": state.fingerprint, "sent_to": state.sent_to})
@@ -371,13 +376,15 @@ def upgrade(server: str) -> int | None:
     async def send_request() -> None:
         await request_cluster(server, ClusterRequest("upgrade"))
         node, _ = await read_status(server)
-        words = f"The cluster version is {node.cluster_version}."
+        text = f"The cluster version is {node.cluster_version}."
         if len({build.version for build in node.builds.values()}) > 1:
-            listed = ", ".join(f"{name} runs {each.version}" for name, each in node.builds.items())
+            listed = ", ".join(
+                f"{name} runs {build.version}" for name, build in node.builds.items()
+            )
             warn(f"The nodes still run different builds ({listed}). Upgrade the remaining nodes.")
         else:
-            words += " The upgrade is complete."
-        output.print_result({"cluster_version": node.cluster_version}, words)
+            text += " The upgrade is complete."
+        output.print_result({"cluster_version": node.cluster_version}, text)
 
     return run(send_request(), "raise the cluster version", server)
 
@@ -398,11 +405,13 @@ def _print(state: ClusterState) -> None:
         members = [msgspec.structs.asdict(member) for member in state.members]
         output.print_json({**msgspec.structs.asdict(state), "members": members})
         return
+
     released = "" if state.released else " (still starting)"
     note = (
         f"Node {state.node} reports engine {state.engine}, epoch {state.epoch}{released}, and "
         f"{state.commit} of {output.count_text(state.last, 'entry', 'entries')} committed."
     )
+
     headings = ("NAME", "ADDRESS", "ROLE", "VOTER", "LAG", "LAST CONTACT", "NODE ID")
     if invited := [member.name for member in state.members if member.admitted_by == "invite"]:
         note += f" Joined by invite: {', '.join(invited)}."
@@ -419,6 +428,7 @@ def _row(member: MemberView, last: int) -> list[Any]:
         last_contact = (
             "never" if member.last_contact_ms < 0 else f"{member.last_contact_ms / 1000:.1f} s ago"
         )
+
     return [
         member.name,
         member.address,

@@ -87,19 +87,23 @@ async def describe(registry: "waypost.Registry", name: str) -> int:
     \b
     Exit codes: 0 success, even if the service is down, 1 the registry knows nothing of the service.
     """
-    shown = await _collect(registry, name)
-    health = shown.details.health
+    description = await _collect(registry, name)
+    health = description.details.health
     if health.state == "absent" and not (
-        shown.details.declared or shown.changes or shown.split or shown.overrides
+        description.details.declared
+        or description.changes
+        or description.split
+        or description.overrides
     ):
         raise UnknownService(
             f"The service {health.service!r} has no instances, declaration or history. Check the "
             "name with 'waypost list services'."
         )
+
     if output.is_for_people():
-        _print(shown)
+        _print(description)
     else:
-        output.print_json(_as_json(shown))
+        output.print_json(_as_json(description))
     return exits.OK
 
 
@@ -116,11 +120,14 @@ async def _collect(registry: "waypost.Registry", name: str) -> _Description:
     checks = rollout = None
     with suppress(Denied):
         checks = (await registry.checks(name)).checks
+
     split = next(iter((await registry.splits(name)).splits), None)
     with suppress(UnknownRollout):
         rollout = await registry.rollout(name)
+
     traffic = await core.inspect(Inspect("traffic", name))
     page = await core.inspect(Inspect("history", name, limit=_CHANGES_MAX))
+
     return _Description(
         details,
         await _records_of(registry, name),
@@ -172,18 +179,24 @@ def _print(shown: _Description) -> None:
         "Calls": [calls_text(calls)] if calls else [],
         "Mutual TLS": protection_lines(details.mtls) if details.mtls else [],
         "Checks": _check_lines(shown.checks),
-        "Overrides": [override_text(each) for each in shown.overrides],
+        "Overrides": [override_text(override) for override in shown.overrides],
         "Versions": list(map(_version_text, details.versions)) or ["none"],
         "Split": [shares_text(shown.split.shares if shown.split else {}) or "none"],
         "Rollout": [_rollout_text(shown.rollout), *_rejected_routes(shown)],
         "Traffic": [_traffic_text(shown.traffic), *_report_lines(shown.traffic, details.versions)],
         "Failing routes": _route_lines(shown.traffic),
-        "By version": _ranked((e.version, e.current) for e in shown.traffic.versions if e.current),
-        "By instance": _ranked((each.id, each.current) for each in shown.traffic.instances),
+        "By version": _ranked(
+            (version.version, version.current)
+            for version in shown.traffic.versions
+            if version.current
+        ),
+        "By instance": _ranked(
+            (instance.id, instance.current) for instance in shown.traffic.instances
+        ),
         "Callers": _caller_lines(shown.traffic, details.called_by),
         "Problems": [
-            styled(f"{each.kind}: {each.message}", output.problem_color(each))
-            for each in details.problems
+            styled(f"{problem.kind}: {problem.message}", output.problem_color(problem))
+            for problem in details.problems
         ]
         + [styled(text, "yellow") for text in _guessed_ports(shown.records)],
     }
@@ -192,12 +205,14 @@ def _print(shown: _Description) -> None:
         more = [f"and {len(lines) - _ROWS_MAX} more"] if len(lines) > _ROWS_MAX else []
         for place, line in enumerate([*lines[:_ROWS_MAX], *more]):
             output.print_line(styled(("" if place else label).ljust(width), "bold"), line)
+
     if shown.records:
         click.echo()
         note = f"{health.pickable} of {output.count_text(health.instances, 'instance')} usable"
         if len(shown.records) > _ROWS_MAX:
             note += ". Run 'waypost resolve --health any' to list all."
         output.print_instances(sorted(shown.records, key=is_pickable)[:_ROWS_MAX], note)
+
     if shown.changes:
         click.echo()
         rows = rows_of(shown.changes, with_service=False)[-_ROWS_MAX:]
@@ -206,16 +221,17 @@ def _print(shown: _Description) -> None:
 
 def _guessed_ports(records: list[Record]) -> list[str]:
     return [
-        f"Port {each.instance.port} of {each.instance.id} was guessed, but it also listens "
+        f"Port {record.instance.port} of {record.instance.id} was guessed, but it also listens "
         f"on {others}. Pass --port to 'waypost run'."
-        for each in records
-        if (others := each.instance.meta.get(OTHER_PORTS_KEY))
+        for record in records
+        if (others := record.instance.meta.get(OTHER_PORTS_KEY))
     ]
 
 
 def _declaration_text(declared: DeclaredService | None) -> str:
     if declared is None:
         return "no"
+
     parts = [f"at least {output.count_text(declared.min_instances, 'instance')}"]
     if declared.rollout is not None:
         parts.append(f"rollout steps {' '.join(f'{step:g}%' for step in declared.rollout.steps)}")
@@ -227,13 +243,14 @@ def _declaration_text(declared: DeclaredService | None) -> str:
 def _check_lines(checks: Sequence[CheckState] | None) -> list[str]:
     if checks is None:
         return [_HIDDEN["checks"]]
-    counts = Counter(each.status for each in checks)
+
+    counts = Counter(check.status for check in checks)
     return [
         ", ".join(f"{count} {status}" for status, count in counts.items()) or "none",
         *(
-            f"{each.id or each.node} {each.check.id} is {each.status}: {output.check_output(each)}"
-            for each in checks
-            if each.status != "passing"
+            f"{state.id or state.node} {state.check.id} is {state.status}: {output.check_output(state)}"
+            for state in checks
+            if state.status != "passing"
         ),
     ]
 
@@ -241,6 +258,7 @@ def _check_lines(checks: Sequence[CheckState] | None) -> list[str]:
 def _rollout_text(rollout: RolloutStatus | None) -> str:
     if rollout is None:
         return "none"
+
     step = f"step {rollout.step + 1} of {len(rollout.steps)}" if rollout.has_begun else "not begun"
     parts = [f"version {rollout.version}, {state_text(rollout.state, rollout.label)}, {step}."]
     parts.append(rollout.waiting or rollout.why)
@@ -255,8 +273,11 @@ def _rejected_routes(shown: _Description) -> list[str]:
     """Describe the route that has failed most on the version that the rollout has rejected."""
     if shown.rollout is None or shown.rollout.state != "rolled_back":
         return []
+
     routes = [
-        e for e in shown.traffic.routes or () if e.route and e.version == shown.rollout.version
+        route
+        for route in shown.traffic.routes or ()
+        if route.route and route.version == shown.rollout.version
     ]
     return list(map(output.route_text, routes[:1]))
 
@@ -264,6 +285,7 @@ def _rejected_routes(shown: _Description) -> list[str]:
 def _route_lines(traffic: ServiceTraffic) -> list[str]:
     if traffic.routes is None:
         return [_HIDDEN["routes"]] if traffic.current and traffic.current.errors else []
+
     routes = traffic.routes
     if len(routes) > _ROWS_MAX and not routes[-1].route:  # The other routes may be the majority.
         routes = [*routes[: _ROWS_MAX - 1], routes[-1], *routes[_ROWS_MAX - 1 : -1]]
@@ -286,18 +308,27 @@ def _report_lines(traffic: ServiceTraffic, shares: Sequence[VersionShare]) -> li
     now = traffic.current
     if now is None:
         return []
+
     lines = [f"last 30 s, sources: {sources_text(now.sources, now.unaccounted)}"]
     if now.sources == ["tcp"]:
         lines[0] += ". The calls inside TCP connections cannot be seen"
     if traffic.is_partial:
         lines[0] += ". Some data is missing, because it exceeds the limits."
+
     if statuses := [f"{name} ({count:,})" for name, count in now.statuses.items()]:
         lines.append(f"statuses: {', '.join(statuses)}")
     if traffic.providers and len(now.sources) > 1:
         # The providers may know a cause that the consumers do not, such as "exception".
         lines.append(f"as the providers see it: {_figures_text(traffic.providers)}")
-    called = {each.version for each in traffic.versions if each.current and each.current.requests}
-    if strays := [e.version or "(none)" for e in shares if not e.share and e.version in called]:
+
+    called = {
+        version.version
+        for version in traffic.versions
+        if version.current and version.current.requests
+    }
+    if strays := [
+        share.version or "(none)" for share in shares if not share.share and share.version in called
+    ]:
         lines.append(
             f"These versions have no share, but got calls recently: {', '.join(strays)}. If this "
             "lasts over a minute, a caller has an old list of instances. Check the gateways' logs."
@@ -314,7 +345,7 @@ def _ranked(rows: Iterable[tuple[str, TrafficFigures]]) -> list[str]:
 def _caller_lines(traffic: ServiceTraffic, called_by: str) -> list[str]:
     if traffic.consumers is None:
         return [_HIDDEN["callers"]]
-    lines = _ranked((each.consumer, each.current) for each in traffic.consumers)
+    lines = _ranked((caller.consumer, caller.current) for caller in traffic.consumers)
     return lines or [f"a client with the identity {called_by!r}" if called_by else "none reported"]
 
 

@@ -161,6 +161,7 @@ def doctor(
     """
     if data_dir is not None:
         require_server()
+
     registry = _registry(data_dir)
     if members is not None and {"@", "#"} & set(members):
         registry = parse_connection_string(members)
@@ -171,27 +172,30 @@ def doctor(
         members = members or SERVER_DEFAULT
         addresses = ",".join(map(str, parse_members(members).values()))
         registry = parse_connection_string(with_secret(addresses, secret_file))
+
     if bundle is not None:
         write_bundle(bundle, parse_members(members or SERVER_DEFAULT).values(), registry)
         return exits.OK
-    found = [*check_clock(), check_files()]
+
+    findings = [*check_clock(), check_files()]
     if data_dir is not None:
-        found += [*check_disk(data_dir), check_data(data_dir)]
+        findings += [*check_disk(data_dir), check_data(data_dir)]
     if members is not None:
-        found += asyncio.run(check_members(parse_members(members), registry))
+        findings += asyncio.run(check_members(parse_members(members), registry))
     else:
         text = "No cluster was checked. Pass --cluster or set $WAYPOST to check one."
-        found.append(Finding("cluster", "note", text))
-    is_bad = any(each.state == "bad" for each in found)
+        findings.append(Finding("cluster", "note", text))
+
+    is_bad = any(finding.state == "bad" for finding in findings)
     if output.is_for_people():
         rows = [
-            (each.check, output.styled(each.state, _STYLES[each.state]), each.what)
-            for each in found
+            (finding.check, output.styled(finding.state, _STYLES[finding.state]), finding.what)
+            for finding in findings
         ]
-        remedies = [f"{each.check}: {each.remedy}" for each in found if each.remedy]
+        remedies = [f"{finding.check}: {finding.remedy}" for finding in findings if finding.remedy]
         output.print_table(("CHECK", "RATING", "RESULT"), rows, *remedies)
     else:
-        output.print_json({"well": not is_bad, "findings": found})
+        output.print_json({"well": not is_bad, "findings": findings})
     return exits.NOT_AS_WANTED if is_bad else exits.OK
 
 
@@ -216,9 +220,11 @@ def check_clock() -> list[Finding]:
         began = time.monotonic()
         time.sleep(_NAP_S)
         stalls.append((time.monotonic() - began - _NAP_S) * 1000)
+
     worst = max(stalls)
     utc = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime())
     clock = f"{utc} UTC (used for timestamps and HTTPS, but not for consensus)"
+
     if worst < STALL_GOOD_MS:
         scheduling = Finding(
             "scheduling", "good", f"The longest scheduling delay was {worst:.1f} ms."
@@ -244,48 +250,57 @@ def check_files() -> Finding:
         import resource
     except ImportError:  # Windows has no resource module.
         return Finding("open files", "note", "This system does not report an open-file limit.")
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if most == resource.RLIM_INFINITY:
+
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard_limit == resource.RLIM_INFINITY:
         return Finding("open files", "good", "There is no open-file limit.")
-    limit = f"The open-file limit is {most}."
-    if most >= FILES_POOR:
+
+    limit = f"The open-file limit is {hard_limit}."
+    if hard_limit >= FILES_POOR:
         return Finding("open files", "good", limit)
+
     remedy = (
         f"Raise the limit to {FILES_POOR}. Set LimitNOFILE={FILES_POOR} in the systemd unit, "
         f"or run 'ulimit -n {FILES_POOR}' as root."
     )
     text = f"{limit} Each client connection uses one open file."
-    return Finding("open files", "bad" if most < FILES_BAD else "poor", text, remedy)
+    return Finding("open files", "bad" if hard_limit < FILES_BAD else "poor", text, remedy)
 
 
 def check_disk(directory: Path) -> list[Finding]:
     """Check the free space, file system type and fsync latency of a data directory."""
-    there = directory.absolute()
+    existing = directory.absolute()
     # If the directory does not exist yet, check its parent. On Windows, a drive may be missing.
-    while not there.is_dir() and there != there.parent:
-        there = there.parent
-    found = [_check_room(there)]
-    kind = file_system_of(there)
+    while not existing.is_dir() and existing != existing.parent:
+        existing = existing.parent
+
+    findings = [_check_room(existing)]
+    kind = file_system_of(existing)
     if kind in _VOLATILE:
-        found.append(
+        findings.append(
             Finding(
                 "disk",
                 "bad",
-                f"{there} is on a {kind} file system, so its data is lost on reboot.",
+                f"{existing} is on a {kind} file system, so its data is lost on reboot.",
                 "Put the data directory on a persistent disk.",
             )
         )
+
     try:
-        return [*found, judge_fsyncs(time_fsyncs(there))]
+        return [*findings, judge_fsyncs(time_fsyncs(existing))]
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
         remedy = "Make the directory writable for the user that runs the node."
-        return [*found, Finding("fsync", "bad", f"Cannot write to {there} ({reason}).", remedy)]
+        return [
+            *findings,
+            Finding("fsync", "bad", f"Cannot write to {existing} ({reason}).", remedy),
+        ]
 
 
 def _check_room(directory: Path) -> Finding:
     free = shutil.disk_usage(directory).free
     text = f"{free / (1 << 30):.1f} GiB free"
+
     if free >= FREE_POOR:
         return Finding("space", "good", text)
     remedy = "Free up disk space. A node with a full disk rejects writes."
@@ -294,13 +309,15 @@ def _check_room(directory: Path) -> Finding:
 
 def judge_fsyncs(took: list[float]) -> Finding:
     """Rate a disk by its fsync latencies, given in milliseconds and in ascending order."""
-    half = took[len(took) // 2]
-    most = took[int(0.99 * len(took))]
-    text = f"p50 {half:.2f} ms, p99 {most:.2f} ms"
-    if most <= FSYNC_GOOD_MS:
+    median = took[len(took) // 2]
+    p99 = took[int(0.99 * len(took))]
+    text = f"p50 {median:.2f} ms, p99 {p99:.2f} ms"
+
+    if p99 <= FSYNC_GOOD_MS:
         return Finding("fsync", "good", text)
+
     remedy = "Use a local SSD that is not shared with write-heavy programs."
-    if half > FSYNC_BAD_MS:
+    if median > FSYNC_BAD_MS:
         return Finding("fsync", "bad", f"{text}. Writes and elections will be very slow.", remedy)
     text += f". Latencies above {FSYNC_GOOD_MS:g} ms slow down writes and can trigger elections."
     return Finding("fsync", "poor", text, remedy)
@@ -310,7 +327,8 @@ def time_fsyncs(directory: Path) -> list[float]:
     """Time a series of small synced writes and return the sorted latencies in milliseconds."""
     path = directory / f".waypost-doctor-{os.getpid()}"
     file = open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
-    took: list[float] = []
+    latencies_ms: list[float] = []
+
     try:
         path.unlink()
         block = os.urandom(FSYNC_BYTES)
@@ -320,10 +338,10 @@ def time_fsyncs(directory: Path) -> list[float]:
             began = time.perf_counter()
             write_at(file, (block,), turn * FSYNC_BYTES)
             sync_file(file)
-            took.append((time.perf_counter() - began) * 1000)
+            latencies_ms.append((time.perf_counter() - began) * 1000)
     finally:
         os.close(file)
-    return sorted(took)
+    return sorted(latencies_ms)
 
 
 def file_system_of(path: Path, mounts: Path = Path("/proc/mounts")) -> str:
@@ -332,14 +350,15 @@ def file_system_of(path: Path, mounts: Path = Path("/proc/mounts")) -> str:
         lines = mounts.read_text().splitlines()
     except OSError:
         return ""
+
     where = path.resolve()
-    best = -1
+    longest_mount = -1
     kind = ""
     for line in lines:
         fields = line.split()
         mount = Path(fields[1].replace("\\040", " "))
-        if where.is_relative_to(mount) and len(mount.parts) >= best:
-            best = len(mount.parts)
+        if where.is_relative_to(mount) and len(mount.parts) >= longest_mount:
+            longest_mount = len(mount.parts)
             kind = fields[2]
     return kind
 
@@ -350,23 +369,26 @@ def check_data(directory: Path) -> Finding:
 
     if not directory.is_dir() or not any(directory.iterdir()):
         return Finding("data", "note", f"{directory} is empty, so a node would start with no data.")
+
     try:
-        found = inspect_directory(directory).directory
+        report = inspect_directory(directory).directory
     except CorruptData as error:
         return Finding("data", "bad", error.message)  # The message includes the fix.
     except WaypostError as error:
         return Finding("data", "bad", error.message, "Pass a node's data directory to --data-dir.")
-    contents = found.contents
+
+    contents = report.contents
     holds = (
         "no readable state"
         if contents is None
         else output.count_text(contents.instances, "instance")
     )
-    text = f"The directory contains {holds}, and its log ends at entry {found.last}."
-    if found.in_use_by:
-        text += f" It is in use by process {found.in_use_by}."
-    text = " ".join([text, *map(sentence, found.damage)])
-    if contents is None or found.is_suspect or found.unreadable:
+    text = f"The directory contains {holds}, and its log ends at entry {report.last}."
+    if report.in_use_by:
+        text += f" It is in use by process {report.in_use_by}."
+    text = " ".join([text, *map(sentence, report.damage)])
+
+    if contents is None or report.is_suspect or report.unreadable:
         return Finding(
             "data",
             "bad",
@@ -374,8 +396,8 @@ def check_data(directory: Path) -> Finding:
             "A cluster member repairs itself from its peers. For a single node, restore a "
             "backup. Run 'waypost snapshot inspect' for details.",
         )
-    if found.damage:
-        return Finding("data", "bad" if found.failed_entry else "note", text)
+    if report.damage:
+        return Finding("data", "bad" if report.failed_entry else "note", text)
     return Finding("data", "good", text)
 
 
@@ -396,12 +418,12 @@ class Seen(msgspec.Struct, frozen=True):
 
 def parse_members(text: str) -> dict[str, Address]:
     """Parse ``a=host:port,b=host:port`` or ``host:port,...`` into addresses by member name."""
-    found: dict[str, Address] = {}
+    members: dict[str, Address] = {}
     for part in text.split(","):
         name, equals, address = part.strip().partition("=")
-        (one,) = parse_addresses(address if equals else name)
-        found[name if equals else str(one)] = one
-    return found
+        (parsed,) = parse_addresses(address if equals else name)
+        members[name if equals else str(parsed)] = parsed
+    return members
 
 
 async def check_members(
@@ -411,18 +433,21 @@ async def check_members(
     seen = await asyncio.gather(
         *(look(name, address, registry) for name, address in members.items())
     )
+
     known = set(map(str, members.values()))
     named = {
         member.address: member.name
-        for each in seen
-        for member in (each.cluster.members if each.cluster else ())
+        for node in seen
+        for member in (node.cluster.members if node.cluster else ())
         if member.address and member.address not in known
     }
     others = (look(name, parse_addresses(address)[0], registry) for address, name in named.items())
     seen += await asyncio.gather(*others)
-    security = dict.fromkeys(finding for each in seen for finding in each.security)
+
+    security = dict.fromkeys(finding for node in seen for finding in node.security)
     findings = [*map(_judge_one, seen), *security, *judge_together(seen), *_check_coverage(seen)]
-    if any(each.status for each in seen):
+
+    if any(node.status for node in seen):
         text = (
             "Only the calls that were reported to a running node were checked. "
             "Run 'waypost describe' to see whether a service has reports."
@@ -433,8 +458,8 @@ async def check_members(
 
 def _check_coverage(seen: Sequence[Seen]) -> list[Finding]:
     """Report the members that were not queried because their addresses are unknown."""
-    members = {name for each in seen if each.status for name in each.status.members}
-    if missed := sorted(members - {each.name for each in seen}):
+    members = {name for node in seen if node.status for name in node.status.members}
+    if missed := sorted(members - {node.name for node in seen}):
         text = f"Did not check {', '.join(missed)}, because the member list is not available."
         return [Finding("members", "poor", text, "Pass the address of every member to --cluster.")]
     return []
@@ -454,6 +479,7 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
         return Seen(name, str(address), unready_reason="Authentication failed.", security=(token,))
     except WaypostError as error:
         return Seen(name, str(address), unready_reason=error.message)
+
     try:
         async with asyncio.timeout(TIMEOUT_S):
             began = time.perf_counter()
@@ -469,6 +495,7 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
         return Seen(name, str(address), unready_reason=str(error))
     finally:
         connection.abort("The check is complete.")
+
     return Seen(status.node, str(address), status, cluster, ms, security=tuple(security))
 
 
@@ -487,21 +514,23 @@ async def _check_security(
     """Check a member's clock skew and HTTPS certificate, and the validity of our token."""
     if status.mode == "open" and not status.https_port:
         return []
-    found = [judge_clock(status.node, status.wall_ms / 1000 - time.time())]
+
+    findings = [judge_clock(status.node, status.wall_ms / 1000 - time.time())]
     left_ms = connection.welcome.token_left_ms
     if 0 < left_ms < WARN_OF_END_MS:
         text = f"The token expires in {format_time_left(left_ms)}."
-        found.append(Finding("token", "poor", text, "Issue a new token with 'waypost rotate'."))
+        findings.append(Finding("token", "poor", text, "Issue a new token with 'waypost rotate'."))
     elif registry is not None and registry.token:
-        found.append(Finding("token", "good", "The token is valid."))
+        findings.append(Finding("token", "good", "The token is valid."))
+
     if status.https_port:
-        own = wire.decode_bytes(await connection.request(wire.CERTIFICATE)).decode()
-        tls = ssl.create_default_context(cadata=None if status.has_users_certificate else own)
+        own_ca = wire.decode_bytes(await connection.request(wire.CERTIFICATE)).decode()
+        tls = ssl.create_default_context(cadata=None if status.has_users_certificate else own_ca)
         # Skip the host name check for a user-supplied certificate, which may be issued for a
         # different name than the address that we connect to.
         tls.check_hostname = not status.has_users_certificate
-        found.append(await _check_https(connection.address.host, status, tls))
-    return found
+        findings.append(await _check_https(connection.address.host, status, tls))
+    return findings
 
 
 def judge_clock(name: str, ahead_s: float) -> Finding:
@@ -509,6 +538,7 @@ def judge_clock(name: str, ahead_s: float) -> Finding:
     check = f"clock of {name}"
     if abs(ahead_s) < CLOCK_POOR_S:
         return Finding(check, "good", "The clock is in sync with this machine.")
+
     text = (
         f"The clock is {abs(ahead_s):,.0f} s {'ahead of' if ahead_s > 0 else 'behind'} this "
         "machine."
@@ -536,9 +566,10 @@ async def _check_https(host: str, status: NodeStatus, tls: ssl.SSLContext) -> Fi
         return Finding(
             check, "bad", str(error), f"Make sure that port {status.https_port} is reachable."
         )
-    until = writer.get_extra_info("peercert")["notAfter"]
+
+    valid_until = writer.get_extra_info("peercert")["notAfter"]
     writer.transport.abort()
-    return Finding(check, "good", f"The certificate is valid until {until}.")
+    return Finding(check, "good", f"The certificate is valid until {valid_until}.")
 
 
 def _judge_one(seen: Seen) -> Finding:
@@ -550,10 +581,12 @@ def _judge_one(seen: Seen) -> Finding:
             "permanently lost, replace it."
         )
         return Finding(name, "bad", f"Cannot query {seen.address}. {seen.unready_reason}", remedy)
+
     text = (
         f"{seen.address}: {status.role}, version {status.version}, revision {status.revision}, "
         f"response time {seen.ms:.1f} ms"
     )
+
     if seen.ms > SLOW_MS:
         remedy = (
             "Keep the latency between members below 50 ms. A member starts an election after 150 "
@@ -565,26 +598,27 @@ def _judge_one(seen: Seen) -> Finding:
 
 def judge_together(seen: Sequence[Seen]) -> list[Finding]:
     """Check that the members report consistent state and no problems."""
-    up = {each.name: each.status for each in seen if each.status is not None}
-    if not up:
+    statuses = {node.name: node.status for node in seen if node.status is not None}
+    if not statuses:
         return []
 
     def compare(what: str, state: State, remedy: str) -> Finding:
-        values = {name: str(getattr(status, what)) for name, status in up.items()}
+        values = {name: str(getattr(status, what)) for name, status in statuses.items()}
         if len(set(values.values())) == 1:
             return Finding(what, "good", next(iter(values.values())) or "none")
         text = ", ".join(f"{name} reports {value or 'none'}" for name, value in values.items())
         return Finding(what, state, text, remedy)
 
-    found = [
+    findings = [
         compare("cluster", "bad", "The nodes belong to different clusters. Check the addresses."),
         compare("version", "poor", "Upgrade the nodes that run an older version."),
         compare("epoch", "poor", "Wait for the lagging nodes to catch up."),
     ]
-    if all(status.engine == "etcd" for status in up.values()):
-        found.append(Finding("leader", "note", "The log is in etcd, so there is no leader."))
-    elif any(status.leader for status in up.values()):
-        found.append(
+
+    if all(status.engine == "etcd" for status in statuses.values()):
+        findings.append(Finding("leader", "note", "The log is in etcd, so there is no leader."))
+    elif any(status.leader for status in statuses.values()):
+        findings.append(
             compare(
                 "leader",
                 "poor",
@@ -596,10 +630,11 @@ def judge_together(seen: Sequence[Seen]) -> list[Finding]:
             "Start the members that are down. If they are permanently lost, run 'waypost "
             "cluster recover'."
         )
-        found.append(
+        findings.append(
             Finding("leader", "bad", "The cluster has no leader and cannot accept writes.", remedy)
         )
-    return found + _judge_problems(list(up.values()))
+
+    return findings + _judge_problems(list(statuses.values()))
 
 
 def _judge_problems(statuses: list[NodeStatus]) -> list[Finding]:

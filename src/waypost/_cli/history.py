@@ -72,7 +72,9 @@ async def history(
             warn("The history is incomplete because older changes are no longer retained.")
         if not (before := page.before):
             break
+
     changes = changes[:limit][::-1]
+
     if not output.is_for_people():
         for change in changes:
             output.print_json(change)

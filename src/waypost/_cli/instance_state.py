@@ -66,12 +66,14 @@ async def _forget_service(registry: "waypost.Registry", name: str) -> int:
     service = details.health.service
     if details.health.instances:
         raise Rejected("The service still has instances. Add the ID of the instance to remove.")
+
     words = f"{service} has no instance or crash to remove."
     if details.crashed_id:
         await forget_crash(registry, name, details.crashed_id)
         details = await details_of(registry, name)
         words = f"Forgot the crash of {service}."
     output.print_event(words, "deregistered", service=service, state=details.health.state)
+
     if details.health.state != "down":
         return exits.OK
     warn(
@@ -172,9 +174,9 @@ async def _drain_host(registry: "waypost.Registry", host: str, deadline: float, 
 async def _registered_at(registry: "waypost.Registry", host: str) -> list[InstanceKey]:
     listed = await registry.services()
     return [
-        (each.service, record.instance.id)
-        for each in in_namespace(registry, listed.services)
-        for record in (await registry.resolve(each.service, health="any")).records
+        (summary.service, record.instance.id)
+        for summary in in_namespace(registry, listed.services)
+        for record in (await registry.resolve(summary.service, health="any")).records
         if record.instance.host == host and not record.site
     ]
 
@@ -266,6 +268,7 @@ async def _drain(
     drained = await registry.drain(name, instance_id, deadline, why=reason)
     confirmation = output.confirmation_text(drained.watchers, drained.unseen, drained.unreached)
     undo = instance_command(UNDO_DRAIN, await core_of(registry).full_name(name), instance_id)
+
     state = f"Drained {name}/{instance_id}, {confirmation}. "
     if drained.connections:
         state = (
@@ -273,6 +276,7 @@ async def _drain(
             f"{output.count_text(drained.connections, 'open connection')}. Repeat this command to "
             "count them again. "
         )
+
     output.print_event(
         f"{state}"
         "Clients that poll or cache, such as Spring, are not counted. "
@@ -286,6 +290,7 @@ async def _drain(
         unreached=drained.unreached,
         connections=drained.connections,
     )
+
     if drained.unseen:
         warn(
             f"{drained.unseen} of {output.count_text(drained.watchers, 'watcher')} did not confirm "
@@ -297,6 +302,7 @@ async def _drain(
             f"Watchers on unreachable nodes ({', '.join(drained.unreached)}) could not confirm the "
             "drain. If such a node is still running, the instance may get traffic for a short time."
         )
+
     with suppress(WaypostError):  # A failed lookup must not leave a host partly drained.
         if not any(map(is_pickable, (await registry.resolve(name)).records)):
             warn(f"{name} has no healthy instance left. Start another one, or undo the drain.")

@@ -169,7 +169,7 @@ def logs(
         if not reached:
             return exits.NO_RESPONSE
 
-        programs = [found for machine in reached for found in machine.inventory.programs]
+        programs = [deployed for machine in reached for deployed in machine.inventory.programs]
         if not any(map(selection.includes, programs)):
             raise not_found(selection, programs, [machine.name for machine in reached])
 

@@ -115,20 +115,23 @@ _REMEDIES: Final = {
 def command_groups() -> dict[str, dict[str, Command]]:
     """Return all subcommands with absolute modules, including those of the extensions."""
     groups = {
-        title: {n: e._replace(target=f"{__package__}.{e.target}") for n, e in group.items()}
+        title: {
+            name: command._replace(target=f"{__package__}.{command.target}")
+            for name, command in group.items()
+        }
         for title, group in GROUPS.items()
     }
     others = {
-        command_name: each._replace(target=absolute(name, each.target))
+        command_name: command._replace(target=absolute(name, command.target))
         for name, extension in extensions().items()
-        for command_name, each in extension.commands.items()
+        for command_name, command in extension.commands.items()
     }
     return groups | ({"Connect other systems": others} if others else {})
 
 
 def declared_commands() -> dict[str, Command]:
     """Return all subcommands by name, in the order of the help."""
-    return {name: each for group in command_groups().values() for name, each in group.items()}
+    return {name: command for group in command_groups().values() for name, command in group.items()}
 
 
 class LazyCommands(click.Group):
@@ -143,7 +146,9 @@ class LazyCommands(click.Group):
         width = max(map(len, declared_commands()))
         for title, group in command_groups().items():
             with formatter.section(title):
-                formatter.write_dl([(name.ljust(width), _summary(e)) for name, e in group.items()])
+                formatter.write_dl(
+                    [(name.ljust(width), _summary(command)) for name, command in group.items()]
+                )
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -159,6 +164,7 @@ class LazyCommands(click.Group):
         """Import and return a subcommand, or return None if the name is unknown."""
         if (declared := declared_commands().get(cmd_name)) is None:
             return None
+
         if declared.needs_server and server_problem():
             command = _unavailable_command(cmd_name)
         else:
@@ -166,6 +172,7 @@ class LazyCommands(click.Group):
 
             command = pkgutil.resolve_name(declared.target)
             enforce_rules(command, cmd_name)
+
         command.short_help = _summary(declared)
         return command
 
@@ -233,16 +240,20 @@ def main(command: click.Command = commands, name: str = "waypost") -> int:
             # socket could reuse the file descriptor and receive output that was meant for the
             # stream.
             setattr(sys, stream, Path(os.devnull).open(mode))  # noqa: SIM115  (stays open until exit)
+
     if sys.platform == "win32":
         # The default encoding of a pipe or file cannot represent most characters.
         for output in (sys.stdout, sys.stderr):
             if isinstance(output, io.TextIOWrapper):
                 output.reconfigure(encoding="utf-8", errors=output.errors)
+
     gc.set_threshold(_GC_YOUNG)
     if command is commands:
         gc.disable()  # Importing the subcommand creates many objects, and no garbage.
     code = run(command, name)
+
     gc.freeze()  # A collection at interpreter shutdown would noticeably delay a short command.
+
     try:
         sys.stdout.flush()
     except OSError:
@@ -287,6 +298,7 @@ def _format_usage_error(error: click.UsageError) -> str:
     option = error.param if isinstance(error, click.BadParameter) else None
     if option is None or not isinstance(option.type, click.Path):
         return problem
+
     shown = without_misplaced_secret(redacted(problem))
     return problem if shown == problem else f"{shown} Pass the name of a file, not a secret."
 

@@ -58,14 +58,17 @@ async def _protect(server: str, namespace: str | None, request: ProtectionReques
     async with waypost.connect(server, namespace=namespace) as registry:
         service = await core_of(registry).full_name(request.service)
     state = await request_protection(server, msgspec.structs.replace(request, service=service))
+
     if state.unconfirmed and request.is_enforced is not None:
         if output.is_for_people():
             warn("Waiting for the instances to confirm.")
         timeout_s = CONFIRM_S if request.is_enforced else BACK_S
         state = (await confirmed(server, [service], timeout_s)).get(service, state)
+
     summary, *details = protection_lines(state)
     output.print_result(
         state, f"Mutual TLS for {service} is {summary}", *(f"  {line}" for line in details)
     )
+
     has_failed = request.is_enforced and not report_confirmation(service, state)
     return exits.NOT_AS_WANTED if has_failed else exits.OK

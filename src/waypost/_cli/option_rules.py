@@ -109,12 +109,14 @@ def enforce_rules(command: click.Command, path: str) -> None:
     """Make a command and its subcommands check their options. A second call has no effect."""
     if "parse_args" in vars(command):
         return
+
     if isinstance(command, click.Group):
-        for name, each in command.commands.items():
-            enforce_rules(each, f"{path} {name}")
+        for name, subcommand in command.commands.items():
+            enforce_rules(subcommand, f"{path} {name}")
+
     parse = command.parse_args
     rules = rules_of(command, path)
-    if {"server", "data_dir", "secret_file"} <= {each.name for each in command.params}:
+    if {"server", "data_dir", "secret_file"} <= {parameter.name for parameter in command.params}:
         rules = (*rules, _CONNECTING)
 
     def parse_and_check(context: click.Context, arguments: list[str]) -> list[str]:
@@ -168,6 +170,7 @@ def _holds(term: str, given: dict[str, object]) -> bool:
     name, equals, wanted = term.partition("=")
     if not equals or name not in given:
         return name in given
+
     value = given[name]
     if isinstance(value, set):
         return wanted in value

@@ -40,14 +40,15 @@ class GroupedCommand(click.Command):
     groups: Mapping[str, str] = {}
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        records = {each.opts[-1]: each.get_help_record(ctx) for each in self.get_params(ctx)}
+        records = {option.opts[-1]: option.get_help_record(ctx) for option in self.get_params(ctx)}
         groups = {
             title: [records.pop(name) for name in names.split()]
             for title, names in self.groups.items()
         }
+
         for title, rows in ({"Options": list(records.values())} | groups).items():
             with formatter.section(title):
-                formatter.write_dl([each for each in rows if each])
+                formatter.write_dl([row for row in rows if row])
 
 
 class Word(_Choice):
@@ -141,6 +142,7 @@ def _validate_namespace(_: click.Context, _option: click.Parameter, text: str | 
     # An unset shell variable must not select the services outside all namespaces.
     if text == "":
         raise click.BadParameter("The namespace is empty. Pass a name, or '/' for no namespace.")
+
     try:
         return chosen_namespace(text)[0]
     except Invalid as error:
@@ -182,6 +184,7 @@ def server_option(command: Callable[..., Any]) -> Callable[..., Any]:
             server = node_connection_string(data_dir) or server
         if secret_file is not None:
             server = with_secret(server, secret_file)
+
         click.get_current_context().params["server"] = server
         return command(server=server, **others)
 
@@ -209,6 +212,7 @@ def node_connection_string(data_dir: Path | None) -> str:
             "--data-dir connects through a Unix socket, which is not available on Windows. Use "
             f"--server instead, with --secret-file {secret_path(data_dir)} for a secured registry."
         )
+
     try:
         return (
             find_operator_connection_string()

@@ -116,9 +116,13 @@ def print_instances(
     """Print a table of instances, omitting empty columns."""
     rows = [
         _instance_row(record, roles or {})
-        for record in sorted(records, key=lambda r: r.instance.id)
+        for record in sorted(records, key=lambda record: record.instance.id)
     ]
-    shown = [n for n in range(len(_COLUMNS)) if n < _ALWAYS_SHOWN or any(row[n] for row in rows)]
+    shown = [
+        column
+        for column in range(len(_COLUMNS))
+        if column < _ALWAYS_SHOWN or any(row[column] for row in rows)
+    ]
     print_table([_COLUMNS[n] for n in shown], [[row[n] for n in shown] for row in rows], note)
 
 
@@ -141,6 +145,7 @@ def print_table(
         [Text(visible(cell)) if isinstance(cell, str) else cell for cell in row] for row in rows
     ]
     widths = _widths(headings, cells, console.width)
+
     if widths is None and len(headings) > 2:
         _print_paragraphs(console, headings, cells)
     else:
@@ -150,6 +155,7 @@ def print_table(
         for row in cells:
             table.add_row(*row)
         console.print(table)
+
     for note in notes:
         console.print(visible(note), style="dim", markup=False, highlight=False)
 
@@ -169,6 +175,7 @@ def _widths(
         least = max(_FOLDED_CHARS_MIN, min(word, _WORD_CHARS_MAX))
         wanted.append(full)
         widths.append(full if heading in _WHOLE else min(full, least))
+
     spare = available - sum(widths) - _GAP_CHARS * (len(widths) - 1)
     for _ in range(spare):
         if wrapped := [place for place, width in enumerate(widths) if width < wanted[place]]:
@@ -287,9 +294,13 @@ def route_text(route: "FailingRoute") -> str:
     first = time_text(route.first_ms)
     last = time_text(route.last_ms)
     when = f"at {last}" if first == last else f"from {first} to {last}"
+
     if not route.route:
         return f"other routes: {count_text(route.failures, 'failure')}, {when}"
-    counts = ", ".join(f"{n:,} \N{MULTIPLICATION SIGN} {s}" for s, n in route.statuses.items())
+
+    counts = ", ".join(
+        f"{count:,} \N{MULTIPLICATION SIGN} {status}" for status, count in route.statuses.items()
+    )
     ids = ", ".join(route.instances) + " and others" * route.has_more_instances
     place = (ids and f" on {ids}") + (route.version and f" (version {route.version})")
     return f"{route.route}: {counts}{place}, {when}"

@@ -43,12 +43,13 @@ def find_holder(port: int, proc: Path = _PROC) -> PortHolder | None:
         import psutil
 
         # On macOS, only root may list the sockets of all processes at once.
-        for each in psutil.process_iter():
+        for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error):
-                sockets = each.net_connections("tcp")
+                sockets = process.net_connections("tcp")
                 if any(s.status == psutil.CONN_LISTEN and s.laddr.port == port for s in sockets):
-                    return PortHolder(each.pid, " ".join(each.cmdline()))
+                    return PortHolder(process.pid, " ".join(process.cmdline()))
         return None
+
     pid = listening_process(port, proc)
     return None if pid is None else PortHolder(pid, _command_of(proc / str(pid)))
 
@@ -58,6 +59,7 @@ def listen_problem(error: OSError, host: str, ports: Mapping[str, int | None]) -
     reason = (error.strerror or str(error)).lower()
     if error.filename is not None:
         return f"Cannot use {error.filename} ({reason}). Choose another --data-dir."
+
     if error.errno == errno.EADDRINUSE:
         options = dict[int, str]()
         for option, port in ports.items():
@@ -74,6 +76,7 @@ def listen_problem(error: OSError, host: str, ports: Mapping[str, int | None]) -
                     f"{find_holder(port) or 'another process'}. Stop that process, or choose "
                     f"another port with {option} ({option} 0 picks a free port)."
                 )
+
     if error.errno == errno.EADDRNOTAVAIL:
         return (
             f"Cannot listen on {host} because it is not an address of this machine. Check --host."

@@ -31,16 +31,17 @@ async def list_workers(registry: "waypost.Registry") -> None:
     workers = await _listed(registry, "worker")
     rows = (
         (
-            each.name,
-            output.styled(each.state, _STYLES.get(each.state, "")),
-            f"{each.running}, needs {each.min_instances}"
-            if each.running < (each.min_instances or 0)
-            else str(each.running),
-            _of_running(each, "version"),
-            _of_running(each, "host"),
+            worker.name,
+            output.styled(worker.state, _STYLES.get(worker.state, "")),
+            f"{worker.running}, needs {worker.min_instances}"
+            if worker.running < (worker.min_instances or 0)
+            else str(worker.running),
+            _of_running(worker, "version"),
+            _of_running(worker, "host"),
         )
-        for each in workers
+        for worker in workers
     )
+
     output.print_list(
         {"workers": workers},
         ("WORKER", "STATE", "RUNNING", "VERSIONS", "HOSTS"),
@@ -60,13 +61,14 @@ async def list_jobs(registry: "waypost.Registry") -> None:
     jobs = await _listed(registry, "job")
     rows = (
         (
-            each.name,
-            output.styled(each.state, _STYLES.get(each.state, "")),
-            str(each.running),
-            *_latest_cells(each),
+            job.name,
+            output.styled(job.state, _STYLES.get(job.state, "")),
+            str(job.running),
+            *_latest_cells(job),
         )
-        for each in jobs
+        for job in jobs
     )
+
     output.print_list(
         {"jobs": jobs},
         ("JOB", "STATE", "RUNNING", "LATEST RUN", "EXIT CODE", "VERSION", "HOST"),
@@ -78,7 +80,11 @@ async def list_jobs(registry: "waypost.Registry") -> None:
 
 async def _listed(registry: "waypost.Registry", kind: str) -> list[ProgramHealth]:
     programs = await core_of(registry).programs()
-    return [each for each in programs if each.kind == kind and is_listed(registry, each.name)]
+    return [
+        program
+        for program in programs
+        if program.kind == kind and is_listed(registry, program.name)
+    ]
 
 
 def _of_running(worker: ProgramHealth, field: str) -> str:
@@ -87,14 +93,17 @@ def _of_running(worker: ProgramHealth, field: str) -> str:
 
 
 def _latest_cells(job: ProgramHealth) -> tuple[str, str, str, str]:
-    if (run := next((each for each in job.runs if each.state != "running"), None)) is None:
+    if (run := next((past for past in job.runs if past.state != "running"), None)) is None:
         return "-", "-", "-", "-"
     code = run.state if run.exit_code is None else str(run.exit_code)
     return output.time_text(run.time_ms), code, run.version or "-", run.host
 
 
 def _notes(registry: "waypost.Registry", programs: list[ProgramHealth]) -> list[str]:
-    return [*(f"{e.name}: {e.why}" for e in programs if e.why), *namespace_notes(registry)]
+    return [
+        *(f"{program.name}: {program.why}" for program in programs if program.why),
+        *namespace_notes(registry),
+    ]
 
 
 def _none_text(registry: "waypost.Registry", table: str) -> str:

@@ -66,16 +66,16 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
 
     async def wait_for_stop(server: "Proxy") -> None:
         signals.on_signals({*signals.STOP, *signals.HANGUP}, lambda _: server.stop())
-        for each in upstreams:
+        for opened in upstreams:
             print_event(
-                announcement(each),
+                announcement(opened),
                 "listening",
-                address=each.address,
-                service=each.host,
-                scheme=each.scheme,
+                address=opened.address,
+                service=opened.host,
+                scheme=opened.scheme,
             )
-            if each.warning:
-                warn(each.warning)
+            if opened.warning:
+                warn(opened.warning)
         notify_systemd("READY=1")
         await asyncio.wrap_future(server.ended)
 
@@ -83,10 +83,12 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
     os.environ |= access_log_variables(options)
     log_warnings()
     log_events()
+
     # This call only validates the settings.
     connect_options(options["server"], namespace=options["namespace"])
+
     # An unset shell variable must not select all addresses.
-    upstreams = [open_fixed(each, host or LOOPBACK) for each in upstream]
+    upstreams = [open_fixed(text, host or LOOPBACK) for text in upstream]
     with serving(upstreams, name, options) as server:
         asyncio.run(wait_for_stop(server))
 
@@ -116,6 +118,7 @@ def serving(
     os.environ["WAYPOST_SERVICE"] = name
     if options["namespace"] is not None:
         os.environ[NAMESPACE_VARIABLE] = options["namespace"] or NO_NAMESPACE
+
     balancer = Balancer(options["server"], near=options.get("zone") or None)
     allowed_hosts = options.get("allow_host", ())
     try:

@@ -49,19 +49,19 @@ async def ps(registry: "waypost.Registry", application: str) -> None:
     The command needs a viewer's or an admin's token, and no SSH.
     """
     body = await core_of(registry).inspect(Inspect("applications"))
-    found = msgspec.json.decode(body, type=ApplicationList)
+    listed = msgspec.json.decode(body, type=ApplicationList)
     if application:
-        found = _only(application, found)
+        listed = _only(application, listed)
 
     if not output.is_for_people():
-        output.print_json(found)
+        output.print_json(listed)
         return
 
-    if found.is_cut_off:
+    if listed.is_cut_off:
         output.print_warning("This node is cut off from its cluster, so its view may be outdated.")
-    if not found.applications:
+    if not listed.applications:
         output.echo("No application is deployed. Run 'waypost deploy'.")
-    for number, health in enumerate(found.applications):
+    for number, health in enumerate(listed.applications):
         if number:
             output.echo("")
         _print_application(health)

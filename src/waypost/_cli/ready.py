@@ -64,6 +64,7 @@ async def ready(
         raise click.UsageError(
             "The command must know what to wait for. Add --version or --instance."
         )
+
     request = ReadyRequest(name, version, instance)
     ends_s = time.monotonic() + timeout
     shown = ""
@@ -72,11 +73,14 @@ async def ready(
             status, error = await anext(states)
             state = status.state
             is_late = time.monotonic() >= ends_s
+
             if error and (is_late or exits.exit_code_of(error) != exits.NO_RESPONSE):
                 raise error
+
             if state != shown:
                 await _show(registry, request.service, status)
                 shown = state
+
             if is_late or state in ("ready", "rejected"):
                 return _EXIT_CODES[state]
 

@@ -51,11 +51,13 @@ def recover(directories: tuple[Path, ...], accept_data_loss: bool) -> int:
             map(_row, recovery.survivors),
             *_warnings(recovery),
         )
+
     agreed = accept_data_loss
     if not agreed and is_for_people and sys.stdin.isatty():
         agreed = _confirm("Recover the cluster and discard these writes?")
     if agreed:
         force(recovery)
+
     if not is_for_people:
         output.print_json(_as_json(recovery, agreed))
     elif agreed:
@@ -106,17 +108,20 @@ def _warnings(recovery: "Recovery") -> list[str]:
         ),
         f"Any writes that the missing nodes acknowledged after entry {last} will be lost.",
     ]
+
     if recovery.last > recovery.surely:
         lines.append(
             f"Entries {recovery.surely + 1} to {recovery.last} will be committed, although they "
             "may never have been acknowledged."
         )
+
     lines += [
-        f"{output.count_text(each.dropped, 'entry', 'entries')} that only {each.path} has will be "
+        f"{output.count_text(survivor.dropped, 'entry', 'entries')} that only {survivor.path} has will be "
         "discarded."
-        for each in recovery.survivors
-        if each.dropped and not recovery.failure
+        for survivor in recovery.survivors
+        if survivor.dropped and not recovery.failure
     ]
+
     if not recovery.is_needed:
         lines.append(
             "These nodes are a majority of the members, so they should resume "
@@ -137,14 +142,14 @@ def _as_json(recovery: "Recovery", written: bool) -> dict[str, object]:
         "committed": recovery.surely,
         "directories": [
             {
-                "path": str(each.path),
-                "node": each.name,
-                "member": each.is_taken,
-                "why": each.why,
-                "dropped": each.dropped,
-                "holds": each.findings.directory,
+                "path": str(survivor.path),
+                "node": survivor.name,
+                "member": survivor.is_taken,
+                "why": survivor.why,
+                "dropped": survivor.dropped,
+                "holds": survivor.findings.directory,
             }
-            for each in recovery.survivors
+            for survivor in recovery.survivors
         ],
         "warnings": _warnings(recovery),
     }

@@ -63,6 +63,7 @@ async def resolve(
     3 registry unavailable and no cached result, 4 token or request rejected.
     """
     result = await registry.resolve(name, meta=dict(meta), **conditions)
+
     core = core_of(registry)
     is_static = core.cache.is_static(core.namespace.full_name(name))
     if result.source in ("cache", "disk") and not is_static:
@@ -71,17 +72,20 @@ async def resolve(
             raise error
         why = "has no confirmed result" if core.channel.connection else "is unreachable"
         warn(f"The registry {why}. Showing a cached result from {result.age:.0f} s ago.")
+
     records = result.records
-    if cut_off := sorted({each.site for each in records if AS_OF_KEY in each.instance.meta}):
+    if cut_off := sorted({record.site for record in records if AS_OF_KEY in record.instance.meta}):
         warn(
             f"Site {', '.join(cut_off)} is unreachable. Showing its instances as of "
             f"{result.age:.0f} s ago."
         )
+
     if one and records:
         pool = ServicePool(DEFAULT_POLICY, random=random, clock=time.monotonic_ns, service=name)
-        has_versions = len({each.instance.version for each in records}) > 1
+        has_versions = len({record.instance.version for record in records}) > 1
         pool.replace(records, rule=await _rule_of(registry, name) if has_versions else None)
         records = (pool.pick().record,)
+
     age_ms = round(result.age * 1000)
     if output.is_for_people():
         if records:
@@ -89,11 +93,12 @@ async def resolve(
             output.print_instances(records, note)
     else:
         views = [instance_view(record) for record in records]
-        found = {"instance": views[0] if views else None} if one else {"instances": views}
+        instances = {"instance": views[0] if views else None} if one else {"instances": views}
         freshness = {"revision": result.revision, "age_ms": age_ms, "source": result.source}
         output.print_json(
-            {"service": core_of(registry).namespace.qualify(name), **freshness, **found}
+            {"service": core_of(registry).namespace.qualify(name), **freshness, **instances}
         )
+
     if not records:
         await _explain_none(registry, name)
 
@@ -113,6 +118,7 @@ async def _explain_none(registry: "waypost.Registry", name: str) -> None:
             "No instance is registered. Check the name with 'waypost list services', or start a "
             "provider."
         )
+
     if any(map(is_resolvable, registered)):
         raise NoInstance(why_none(name, (), excluded=len(registered)))
     raise NoInstance(why_none(name, registered))

@@ -67,7 +67,7 @@ def rollout() -> None:
 
 def _percentages(text: str) -> tuple[float, ...]:
     try:
-        return tuple(float(each.strip().removesuffix("%")) for each in text.split(","))
+        return tuple(float(step.strip().removesuffix("%")) for step in text.split(","))
     except ValueError:
         raise click.BadParameter(
             f"{text!r} is not a list of percentages. Use a list such as 5,25,50."
@@ -139,17 +139,22 @@ async def start(
     """
     context = click.get_current_context()
     source_of = context.get_parameter_source
-    given = {key: value for key, value in plan.items() if source_of(key) != ParameterSource.DEFAULT}
+    chosen = {
+        key: value for key, value in plan.items() if source_of(key) != ParameterSource.DEFAULT
+    }
+
     had_split = False
     with suppress(Denied, Overloaded):  # Only the warning needs this read.
         had_split = bool((await registry.splits(name)).splits)
+
     try:
-        started = await registry.start_rollout(name, version, **given)
+        started = await registry.start_rollout(name, version, **chosen)
     except Invalid as error:
         for option in context.command.params:
             if option.name == error.field.removesuffix("_ms"):
                 raise click.BadParameter(error.message, context, option) from None
         raise
+
     if had_split:
         warn("The rollout has replaced the split. Stop any old version that must not get calls.")
     return await _show(registry, started, follows=not no_wait)
@@ -238,9 +243,11 @@ class _Display:
                 self._live.start()
             self._live.update(_render(current), refresh=True)
             return
+
         phase = current.state, current.shares, bool(current.waiting), current.step
         if phase == self._phase and time.monotonic() - self._printed_s < _REPEAT_S:
             return
+
         output.print_json(current)
         if phase != self._phase and current.state == "paused":
             _explain(current)
@@ -293,9 +300,11 @@ async def _show(registry: "waypost.Registry", current: RolloutStatus, *, follows
             raise
         finally:
             display.clear()
+
     display.finish(current)
     if current.state != "running" and current.label != "passed":
         _explain(current)
+
     if current.needs_operator:
         return exits.PAUSED
     return exits.OK if current.is_active or current.state == "completed" else exits.NOT_AS_WANTED
@@ -339,16 +348,19 @@ def _render(current: RolloutStatus) -> "RenderableType":
 
     color = _color_of(current)
     title = styled(f"Rollout of {current.service} {current.version}: ", "bold")
+
     facts = Table.grid(padding=(0, 2))
     facts.add_row("Steps", _steps_text(current, color))
     shares = ", ".join(f"{name or '(none)'} {share:g}%" for name, share in current.shares.items())
     facts.add_row("Shares", styled(shares, ""))
+
     if current.state == "running" and current.hold_left_ms and current.step_hold_ms:
         left = min(_BAR_CELLS, round(_BAR_CELLS * current.hold_left_ms / current.step_hold_ms))
         bar = Text().append("━" * (_BAR_CELLS - left), color).append("─" * left, "dim")
         facts.add_row("Hold", bar.append(f" {_time_text(current.hold_left_ms)} left"))
     if current.witnesses:
         facts.add_row("Witnesses", styled(", ".join(current.witnesses), ""))
+
     lines: list[RenderableType] = [title.append(_state_text(current), color), facts]
     if current.new is not None and current.old is not None and current.has_begun:
         headings = "VERSION", "CALLS", "ERRORS", "P50", "P90", "SOURCES"
@@ -356,6 +368,7 @@ def _render(current: RolloutStatus) -> "RenderableType":
         table.add_row(styled(current.version, ""), *_cells(current.new))
         table.add_row("old", *_cells(current.old))
         lines += ["", table]
+
     if note := _reason(current):
         lines += ["", styled(note, "yellow" if current.waiting else color)]
     return Group(*lines)
@@ -363,10 +376,11 @@ def _render(current: RolloutStatus) -> "RenderableType":
 
 def _steps_text(current: RolloutStatus, color: str) -> "Text":
     texts: list[Text] = []
-    for at, step in enumerate(current.steps):
+    for index, step in enumerate(current.steps):
         text = f"{step:g}%"
-        is_current = at == current.step and current.has_begun
+        is_current = index == current.step and current.has_begun
         texts.append(styled(f"[{text}]", color) if is_current else styled(text, "dim"))
+
     if not current.has_begun:
         texts.insert(0, styled("[not begun]", color))
     return styled(" > ", "").join(texts)
@@ -379,7 +393,7 @@ def _time_text(left_ms: int) -> str:
 def _cells(figures: VersionFigures) -> list[str]:
     is_known = figures.requests and (figures.errors or figures.sources != ("tcp",))
     errors = f"{figures.errors / figures.requests:.1%}" if is_known else "-"
-    times = ("-" if each is None else f"{each:,g} ms" for each in (figures.p50_ms, figures.p90_ms))
+    times = ("-" if ms is None else f"{ms:,g} ms" for ms in (figures.p50_ms, figures.p90_ms))
     sources = sources_text(figures.sources, figures.unaccounted) or "-"
     return [f"{figures.requests:,}", errors, *times, sources]
 

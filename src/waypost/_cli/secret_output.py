@@ -39,6 +39,7 @@ def require_writable(
         return None
     if file.exists() and not file.is_file():
         raise click.BadParameter(f"{file} is not a regular file. Omit the option to print.")
+
     try:
         tempfile.TemporaryFile(dir=file.parent).close()
     except OSError as error:
@@ -54,11 +55,13 @@ def deliver(line: str, file: Path | None, as_json: object = None) -> None:
     """
     if is_json_chosen():
         line = msgspec.json.encode(as_json).decode()
+
     if file is not None:
         from waypost._server.pki.private_files import replace_private
 
         replace_private(file, f"{line}\n".encode())
         return
+
     echo(line)
     with contextlib.suppress(OSError):  # A replacement of stdout may have no descriptor.
         if _is_exposed(os.fstat(sys.stdout.fileno())):

@@ -63,6 +63,7 @@ def secure(enforce: bool, back: bool, anyway: bool, server: str) -> int | None:
 
 async def _secure(server: str, request: AccessRequest) -> int:
     state = await request_access(server, request)
+
     if output.is_for_people():
         echo(f"The authentication mode is {MODES[state.mode]}.")
         if state.sent_to:

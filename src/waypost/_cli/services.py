@@ -30,38 +30,48 @@ async def services(registry: "waypost.Registry", site: str) -> None:
     """
     listed = await registry.services(site)
     healths = [] if site else await _states(registry)
-    minimums = {e.service: e.min_instances for e in healths if e.min_instances is not None}
-    missing = {each.service for each in healths if each.state == "down" and not each.instances}
+    minimums = {
+        health.service: health.min_instances
+        for health in healths
+        if health.min_instances is not None
+    }
+    missing = {
+        health.service for health in healths if health.state == "down" and not health.instances
+    }
     by_name = {name: ServiceSummary(name, 0, 0, 0) for name in (*minimums, *missing)}
-    by_name |= {each.service: each for each in in_namespace(registry, listed.services)}
+    by_name |= {summary.service: summary for summary in in_namespace(registry, listed.services)}
     summaries = [by_name[name] for name in sorted(by_name)]
-    states: dict[str, ServiceState] = {each.service: each.state for each in healths}
-    by_service = {each.service: each for each in healths}
+    states: dict[str, ServiceState] = {health.service: health.state for health in healths}
+    by_service = {health.service: health for health in healths}
+
     traffic = {} if site else await _traffic(registry)
     age_ms = round(listed.age * 1000)
     note = output.freshness_text(listed.revision, age_ms, listed.source)
+
     views = [
         {
-            "service": each.shown_service,
-            "instances": each.instances,
-            "pickable": each.pickable,
-            "revision": each.revision,
-            "state": states.get(each.service),
-            "min_instances": minimums.get(each.service),
-            "since_ms": each.since_ms,
-            "traffic": traffic.get(each.service),
+            "service": summary.shown_service,
+            "instances": summary.instances,
+            "pickable": summary.pickable,
+            "revision": summary.revision,
+            "state": states.get(summary.service),
+            "min_instances": minimums.get(summary.service),
+            "since_ms": summary.since_ms,
+            "traffic": traffic.get(summary.service),
         }
-        for each in summaries
+        for summary in summaries
     ]
+
     rows = (
         (
-            each.shown_service,
-            output.state_text(states[each.service]) if each.service in states else "-",
-            _usable_text(each, by_service.get(each.service)),
-            *_traffic_cells(traffic.get(each.service)),
+            summary.shown_service,
+            output.state_text(states[summary.service]) if summary.service in states else "-",
+            _usable_text(summary, by_service.get(summary.service)),
+            *_traffic_cells(traffic.get(summary.service)),
         )
-        for each in summaries
+        for summary in summaries
     )
+
     notes = namespace_notes(registry)
     output.print_list(
         {"revision": listed.revision, "age_ms": age_ms, "source": listed.source, "services": views},
@@ -72,6 +82,7 @@ async def services(registry: "waypost.Registry", site: str) -> None:
         *notes,
         if_empty=" ".join((f"No services are registered yet ({note}).", *notes)),
     )
+
     for health in healths:
         is_undeclared = health.service in missing and health.service not in minimums
         if is_undeclared or (health.pickable and (health.cause or health.faulty)):
@@ -125,9 +136,9 @@ def _traffic_notes(
         return [f"To see the states and the traffic, connect to a node at site {site}."]
     # The columns omit open attempts, so a service that hangs would seem to have no errors.
     hangs = [
-        f"{each.shown_service} has {output.count_text(figures.overdue, 'overdue call')}."
-        for each in summaries
-        if (figures := traffic.get(each.service)) and figures.hang_level
+        f"{summary.shown_service} has {output.count_text(figures.overdue, 'overdue call')}."
+        for summary in summaries
+        if (figures := traffic.get(summary.service)) and figures.hang_level
     ]
     return [*hangs, "The traffic covers the last 30 s. A dash means not measured."]
 
@@ -141,8 +152,8 @@ async def checks(registry: "waypost.Registry", name: str) -> None:
     \b
     Exit codes: 0 success, 3 registry unavailable.
     """
-    found = await registry.checks(name)
-    views = list(map(output.check_view, found.checks))
+    listed = await registry.checks(name)
+    views = list(map(output.check_view, listed.checks))
     rows = (
         (
             state.id or f"node {state.node}",
@@ -150,13 +161,14 @@ async def checks(registry: "waypost.Registry", name: str) -> None:
             output.status_text(state.status),
             output.check_output(state),
         )
-        for state in found.checks
+        for state in listed.checks
     )
+
     output.print_list(
-        {"service": name, "revision": found.revision, "count": found.count, "checks": views},
+        {"service": name, "revision": listed.revision, "count": listed.count, "checks": views},
         ("INSTANCE", "CHECK", "STATUS", "LAST OUTPUT"),
         rows,
-        f"revision {found.revision}, {len(views)} of {output.count_text(found.count, 'check')}",
+        f"revision {listed.revision}, {len(views)} of {output.count_text(listed.count, 'check')}",
         if_empty=f"{name!r} has no health checks. Add one with 'waypost register --check', or "
         "check the name with 'waypost list services'.",
     )

@@ -54,17 +54,19 @@ def save(file: Path, server: str, stale: bool) -> int:
         raise click.UsageError(
             f"{file} is not a regular file. Save the snapshot to a regular file, then copy it."
         )
+
     consistency: Consistency = "default" if stale else "linearizable"
     chunks = read_backup(server, consistency)
     part = file.with_name(f".{file.name}.part")
+
     try:
         part.unlink(missing_ok=True)
         part.touch(mode=0o600)
         asyncio.run(_write(part, chunks))
-        found, contents = inspect_snapshot(part)
-        if found.damage or contents is None:
+        saved, contents = inspect_snapshot(part)
+        if saved.damage or contents is None:
             raise CorruptData(
-                f"The downloaded snapshot is corrupt. {sentence(found.damage)} Try again."
+                f"The downloaded snapshot is corrupt. {sentence(saved.damage)} Try again."
             )
         part.replace(file)
         sync_to_disk(file.absolute().parent)
@@ -76,9 +78,10 @@ def save(file: Path, server: str, stale: bool) -> int:
     finally:
         with contextlib.suppress(OSError):
             part.unlink(missing_ok=True)
+
     output.print_result(
-        {"file": str(file), "bytes": found.bytes, "contents": contents},
-        f"Saved {file} ({output.size_text(found.bytes)}) with {_contents_text(contents)}.",
+        {"file": str(file), "bytes": saved.bytes, "contents": contents},
+        f"Saved {file} ({output.size_text(saved.bytes)}) with {_contents_text(contents)}.",
     )
     return exits.OK
 
@@ -112,14 +115,15 @@ def inspect(path: Path) -> int:
         else:
             output.print_json(directory)
         damaged = bool(directory.unreadable or directory.is_suspect or directory.contents is None)
-        damaged = damaged or any(each.damage for each in directory.snapshots)
+        damaged = damaged or any(file.damage for file in directory.snapshots)
         return exits.DAMAGED if damaged or directory.failed_entry else exits.OK
-    found, contents = inspect_snapshot(path)
+
+    saved, contents = inspect_snapshot(path)
     if output.is_for_people():
-        output.print_table(("", str(path)), _snapshot_rows(found, contents))
+        output.print_table(("", str(path)), _snapshot_rows(saved, contents))
     else:
-        output.print_json({"snapshot": found, "contents": contents})
-    return exits.DAMAGED if found.damage else exits.OK
+        output.print_json({"snapshot": saved, "contents": contents})
+    return exits.DAMAGED if saved.damage else exits.OK
 
 
 @snapshot.command()
@@ -166,6 +170,7 @@ def restore(
 
     secret = read_cluster_secret(secret_file).text if secret_file else ""
     restored = restore_into(file, data_dir, name=name, secret=secret, revoke_all=revoke_all)
+
     if restored.has_new_secret:
         warn(
             "The restored registry has a new cluster secret, so existing connection strings no "
@@ -176,9 +181,11 @@ def restore(
             f"The cluster had a different secret than {secret_file} when the snapshot was saved. "
             "Unless you have rotated the secret since then, restore again with the current one."
         )
+
     if not output.is_for_people():
         output.print_json(restored)
         return exits.OK
+
     named = "" if name == "local" else f" --name {name}"
     echo(
         f"Restored {_contents_text(restored.contents)} to {data_dir}.",
@@ -208,11 +215,12 @@ def _print_directory(found: "DirectoryContents") -> None:
         ("last ballot", found.last_ballot),
         ("log files", f"{found.segments}, {output.size_text(found.log_bytes)}"),
         *(
-            (each.file, each.damage or f"index {each.index}, {output.size_text(each.bytes)}")
-            for each in found.snapshots
+            (file.file, file.damage or f"index {file.index}, {output.size_text(file.bytes)}")
+            for file in found.snapshots
         ),
         *_contents_rows("contents", found.contents),
     ]
+
     if found.whole is not None:
         rows += _contents_rows("including uncommitted entries", found.whole)
     if found.unreadable:
@@ -220,6 +228,7 @@ def _print_directory(found: "DirectoryContents") -> None:
         rows.append(("unreadable entries", f"{len(found.unreadable)}, {span}"))
     if found.is_suspect:
         rows.append(("warning", "Acknowledged writes or votes may be missing."))
+
     notes = list(found.damage)
     if found.in_use_by:
         notes.append(

@@ -75,6 +75,7 @@ async def split(
         raise click.UsageError("A version has two shares. Name each version once.")
     if re.search(r"=[0-9.]+%?$", name) and not remove:
         raise click.UsageError(f"{name!r} is not a service name. Give NAME before the shares.")
+
     if shares:
         await registry.split(name, dict(shares))
     elif remove:
@@ -88,7 +89,7 @@ async def list_splits(registry: "waypost.Registry") -> None:
     """List the splits of all services."""
     listed = await registry.splits()
     listed = msgspec.structs.replace(listed, splits=in_namespace(registry, listed.splits))
-    rows = ((each.service, shares_text(each.shares)) for each in listed.splits)
+    rows = ((stored.service, shares_text(stored.shares)) for stored in listed.splits)
     output.print_list(listed, ("SERVICE", "SHARES"), rows, if_empty="There are no splits.")
     if listed.has_more:
         warn("The list was too long and is incomplete. Show the split of one service.")
@@ -99,6 +100,7 @@ async def _show(registry: "waypost.Registry", name: str) -> None:
     shown = splits[0] if splits else split_of(await core_of(registry).full_name(name), None)
     records = await _records_of(registry, name)
     healthy = _count_healthy(records)
+
     if not output.is_for_people():
         output.print_json(msgspec.structs.asdict(shown) | {"healthy": healthy})
     elif not splits:
@@ -113,10 +115,11 @@ async def _show(registry: "waypost.Registry", name: str) -> None:
             for version in dict.fromkeys([*shown.shares, *sorted(healthy)])
         )
         output.print_table(("VERSION", "SHARE", "HEALTHY INSTANCES"), rows)
+
     if healthy:
         _warn_of_unserved(shown, records)
     else:
-        names = [each.shown_service for each in (await registry.services()).services]
+        names = [summary.shown_service for summary in (await registry.services()).services]
         warn(f"The service {name!r} has no instances.{did_you_mean(name, names)}")
 
 
@@ -139,12 +142,14 @@ def _warn_of_unserved(shown: Split, records: Sequence[Record]) -> None:
     healthy = _count_healthy(records)
     usable = sorted(Offers(rule, records).counts)
     wanted = [version for version, share in shown.shares.items() if share]
+
     for version in wanted:
         if version in usable and not healthy[version]:
             warn(
                 f"Version {version!r} has only suspect instances, which keep its share until "
                 "they are evicted. Check their connection to the registry."
             )
+
     if unserved := [version for version in wanted if version not in usable]:
         effect = f"Calls go to version {_either(usable)}" if usable else "Calls fail"
         warn(

@@ -35,12 +35,14 @@ async def status(registry: "waypost.Registry", details: bool) -> int:
     or reports an error.
     """
     node = await registry.status()
+
     routes = list[FailingRoute]()
     # The problems matter most when a node can serve little else.
     with suppress(WaypostError, TimeoutError):
         async with asyncio.timeout(_ROUTES_S):
             body = await core_of(registry).inspect(Inspect("routes"))
         routes = msgspec.json.decode(body, type=list[FailingRoute])
+
     if output.is_for_people():
         _print_problems(node, routes)
         echo("")
@@ -50,7 +52,8 @@ async def status(registry: "waypost.Registry", details: bool) -> int:
             _print_summary(node)
     else:
         output.print_json(_fields(node) | {"routes": routes})
-    return exits.NOT_AS_WANTED if any(each.is_failure for each in node.problems) else exits.OK
+
+    return exits.NOT_AS_WANTED if any(problem.is_failure for problem in node.problems) else exits.OK
 
 
 def _fields(node: NodeStatus) -> dict[str, object]:
@@ -64,16 +67,24 @@ def _print_problems(node: NodeStatus, routes: list[FailingRoute]) -> None:
     """Print each route beside the first problem of its service, or else after all problems."""
     if not node.problems:
         echo("No problems found.")
+
     for problem in node.problems:
         label = click.style(f"{problem.severity}:", fg=output.problem_color(problem), bold=True)
         click.echo(f"{label} {visible(problem.message)}")
-        echo(*(f"  {output.route_text(e)}" for e in routes if e.service == problem.service))
-        routes = [each for each in routes if each.service != problem.service]
+        echo(
+            *(
+                f"  {output.route_text(route)}"
+                for route in routes
+                if route.service == problem.service
+            )
+        )
+        routes = [route for route in routes if route.service != problem.service]
         if problem.command:
             echo(f"  {problem.command}")
+
     if routes:
         echo("", "Routes that have failed recently:")
-        echo(*(f"  {each.service}: {output.route_text(each)}" for each in routes))
+        echo(*(f"  {route.service}: {output.route_text(route)}" for route in routes))
 
 
 def _print_summary(node: NodeStatus) -> None:
@@ -98,9 +109,10 @@ def _print_details(node: NodeStatus) -> None:
     }
     for key in "unready_reason", "problems", "wall_ms", "has_users_certificate", "sites":
         shown.pop(key, None)
+
     labels = {"uptime_s": "uptime", "age_ms": "data age"}
     rows = [(labels.get(key, key.replace("_", " ")), _text(shown[key])) for key in shown]
-    rows += [(f"site {each.site}", _site_text(each)) for each in node.sites]
+    rows += [(f"site {site.site}", _site_text(site)) for site in node.sites]
     output.print_table(("", shown_server(click.get_current_context().params["server"])), rows)
 
 

@@ -114,6 +114,7 @@ def add(
     is_agent = grants.agent and grants == Grants(agent=grants.agent, namespace=grants.namespace)
     if not (is_agent or grants.lookups):
         grants = msgspec.structs.replace(grants, resolve=("*",))
+
     required = {("sub", glob) for glob in subjects} | set(claims)
     rule = TrustRule(
         name,
@@ -128,6 +129,7 @@ def add(
         token_file=issuer_token_file,
         lowercases_name=lowercase_name,
     )
+
     return run(
         _add(server, rule, replaces=replace, anyway=anyway), f"add the trust rule {name}", server
     )
@@ -156,11 +158,14 @@ async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) ->
         for existing in (await request_access(server, AccessRequest("list", rule.name))).rules:
             if existing.name == rule.name:
                 require_namespace_option(existing.grants)
+
     request = AccessRequest("trust", rule.name, replaces=replaces, anyway=anyway, rule=rule)
     state = await request_access(server, request)
+
     # A namespace that depends on the claims is known only after the login.
     namespace = "" if NAME in rule.grants.namespace else rule.grants.namespace
     text = connection_string_for("jwt:FILE", server, state, namespace)
+
     if output.is_for_people():
         if state.ended != Ended():
             echo(f"The change ended {_ended_text(state.ended)}.")
@@ -173,6 +178,7 @@ async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) ->
             {"event": event, "name": rule.name, "waypost": text, "keys_failure": state.keys_failure}
             | {"ended": msgspec.structs.asdict(state.ended)}
         )
+
     if state.keys_failure:
         warn(
             f"The rule was saved, but the node cannot load its keys ({state.keys_failure}). Repair "
@@ -184,12 +190,19 @@ async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) ->
 async def _list(server: str) -> int:
     rules = (await request_access(server, AccessRequest("list"))).rules
     rows = [
-        [r.name, r.issuer, r.audience, " ".join(map("=".join, r.globs)), grants_text(r.grants)]
-        for r in rules
+        [
+            rule.name,
+            rule.issuer,
+            rule.audience,
+            " ".join(map("=".join, rule.globs)),
+            grants_text(rule.grants),
+        ]
+        for rule in rules
     ]
+
     asdict = msgspec.structs.asdict
     output.print_list(
-        {"rules": [asdict(r) | {"grants": asdict(r.grants)} for r in rules]},
+        {"rules": [asdict(rule) | {"grants": asdict(rule.grants)} for rule in rules]},
         ("NAME", "ISSUER", "AUDIENCE", "CLAIMS", "PERMISSIONS"),
         rows,
         if_empty="There are no trust rules.",

@@ -84,8 +84,10 @@ class RegistryHttp:
                     f"Node {status.node} does not serve HTTPS. Restart it with --https-port."
                 )
             return address.host, status.http_port, None
+
         if status.has_users_certificate:
             return address.host, status.https_port, ssl.create_default_context()
+
         tls = ssl.create_default_context(cadata=(await read_certificate(self._server)).decode())
         # Skip the host name check. This CA issues certificates only to the registry's own nodes,
         # and it does not matter which of them responds.
@@ -112,6 +114,7 @@ class RegistryHttp:
         headers = {"Connection": "close", "X-Waypost-Console": "proxy"}
         if self._token and (tls is not None or is_loopback(host)):
             headers["Authorization"] = f"Bearer {self._token}"
+
         connection = http.client.HTTPConnection(host, port, timeout=_TIMEOUT_S)
         if tls is not None:
             connection = http.client.HTTPSConnection(host, port, timeout=_TIMEOUT_S, context=tls)
@@ -143,15 +146,15 @@ class PageServer(ThreadingHTTPServer):
 class _PageRequest(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         page = cast("PageServer", self.server)
-        shown = self.headers.get(KEY_HEADER, "")
+        sent_key = self.headers.get(KEY_HEADER, "")
         if self.headers.get("Host") != page.host:
             self._respond(403, detail=f"The Host header must be {page.host}.")
-        elif self.path == "/key" and (key := page.key_by_code.pop(shown, "")):
+        elif self.path == "/key" and (key := page.key_by_code.pop(sent_key, "")):
             self._respond(200, key=key)
         elif self.command == "GET" and _FILES.fullmatch(self.path):
             # Serve static files without checking the key, because they contain no registry data.
             self._pass_on(page)
-        elif not secrets.compare_digest(shown.encode(), page.key.encode()):
+        elif not secrets.compare_digest(sent_key.encode(), page.key.encode()):
             self._respond(401, detail="This link is for another browser. Run 'waypost ui' again.")
         elif self.command == "POST" and self.path in page.actions:
             page.actions[self.path]()
@@ -171,6 +174,7 @@ class _PageRequest(BaseHTTPRequestHandler):
         except (OSError, WaypostError) as error:
             self._respond(502, detail=f"The registry is not responding. {sentence(str(error))}")
             return
+
         with response, contextlib.suppress(OSError, http.client.HTTPException):
             self.send_response(response.status)
             self.send_header("cache-control", "no-store")

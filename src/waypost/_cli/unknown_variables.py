@@ -21,7 +21,7 @@ def warn_of_unknown_variables(prefix: str, known: Collection[str]) -> None:
 
 def warn_of_misspelled_variables() -> None:
     """Warn about each near match of a client's variable. Kubernetes uses the same prefix."""
-    known = [each.removeprefix(_PREFIX) for each in VARIABLES]
+    known = [variable.removeprefix(_PREFIX) for variable in VARIABLES]
     for name in _unknown(_PREFIX, VARIABLES):
         from difflib import get_close_matches
 

@@ -58,8 +58,8 @@ async def _watch(server: str, namespace: str | None, service: str) -> int:
             done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
             return done.pop().result()
         finally:
-            for each in running:
-                each.cancel()
+            for task in running:
+                task.cancel()
             await asyncio.wait(running)
 
 
@@ -67,11 +67,16 @@ async def _follow(registry: "waypost.Registry", service: str) -> int:
     """Print the initial state and all later changes until the watch ends."""
 
     def shown(changes: list[WatchEvent]) -> list[WatchEvent]:
-        return [c for c in changes if service or is_listed(registry, c.record.instance.service)]
+        return [
+            change
+            for change in changes
+            if service or is_listed(registry, change.record.instance.service)
+        ]
 
     async with registry.watch(service or None) as watch:
         await watch.ready()
         log_events()
+
         taking = asyncio.ensure_future(watch.take())
         # Yield to the event loop once, so that take() can start. If the service has instances,
         # take() returns them immediately. Otherwise, it stays pending.
@@ -81,6 +86,7 @@ async def _follow(registry: "waypost.Registry", service: str) -> int:
             initial = shown(taking.result())
             taking = asyncio.ensure_future(watch.take())
         _print_snapshot(service, watch, initial)
+
         while taken := await taking:
             for change in shown(taken):
                 _print_change(change)
@@ -119,13 +125,13 @@ def _print_snapshot(service: str, watch: "waypost.Watch", events: list[WatchEven
                 "service": service,
                 "revision": watch.revision,
                 "source": watch.source,
-                "instances": [instance_view(each.record, each.role) for each in events],
+                "instances": [instance_view(event.record, event.role) for event in events],
             }
         )
     elif events:
         note = output.freshness_text(watch.revision, round(watch.age * 1000), str(watch.source))
-        roles: dict[tuple[str, str], waypost.Role] = {_key(each): each.role for each in events}
-        output.print_instances((each.record for each in events), note, roles)
+        roles: dict[tuple[str, str], waypost.Role] = {_key(event): event.role for event in events}
+        output.print_instances((event.record for event in events), note, roles)
     else:
         click.secho("No instances are registered yet. Waiting for changes.", dim=True)
 
@@ -143,6 +149,7 @@ def _print_change(change: WatchEvent) -> None:
             }
         )
         return
+
     why = record.why if change.kind == "down" else output.reason_text(instance_view(record))
     output.print_line(
         output.styled(time.strftime("%H:%M:%S"), "dim"),

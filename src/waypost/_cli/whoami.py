@@ -30,31 +30,35 @@ async def whoami(registry: "waypost.Registry") -> int:
     """
     core = core_of(registry)
     server = click.get_current_context().params["server"]
-    found = None
+
+    caller = None
     error = None
     try:
-        found = msgspec.json.decode(await core.inspect(Inspect("whoami")), type=Whoami)
+        caller = msgspec.json.decode(await core.inspect(Inspect("whoami")), type=Whoami)
     except Unavailable as refusal:
         error = refusal
+
     namespace = core.namespace
     is_known = namespace.is_certain("name") or namespace.name not in ("", UNKNOWN)
     facts: dict[str, Any] = {
-        "identity": found and found.identity,
-        "login": "operator" if found and found.identity == OPERATOR else _login_of(server),
-        "trust_rule": found and rule_name_of(found.identity),
-        "holder": (found and found.holder) or None,
-        "mode": found and found.mode,
-        "grants": found and msgspec.structs.asdict(found.grants),
-        "expires_in_ms": (found and found.token_left_ms) or None,
+        "identity": caller and caller.identity,
+        "login": "operator" if caller and caller.identity == OPERATOR else _login_of(server),
+        "trust_rule": caller and rule_name_of(caller.identity),
+        "holder": (caller and caller.holder) or None,
+        "mode": caller and caller.mode,
+        "grants": caller and msgspec.structs.asdict(caller.grants),
+        "expires_in_ms": (caller and caller.token_left_ms) or None,
         "namespace": namespace.name if is_known else None,
         "namespace_source": namespace.source,
         "registry": shown_server(server),
         "error": error and {"code": error.code, "message": error.message},
     }
+
     if output.is_for_people():
-        output.print_table(("", facts["registry"]), _rows(facts, found))
+        output.print_table(("", facts["registry"]), _rows(facts, caller))
     else:
         output.print_json(facts)
+
     if error is not None:
         raise error
     return exits.OK
@@ -74,6 +78,7 @@ def _rows(facts: dict[str, Any], found: Whoami | None) -> list[tuple[str, str]]:
         "token": "a token",
         "none": "no token",
     }
+
     rows = [("identity", "unknown" if found is None else found.identity or "anonymous")]
     rows.append(("login", logins[facts["login"]]))
     if found is not None:
@@ -85,6 +90,7 @@ def _rows(facts: dict[str, Any], found: Whoami | None) -> list[tuple[str, str]]:
         rows.append(("permissions", permissions))
         if facts["login"] in ("token", "jwt"):
             rows.append(("token expires", output.expiry_text(found.token_left_ms or -1)))
+
     namespace = facts["namespace"]
     source = facts["namespace_source"]
     shown = "unknown" if namespace is None else namespace or "none"

@@ -35,6 +35,7 @@ def demo(context: click.Context) -> int:
     """
     if context.invoked_subcommand is not None:
         return exits.OK
+
     from waypost._cli.demo.scenario import run_scenario
 
     return run_demo(run_scenario)
@@ -82,12 +83,15 @@ def run_demo(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable
     # Silence the client library's warnings, because the demo prints its own messages about
     # disconnects and other failures.
     logging.getLogger("waypost").addHandler(logging.NullHandler())
+
     # All traffic is local, and third-party clients would send even that through a proxy.
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
         del os.environ[name]
+
     # The demo has its own registry, in which every API must find the services under the same names.
     for name in "WAYPOST_OVERRIDE", "WAYPOST_REGISTER", "WAYPOST_NAMESPACE":
         os.environ.pop(name, None)
+
     screen = DemoScreen()
 
     async def play() -> None:
@@ -109,4 +113,5 @@ def run_demo(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable
             return exits.INTERRUPTED
         finally:
             processes.end()
+
     return exits.NOT_AS_WANTED if screen.broken else exits.OK

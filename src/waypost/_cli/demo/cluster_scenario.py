@@ -66,6 +66,7 @@ async def run_cluster_scenario(
     addresses = [f"127.0.0.1:{port}" for port in free_ports(4)]
     scenario = _ClusterScenario(screen, processes, dict(zip("abcd", addresses, strict=True)))
     await scenario.begin()
+
     server = ",".join(addresses[:3])
     async with (
         waypost.connect(server, cache_dir=Path(directory) / "cache") as registry,
@@ -73,6 +74,7 @@ async def run_cluster_scenario(
         waypost.connect(server, cache_dir=None) as watching,
     ):
         await scenario.go_on(registry, LedgerWriter(writing), LedgerWatcher(watching))
+
     screen.end(time.monotonic() - began, NEXT)
 
 
@@ -107,6 +109,7 @@ class _ClusterScenario:
         self._registry = registry
         self._writer = writer
         self._watcher = watcher
+
         server = ",".join(self._addresses[name] for name in "abc")
         providers = [f"hello-{number}" for number in (1, 2)]
         await asyncio.gather(
@@ -117,8 +120,10 @@ class _ClusterScenario:
                 for name in providers
             )
         )
+
         service = registry.service(SERVICE, "round_robin")
         self._traffic = Traffic(service)
+
         try:
             async with self._traffic.running(self._screen.show(self._traffic, self._writes)):
                 await self._share()
@@ -134,9 +139,11 @@ class _ClusterScenario:
     async def _share(self) -> None:
         await until(lambda: len(self._traffic.shares_since(0)) == 2, "calls to both providers")
         await until(lambda: self._writer.rate(WINDOW_S) > 0, "acknowledged writes")
+
         began = time.monotonic()
         await asyncio.sleep(WATCHED_S)
         shares = self._traffic.shares_since(began)
+
         self._screen.check(
             "One consumer calls two providers while the cluster commits "
             f"{self._writer.rate(WINDOW_S):.0f} writes/s, each stored on at least two nodes",
@@ -151,24 +158,27 @@ class _ClusterScenario:
         victim = self._members[before.leader]
         pid = victim.process.pid
         screen.act(f"2. Kill the leader, node {before.leader}, under load (kill -9 {pid})")
+
         killed = time.monotonic()
         self._processes.kill(victim)
         state = await self._until_led(but=before.leader)
         await until(lambda: writer.has_response_since(killed + LOOK_S), "an acknowledged write")
         await asyncio.sleep(WATCHED_S)
         gap_s = writer.longest_gap_s(killed)
+
         screen.check(
             f"Node {state.leader} is the new leader, and writes paused for {gap_s * 1000:.0f} ms",
             gap_s < GAP_S_MAX and state.leader != before.leader,
         )
         screen.measured("Write pause after killing the leader", f"{gap_s * 1000:.0f} ms")
         await self._check_nothing_lost(killed)
+
         began = time.monotonic()
         await self._start_member(before.leader)
         await self._until_members("abc")
-        shown = ms_since(began)
-        screen.narrate(f"Node {before.leader} restarted and caught up in {shown}")
-        screen.measured("Time for a node to restart and catch up", shown)
+        duration = ms_since(began)
+        screen.narrate(f"Node {before.leader} restarted and caught up in {duration}")
+        screen.measured("Time for a node to restart and catch up", duration)
 
     async def _switch(self, engine: str) -> None:
         screen = self._screen
@@ -176,12 +186,15 @@ class _ClusterScenario:
         before = await self._until_led(but="")
         number = {"paxos": 3, "raft": 4}[engine]
         screen.act(f"{number}. Switch the running cluster from {before.engine} to {engine}")
+
         began = time.monotonic()
         state = await request_cluster(self._server, ClusterRequest("switch", engine=engine))
         done = time.monotonic()
         screen.narrate(f"The switch completed in {(done - began) * 1000:.0f} ms")
+
         await asyncio.sleep(WATCHED_S)
         gap_s = writer.longest_gap_s(began)
+
         screen.check(
             f"Epoch {state.epoch} ({state.engine}) replaced epoch {before.epoch} "
             f"({before.engine}), and node {state.leader} is the leader",
@@ -194,6 +207,7 @@ class _ClusterScenario:
         screen.measured(
             f"Write pause when switching from {before.engine} to {engine}", f"{gap_s * 1000:.0f} ms"
         )
+
         await self._check_nothing_lost(began)
 
     async def _replace_a_lost_disk(self) -> None:
@@ -202,6 +216,7 @@ class _ClusterScenario:
         before = await self._until_led(but="")
         lost = next(name for name in sorted(self._members) if name != before.leader)
         screen.act(f"5. Kill node {lost}, delete its data, and replace it with node d")
+
         began = time.monotonic()
         processes.kill(self._members.pop(lost))
         processes.wipe(lost)
@@ -209,15 +224,18 @@ class _ClusterScenario:
         screen.narrate(
             f"Node d (pid {self._members['d'].process.pid}) joined as a non-voting learner"
         )
+
         await self._replace(lost, "d")
         state = await self._until_members("".join(sorted(self._members)))
-        shown = ms_since(began)
+        duration = ms_since(began)
         self._show(state)
+
         screen.check(
-            f"The members are {', '.join(sorted(self._members))}, and the replacement took {shown}",
+            f"The members are {', '.join(sorted(self._members))}, and the replacement took {duration}",
             state.epoch == before.epoch + 1,
         )
-        screen.measured("Time to replace a lost node", shown)
+        screen.measured("Time to replace a lost node", duration)
+
         await asyncio.sleep(WATCHED_S / 2)
         await self._check_nothing_lost(began)
 
@@ -226,22 +244,26 @@ class _ClusterScenario:
         writer = self._writer
         watcher = self._watcher
         screen.act("6. Verify all writes")
+
         await writer.stop()
         acknowledged = writer.acknowledged
         await until(lambda: watcher.has_seen(acknowledged), "the watcher to receive all writes")
-        held = [await self._held_at(name) for name in sorted(self._members)]
-        lost = [name for name in acknowledged if not all(name in each for each in held)]
+
+        ids_by_node = [await self._held_at(name) for name in sorted(self._members)]
+        lost = [name for name in acknowledged if not all(name in ids for ids in ids_by_node)]
         screen.check(
             f"All {len(acknowledged)} acknowledged writes are readable on each of the three nodes",
             not lost,
             f"{len(lost)} missing",
         )
+
         violations = watcher.violations(acknowledged)
         screen.check(
             "A watcher received every write exactly once and in order",
             not violations,
             violations,
         )
+
         counts = f"{len(acknowledged)}, {len(writer.failed)}, {len(lost)}"
         screen.measured("Writes acknowledged, failed, lost", counts)
 
@@ -251,6 +273,7 @@ class _ClusterScenario:
         acknowledged = set(self._writer.acknowledged)
         result = await self._registry.resolve(LEDGER, health="any", consistency="linearizable")
         lost = acknowledged - {record.instance.id for record in result.records}
+
         self._screen.check(
             f"All {len(acknowledged)} acknowledged writes are present, and no write failed",
             not lost and not self._writer.failed,
@@ -306,21 +329,21 @@ class _ClusterScenario:
 
         async def look() -> ClusterState | None:
             state = await self._until_led(but="")
-            voting = [each for each in state.members if each.votes]
-            is_so = (
+            voting = [member for member in state.members if member.votes]
+            is_settled = (
                 state.released
-                and [each.name for each in voting] == list(names)
-                and all(each.role != "away" for each in voting)
-                and all(state.commit - each.held <= LAG_MAX for each in voting)
+                and [member.name for member in voting] == list(names)
+                and all(member.role != "away" for member in voting)
+                and all(state.commit - member.held <= LAG_MAX for member in voting)
             )
-            return state if is_so else None
+            return state if is_settled else None
 
         return await until_given(look, f"{', '.join(names)} to become the members")
 
     def _show(self, state: ClusterState) -> None:
-        for each in state.members:
-            pid = self._members[each.name].process.pid
-            self._screen.narrate(f"Node {each.name} (pid {pid}) is listening on {each.address}")
+        for member in state.members:
+            pid = self._members[member.name].process.pid
+            self._screen.narrate(f"Node {member.name} (pid {pid}) is listening on {member.address}")
         self._screen.narrate(
             f"Node {state.leader} is the leader ({state.engine}, epoch {state.epoch})"
         )

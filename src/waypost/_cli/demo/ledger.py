@@ -116,6 +116,7 @@ def find_violations(changes: Sequence[tuple[int, str]], acknowledged: Collection
     repeated = sum(count > 1 for count in counts.values())
     missing = sum(id not in counts for id in acknowledged)
     revisions = [revision for revision, _ in changes]
+
     violations = {
         f"{repeated} repeated": repeated,
         f"{missing} missing": missing,

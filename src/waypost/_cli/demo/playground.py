@@ -44,12 +44,14 @@ services that it calls.
 async def run_playground(screen: DemoScreen, processes: DemoProcesses, _directory: str) -> None:
     addresses = {name: f"127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
     server = ",".join(addresses.values())
-    line = ",".join(map("=".join, addresses.items()))
+    members = ",".join(map("=".join, addresses.items()))
     nodes: dict[str, DemoProcess] = {}
 
     async def start(name: str) -> None:
         port = str(split_host_port(addresses[name])[1])
-        nodes[name] = await processes.start_registry("--port", port, "--cluster", line, name=name)
+        nodes[name] = await processes.start_registry(
+            "--port", port, "--cluster", members, name=name
+        )
 
     async def kill(count: int) -> None:
         if len(nodes) == len(addresses):
@@ -67,21 +69,25 @@ async def run_playground(screen: DemoScreen, processes: DemoProcesses, _director
     await asyncio.gather(*map(start, addresses))
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
         registry = await stack.enter_async_context(waypost.connect(server, cache_dir=None))
-        for service, (speeds, _) in SHOP.items():
-            for number, ms in enumerate(speeds, 1):
-                tasks.create_task(_instance(server, service, number, ms))
+        for service, (latencies_ms, _) in SHOP.items():
+            for number, latency_ms in enumerate(latencies_ms, 1):
+                tasks.create_task(_instance(server, service, number, latency_ms))
+
         page = stack.enter_context(PageServer(0, await asyncio.to_thread(RegistryHttp, server)))
         # The demo registry requires no authentication, so this key does not need to be secret.
         # Requiring a key still blocks cross-site requests, because other websites cannot set the
         # custom header that carries the key.
         page.key = "open"
+
         submit = partial(asyncio.run_coroutine_threadsafe, loop=asyncio.get_running_loop())
         page.actions = {
             "/demo/kill-leader": lambda: submit(kill(1)),
             "/demo/kill-majority": lambda: submit(kill(2)),
         }
+
         threading.Thread(target=page.serve_forever, daemon=True).start()
         stack.callback(page.shutdown)
+
         screen.narrate(f"The console is at http://{page.host}/")
         screen.narrate(f"For a terminal view, run: waypost list services --server {addresses['a']}")
         screen.narrate("Press Ctrl-C to stop.")
@@ -107,6 +113,7 @@ async def _instance(server: str, service: str, number: int, ms: int) -> None:
             meta={"team": "shop"},
             checks=[waypost.Check(http="/health")],
         )
+
         transport = waypost.httpx2.AsyncTransport(
             waypost.Balancer(registry, services=SHOP), verify=False
         )

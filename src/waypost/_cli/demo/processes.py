@@ -79,12 +79,14 @@ class DemoProcesses:
         """Stop a provider gracefully by closing its standard input, and return its exit code."""
         assert process.process.stdin is not None
         process.process.stdin.close()
+
         try:
             code = await asyncio.to_thread(process.process.wait, END_S_MAX)
         except subprocess.TimeoutExpired:
             raise DemoFailure(
                 f"Process {process.name} did not exit within {END_S_MAX:g} s."
             ) from None
+
         self._forget(process)
         return code
 
@@ -112,12 +114,14 @@ class DemoProcesses:
                 # Keep the child's files in the demo directory, which is deleted on exit.
                 env=os.environ | dict.fromkeys(("TMPDIR", "XDG_CACHE_HOME"), str(self._directory)),
             )
+
         started = self._running[name] = DemoProcess(name, process)
         try:
             async with asyncio.timeout(READY_S_MAX):
                 line = await _first_line(process)
         except TimeoutError:
             raise DemoFailure(f"Process {name} was not ready within {READY_S_MAX:g} s.") from None
+
         if not line:
             raise DemoFailure(f"Process {name} exited before it was ready.")
         started.ready = json.loads(line)
@@ -155,8 +159,8 @@ async def until_given(
 ) -> _T:
     """Poll ``look`` and return its first truthy result. Raise ``DemoFailure`` on timeout."""
     deadline = time.monotonic() + WAIT_S_MAX
-    while not (found := await look()):
+    while not (result := await look()):
         if time.monotonic() > deadline:
             raise DemoFailure(f"Timed out after {WAIT_S_MAX:g} s waiting for {what}.")
         await asyncio.sleep(every_s)
-    return found
+    return result

@@ -48,6 +48,7 @@ def main(address: str, service: str, name: str, ttl_s: str, version: str = "") -
     """Start the provider's server, register it, and run until standard input closes."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C.
     port = serve_http(name.encode(), (200, 200, 500) if version == FAULTY else (200,))
+
     began = time.monotonic()
     with (
         waypost.connect(address, cache_dir=None) as registry,

@@ -100,6 +100,7 @@ class _Scenario:
         self._registry_process = await self._processes.start_registry("--port", str(self._port))
         self.server = self._registry_process.ready["native"]
         ready = ms_since(began)
+
         screen.narrate(
             f"The registry (pid {self._registry_process.process.pid}) started on {self.server} in "
             f"{ready} and stores its data on disk"
@@ -110,6 +111,7 @@ class _Scenario:
         """Start the providers and the traffic, then run the remaining steps."""
         self._registry = registry
         await asyncio.gather(*(self._add_provider(f"hello-{n}") for n in (1, 2)))
+
         self._service = registry.service(SERVICE, POLICY)
         self._traffic = Traffic(self._service)
         async with self._traffic.running(self._screen.show(self._traffic)):
@@ -137,29 +139,35 @@ class _Scenario:
         traffic = self._traffic
         victim, other = self._providers
         screen.act(f"2. Kill the provider {victim.name} (kill -9 {victim.process.pid})")
+
         killed = time.monotonic()
         processes.kill(victim)
         await until(lambda: victim.name not in self._usable(), "the consumer to detect the failure")
         noticed = time.monotonic()
-        shown = f"{(noticed - killed) * 1000:.0f} ms"
+
+        duration = f"{(noticed - killed) * 1000:.0f} ms"
         screen.check(
-            f"The consumer stopped calling {victim.name} after {shown}",
+            f"The consumer stopped calling {victim.name} after {duration}",
             noticed - killed < NOTICED_S_MAX,
         )
-        screen.measured("Time until the consumer dropped the killed provider", shown)
+        screen.measured("Time until the consumer dropped the killed provider", duration)
+
         await asyncio.sleep(WATCHED_S)
         meanwhile = traffic.during(killed, noticed)
         failed = sum(bool(sample.error) for sample in meanwhile)
         screen.narrate(f"{failed} of {len(meanwhile)} calls failed during that time")
         screen.measured("Calls that failed during that time (without retries)", str(failed))
         self._check_no_failure("after that", noticed)
+
         shares = traffic.shares_since(noticed)
         screen.check(f"All traffic now goes to {other.name}", list(shares) == [other.name])
+
         await until(lambda: victim.name not in self._known(), "the provider to be deregistered")
         screen.narrate(
             f"The registry deregistered {victim.name} {s_since(killed)} after the kill (the grace "
             "period is 2 s)"
         )
+
         self._providers = [other]
         began = time.monotonic()
         newcomer = await self._add_provider("hello-3")
@@ -167,10 +175,13 @@ class _Scenario:
             lambda: newcomer.name in traffic.shares_since(began),
             "the first call to the new provider",
         )
-        called = min(s.ended for s in traffic.since(began) if s.instance == newcomer.name)
-        shown = f"{(called - began) * 1000:.0f} ms"
-        screen.narrate(f"{newcomer.name} served its first call {shown} after it was started")
-        screen.measured("Time from starting a provider to its first call", shown)
+
+        called = min(
+            sample.ended for sample in traffic.since(began) if sample.instance == newcomer.name
+        )
+        duration = f"{(called - began) * 1000:.0f} ms"
+        screen.narrate(f"{newcomer.name} served its first call {duration} after it was started")
+        screen.measured("Time from starting a provider to its first call", duration)
 
     async def _kill_the_registry(self) -> None:
         screen = self._screen
@@ -179,9 +190,11 @@ class _Scenario:
         known = await self._instances()
         pid = self._registry_process.process.pid
         screen.act(f"3. Kill the registry (kill -9 {pid})")
+
         killed = time.monotonic()
         self._processes.kill(self._registry_process)
         await until(lambda: self._service.source == "cache", "the consumer to detect the failure")
+
         await asyncio.sleep(WATCHED_S)
         shares = traffic.shares_since(killed)
         # The shares can be uneven, because the new provider may still be in slow start.
@@ -189,74 +202,86 @@ class _Scenario:
             f"Traffic continues using the cached instances: {_shown(shares)}",
             shares.keys() == {provider.name for provider in self._providers},
         )
+
         result = await self._registry.resolve(SERVICE)
         screen.check(
             f"Lookups report their source and age: {result.source}, {result.age:.1f} s old",
             result.source == "cache" and len(result.records) == len(self._providers),
         )
+
         await self._restart_the_registry()
         screen.measured("Registry downtime", s_since(killed))
         self._check_no_failure("while the registry was down", killed)
 
         after = await self._registry.status()
-        found = await self._instances()
+        recovered = await self._instances()
         screen.check(
             f"No data was lost (revision {before.revision} before the kill, {after.revision} now)",
             after.revision >= before.revision and after.cluster == before.cluster,
         )
-        screen.check("Both instances survived without a restart", known == found)
+        screen.check("Both instances survived without a restart", known == recovered)
         screen.measured(
-            "Instances lost when the registry was killed", f"{len(known - found)} of {len(known)}"
+            "Instances lost when the registry was killed",
+            f"{len(known - recovered)} of {len(known)}",
         )
+
         screen.narrate(
             f"Waiting longer than the {LEASE_S:g} s lease, which expires unless a provider has "
             "reconnected"
         )
-        looked = time.monotonic()
+        waiting_since = time.monotonic()
         await asyncio.sleep(LEASE_S + 0.5)
         screen.check(
             "Both providers reconnected automatically and are still registered",
             known == await self._instances() and len(self._usable()) == len(known),
         )
-        self._check_no_failure("after the restart", looked)
+        self._check_no_failure("after the restart", waiting_since)
 
     async def _restart_the_registry(self) -> None:
         screen = self._screen
         began = time.monotonic()
         self._registry_process = await self._processes.start_registry("--port", str(self._port))
         ready = ms_since(began)
+
         screen.narrate(
             f"The registry (pid {self._registry_process.process.pid}) restarted in {ready}"
         )
         screen.measured("Time to restart the registry and recover its data", ready)
+
         began = time.monotonic()
         await until(lambda: self._service.source == "follower", "the consumer's watch to resume")
         await until_given(self._are_all_connected, "all clients to reconnect")
-        shown = ms_since(began)
-        screen.narrate(f"All clients had reconnected {shown} later")
-        screen.measured("Time for all clients to reconnect", shown)
+        duration = ms_since(began)
+        screen.narrate(f"All clients had reconnected {duration} later")
+        screen.measured("Time for all clients to reconnect", duration)
 
     async def _drain_a_provider(self) -> None:
         screen = self._screen
         traffic = self._traffic
         leaving = self._providers[-1]
         screen.act(f"4. Drain and stop the provider {leaving.name}")
+
         began = time.monotonic()
         drained = await self._registry.drain(SERVICE, leaving.name)
-        shown = ms_since(began)
+        duration = ms_since(began)
         screen.check(
             f"{drained.watchers - drained.unseen} of {drained.watchers} watchers confirmed the "
-            f"drain within {shown}",
+            f"drain within {duration}",
             drained.unseen == 0 and drained.watchers > 0,
         )
-        screen.measured("Time until all watchers confirmed the drain", shown)
+        screen.measured("Time until all watchers confirmed the drain", duration)
+
         done = time.monotonic()
         await until(
-            lambda: all(s.ended < time.monotonic() - 0.1 for s in _of(traffic, leaving, began)),
+            lambda: all(
+                sample.ended < time.monotonic() - 0.1 for sample in _of(traffic, leaving, began)
+            ),
             "the calls in flight to finish",
         )
+
         code = await self._processes.dismiss(leaving)
         await until(lambda: leaving.name not in self._known(), "the provider to be deregistered")
+
         await asyncio.sleep(WATCHED_S / 2)
         screen.check(
             f"{leaving.name} received no calls after the drain and exited cleanly",
@@ -268,24 +293,29 @@ class _Scenario:
         screen = self._screen
         traffic = self._traffic
         screen.act(f"5. Roll out version {FAULTY}, which fails every third call")
+
         began = time.monotonic()
         screen.narrate(f"waypost rollout {SERVICE} --to {FAULTY}")
         status = await self._registry.start_rollout(SERVICE, FAULTY)
         faulty = await self._add_provider("hello-4", FAULTY)
+
         with suppress(TimeoutError):
             async with asyncio.timeout(ROLLBACK_S_MAX):
                 await self._registry.wait_for_rollout(status)
         status = await self._registry.rollout(SERVICE)
-        shown = s_since(began)
+        duration = s_since(began)
         ended = time.monotonic()
+
         screen.check(
-            f"The registry rolled it back by itself after {shown}",
+            f"The registry rolled it back by itself after {duration}",
             status.state == "rolled_back",
         )
         screen.narrate(status.why or status.waiting)
-        screen.measured("Time until the faulty version was rolled back", shown)
+        screen.measured("Time until the faulty version was rolled back", duration)
+
         share = len(_of(traffic, faulty, began)) / len(traffic.since(began))
         screen.measured("Calls that reached the faulty version", f"{share:.1%}")
+
         await asyncio.sleep(WATCHED_S / 2)
         screen.check(
             f"All traffic goes to version {VERSION} again", not _of(traffic, faulty, ended)
@@ -295,8 +325,12 @@ class _Scenario:
     async def _call_through_the_proxy(self) -> None:
         screen = self._screen
         screen.act("6. Call through the proxy, as a program in any language does")
+
         survivor = self._providers[0]
-        good = {each.name: each for each in (survivor, await self._add_provider("hello-5"))}
+        good = {
+            provider.name: provider for provider in (survivor, await self._add_provider("hello-5"))
+        }
+
         (port,) = free_ports(1)
         upstream = f"{SERVICE}:{port}"
         url = f"http://127.0.0.1:{port}/"
@@ -304,12 +338,14 @@ class _Scenario:
         await self._processes.start_program(
             "proxy", "waypost", "proxy", upstream, "--server", self.server
         )
+
         reached = await _responders(url)
         screen.check(
             f"{PROXY_CALLS} plain GETs of {url} reached only version {VERSION}: "
             + ", ".join(sorted(set(reached))),
             set(reached) <= good.keys(),
         )
+
         victim = good.pop(max(good, key=reached.count))
         self._processes.kill(victim)
         (other,) = good
@@ -342,9 +378,9 @@ class _Scenario:
         """Read the (id, port, incarnation) of each non-suspect instance from the registry."""
         result = await self._registry.resolve(SERVICE, health="any", consistency="linearizable")
         return {
-            (r.instance.id, r.instance.port, r.instance.incarnation)
-            for r in result.records
-            if not r.suspect
+            (record.instance.id, record.instance.port, record.instance.incarnation)
+            for record in result.records
+            if not record.suspect
         }
 
     async def _are_all_connected(self) -> bool:

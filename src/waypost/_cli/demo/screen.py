@@ -57,6 +57,7 @@ class DemoScreen:
         if holds:
             self._console.print(f"  [green]ok[/]  {text}")
             return
+
         self.broken.append(f"{text} ({why_not})" if why_not else text)
         self._console.print(f"  [bold red]FAILED[/]  {self.broken[-1]}")
 
@@ -83,6 +84,7 @@ class DemoScreen:
             while True:
                 await asyncio.sleep(_LINE_S)
                 self.narrate(f"Traffic: {_format_traffic(traffic)}  {beside()}".rstrip())
+
         with Live(console=self._console, auto_refresh=False, transient=True) as live:
             while True:
                 live.update(_in_bars(traffic, beside()), refresh=True)
@@ -95,13 +97,15 @@ class DemoScreen:
         )
         for what, value in self._measured:
             table.add_row(Text(what), Text(value))
+
         self._console.print()
         self._console.print(table)
         self._console.print()
+
         for text in self.broken:
             self._console.print(f"FAILED: {text}", style="bold red", markup=False)
-        held = self.checks - len(self.broken)
-        self._console.print(f"{held} of {self.checks} checks passed in {seconds:.0f} s.")
+        passed = self.checks - len(self.broken)
+        self._console.print(f"{passed} of {self.checks} checks passed in {seconds:.0f} s.")
         self._console.print(then, markup=False)
 
 
@@ -130,6 +134,7 @@ def _in_bars(traffic: Traffic, beside: str) -> Table:
     for name, share in traffic.shares_since(began).items():
         bar = Text("━" * round(share * _BAR_CELLS), style="green")
         table.add_row(f"  {name}", f"{share:4.0%}", bar)
+
     calls = traffic.since(began)
     failures = traffic.failures_since(began)
     style = "red" if failures else "dim"

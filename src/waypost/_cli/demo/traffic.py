@@ -58,6 +58,7 @@ class Traffic:
         """
         tasks = [asyncio.create_task(self._call_on()) for _ in range(WORKERS)]
         tasks.append(asyncio.create_task(display))
+
         try:
             yield
         finally:
@@ -69,17 +70,17 @@ class Traffic:
 
     def since(self, began: float, until: float = float("inf")) -> list[Sample]:
         """Return the completed calls that started between ``began`` and ``until``, newest first."""
-        found: list[Sample] = []
+        samples: list[Sample] = []
         for sample in reversed(self._samples):
             if sample.ended < began:
                 break
             if began <= sample.began < until:
-                found.append(sample)
-        return found
+                samples.append(sample)
+        return samples
 
     def during(self, began: float, until: float) -> list[Sample]:
         """Return the completed calls that were in flight between ``began`` and ``until``."""
-        return [s for s in self.since(began - CALL_S_MAX, until) if s.ended >= began]
+        return [sample for sample in self.since(began - CALL_S_MAX, until) if sample.ended >= began]
 
     def failures_since(self, began: float) -> list[Sample]:
         """Return the failed calls that started after ``began``, newest first."""
@@ -87,7 +88,7 @@ class Traffic:
 
     def shares_since(self, began: float) -> dict[str, float]:
         """Return each instance's share of the successful calls since ``began``."""
-        completed = Counter(s.instance for s in self.since(began) if not s.error)
+        completed = Counter(sample.instance for sample in self.since(began) if not sample.error)
         total = completed.total()
         return {name: completed[name] / total for name in sorted(completed)}
 
@@ -101,6 +102,7 @@ class Traffic:
     async def _call(self, http: httpx2.AsyncClient) -> Sample:
         began = time.monotonic()
         name = error = ""
+
         try:
             async with self._service.call() as instance:
                 name = instance.id
@@ -110,4 +112,5 @@ class Traffic:
                     error = f"Called {name}, but {response.text} responded."
         except (httpx2.HTTPError, WaypostError) as failure:
             error = f"{type(failure).__name__}: {failure}"
+
         return Sample(began, time.monotonic(), name, error)

@@ -99,6 +99,7 @@ class _Reporter:
                 await reading
                 self._unsent = self._counts.lines["counted"]
             await reading
+
         self._print_summary()
         if self._error is not None:
             raise self._error
@@ -138,6 +139,7 @@ class _Reporter:
         reports = self._counts.take_reports(self._consumer, time.time())
         if not reports:
             return
+
         self._error = None
         while reports:
             try:
@@ -148,7 +150,8 @@ class _Reporter:
                 self._error = error
                 break
             reports.pop()
-        self._unsent += sum(attempt.count for each in reports for attempt in each.attempts)
+
+        self._unsent += sum(attempt.count for report in reports for attempt in report.attempts)
         self._explain_error()
 
     def _explain_error(self) -> None:

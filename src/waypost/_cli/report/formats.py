@@ -86,6 +86,7 @@ class LogParser:
                 line = _decode(text.decode(errors="replace"))
             except (msgspec.DecodeError, RecursionError):
                 raise ValueError("The line is not JSON.") from None
+
         if line.StartUTC is not None:
             ended_s = line.StartUTC.timestamp() + line.Duration / 1e9
             attempts = self._traefik(line)
@@ -94,6 +95,7 @@ class LogParser:
             attempts = _nginx(line)
         else:
             raise ValueError("The line has neither Traefik's 'StartUTC' nor nginx's 'msec'.")
+
         for attempt in attempts:
             _validate(attempt)
         return ended_s, attempts
@@ -104,15 +106,18 @@ class LogParser:
             # Traefik logs only the router if the service has no server.
             service = routers.get(line.RouterName) if line.DownstreamStatus == 503 else None
             return [LoggedAttempt(service, "", 503, None)] if service else []
+
         service, _, provider = line.ServiceName.rpartition("@")
         if provider not in _PROVIDERS:
             return []
         if not line.ServiceAddr or line.OriginStatus is None:
             raise ValueError("Traefik's field 'ServiceAddr' or 'OriginStatus' is missing.")
+
         if len(routers) >= ROUTERS_MAX:
             routers.clear()
         if 0 < len(line.RouterName) <= NAME_CHARS_MAX and len(service) <= NAME_CHARS_MAX:
             routers[line.RouterName] = service
+
         # Traefik logs no origin if either side ends the body early, and no status after an upgrade.
         status = line.OriginStatus or line.DownstreamStatus or _UPGRADED
         is_timed = line.OriginStatus not in (0, _UPGRADED)
@@ -123,10 +128,12 @@ class LogParser:
 def _nginx(line: _Line) -> list[LoggedAttempt]:
     if line.service is None or line.upstream_addr is None or line.upstream_status is None:
         raise ValueError("The field 'service', 'upstream_addr' or 'upstream_status' is missing.")
+
     if line.service in ("", "-"):
         return []
     if line.upstream_addr in ("", "-"):  # DNS had no address, or nginx has responded by itself.
         return [LoggedAttempt(line.service, "", 502, None)] if line.status in ("502", 502) else []
+
     fields = (
         line.upstream_addr,
         line.upstream_status,
@@ -134,10 +141,10 @@ def _nginx(line: _Line) -> list[LoggedAttempt]:
         line.upstream_header_time,
         line.upstream_response_time,
     )
-    groups = (_NGINX_GROUPS.split("" if each is None else str(each)) for each in fields)
+    groups = (_NGINX_GROUPS.split("" if field is None else str(field)) for field in fields)
     attempts: list[LoggedAttempt] = []
     for group in zip_longest(*groups, fillvalue=""):
-        rows = list(zip_longest(*(each.split(", ") for each in group), fillvalue=""))
+        rows = list(zip_longest(*(column.split(", ") for column in group), fillvalue=""))
         for number, (address, *values) in enumerate(rows, 1):
             if not address or address.startswith("unix:"):
                 continue
@@ -156,8 +163,10 @@ def _nginx_result(
     """Return the status and the latency of one of nginx's attempts. "-" marks a missing step."""
     time = header if header not in ("", "-") else total
     seconds = None if time in ("", "-") else max(_number(time, "time"), _NGINX_SECONDS_MIN)
+
     if code in ("", "-"):
         return CANCELED, seconds
+
     status = int(_number(code, "upstream_status"))
     if header == "-" and status in (502, 504):  # nginx has invented the status.
         return CONNECT if connected == "-" else TIMEOUT if status == 504 else RESET, seconds

@@ -31,11 +31,13 @@ class LineReader:
         self._chunks = deque[bytes]()
         self._size = self._dropped = 0
         self._lock = threading.Lock()
+
         if sys.platform == "linux":
             import fcntl
 
             with suppress(OSError):  # The input may be a file.
                 fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, _READ_BYTES)
+
         threading.Thread(target=self._read, name="waypost report", daemon=True).start()
 
     def take(self) -> tuple[list[bytes], int]:
@@ -51,6 +53,7 @@ class LineReader:
     def _read(self) -> None:
         unfinished = bytearray()
         is_too_long = False
+
         with suppress(OSError):  # A terminal reports its end as an error.
             if sys.platform != "win32":
                 os.set_blocking(self._descriptor, True)
@@ -58,16 +61,19 @@ class LineReader:
                 if is_too_long:
                     _, newline, data = data.partition(b"\n")
                     is_too_long = not newline
+
                 lines, newline, rest = data.rpartition(b"\n")
                 if newline:
                     self._put(bytes(unfinished) + lines)
                     unfinished.clear()
                 unfinished += rest
+
                 if len(unfinished) > LINE_BYTES_MAX:
                     unfinished.clear()
                     is_too_long = True
                     with self._lock:
                         self._dropped += 1
+
         self._put(bytes(unfinished))
         self.has_ended = True
 

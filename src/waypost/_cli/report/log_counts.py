@@ -49,10 +49,12 @@ class LogCounts:
         except ValueError as error:
             self.why_bad = str(error)
             return "bad"
+
         if not attempts:
             return "other"
         if abs(now_s - ended_s) > AGE_S_MAX:
             return "old"
+
         self._began_s = min(self._began_s, ended_s)
         for service, address, status, seconds, is_retried in attempts:
             bucket = None if seconds is None else bucket_of(int(seconds * 1e9))
@@ -69,13 +71,16 @@ class LogCounts:
             Attempt(service, status, address, _middle_ms(bucket), count, is_retried)
             for (service, address, status, bucket, is_retried), count in self._attempts.items()
         ]
+
         # The clock may have been set meanwhile.
         period_ms = round(1000 * min(max(now_s - self._began_s, 0), 2 * AGE_S_MAX))
         size = ATTEMPTS_PER_REPORT_MAX
         is_partial = self._is_partial
+
         self._attempts.clear()
         self._began_s = now_s
         self._is_partial = False
+
         return [
             AttemptReport(attempts[start : start + size], period_ms, consumer, "log", is_partial)
             for start in range(0, len(attempts), size)

@@ -37,13 +37,14 @@ def read_join(text: str | None) -> tuple[tuple[str, ...], ConnectionString | Non
     """Parse ``--join`` into the seed addresses and an optional invite."""
     if not text:
         return (), None
-    found = parse_connection_string(text)
-    if found.token and not (found.token.startswith(INVITE_PREFIX) and found.fingerprint):
+    target = parse_connection_string(text)
+    if target.token and not (target.token.startswith(INVITE_PREFIX) and target.fingerprint):
         raise click.UsageError(
             "--join expects node addresses or the complete invite printed by 'waypost cluster "
             "invite'."
         )
-    return tuple(map(str, found.addresses)), found if found.token else None
+
+    return tuple(map(str, target.addresses)), target if target.token else None
 
 
 def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> bool:
@@ -56,12 +57,15 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
     is_private = is_loopback(host) and not options["secured"]
     if options["insecure"] or (is_private and not (data_dir and options["secret_file"])):
         return False
+
     identity = member_identity(data_dir)
     if is_private:
         # An existing registry keeps its mode, because its clients may not have tokens yet.
         return identity is None
+
     if (data_dir and secret_path(data_dir).exists()) or (identity and identity.fingerprint):
         return True
+
     if identity is not None and options["secured"]:
         raise click.UsageError(
             f"The registry in {data_dir} does not require authentication. Start the node with its "
@@ -74,6 +78,7 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
             "secure' first, or add "
             f"--insecure {_INSECURE_EFFECT}."
         )
+
     if options["secret_file"] or is_invited:
         return True
     if not data_dir:
@@ -106,13 +111,17 @@ async def access_hints(server: Server, data_dir: str) -> str:
     native = server.native_address
     where = f" --data-dir {shlex.quote(data_dir)}"
     if not (data_dir and HAS_OPERATOR_SOCKET):
-        way = f" --server {native} --secret-file {secret_path(data_dir) if data_dir else 'FILE'}"
+        connection = (
+            f" --server {native} --secret-file {secret_path(data_dir) if data_dir else 'FILE'}"
+        )
     else:
-        way = "" if native.endswith(f":{NATIVE_PORT}") else where
+        connection = "" if native.endswith(f":{NATIVE_PORT}") else where
+
     lines = [
         "Clients need a token. If your service 'orders' calls 'prices', run on this machine:",
-        f"  waypost allow orders --calls prices{way}",
+        f"  waypost allow orders --calls prices{connection}",
     ]
+
     if invites := await _invites(node):
         lines += [
             "",
@@ -137,12 +146,16 @@ async def _invites(node: Node) -> list[str]:
     is_alone = node.engine.status.members == (node.name,)
     if not (is_alone and node.settings.data_dir and node.fingerprint and node.settings.address):
         return []
+
     invites = [generate_invite(), generate_invite()]
-    commands: list[Command] = [PutInvite(sha256_of(each), "", INVITE_MS) for each in invites]
+    commands: list[Command] = [PutInvite(sha256_of(invite), "", INVITE_MS) for invite in invites]
     try:
         await write_for(node, OperatorPrincipal(node.writes, protocol="terminal"), commands)
     # If the invites cannot be stored, for example because the disk is full, start the node without
     # them.
     except WaypostError:
         return []
-    return [connection_text(each, [node.settings.address], node.fingerprint) for each in invites]
+
+    return [
+        connection_text(invite, [node.settings.address], node.fingerprint) for invite in invites
+    ]

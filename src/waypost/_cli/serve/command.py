@@ -237,6 +237,7 @@ def serve(
     """
     if others.pop("install"):
         raise click.UsageError("--install works only on the command line. Pass it there.")
+
     del others["secured"]  # must_be_secured() reads it from the context.
     etcd = {name: others.pop(name) for name in list(others) if name.startswith("etcd")}
     backup_dir = others.pop("backup_dir")
@@ -244,8 +245,10 @@ def serve(
     silent_hold_ms = round(others.pop("silent_hold") * 1000)
     access = etcd_settings(**etcd)
     apis = api_arguments(**others)
+
     options = click.get_current_context().params
     _validate_values(options)
+
     if members:
         own_host, own_port = read_address(members[name])
         advertise = advertise or members[name]
@@ -253,16 +256,20 @@ def serve(
             native_port = own_port
         if not is_given("host"):
             host = own_host
+
     to_join, invite = read_join(seeds)
     if data_dir:
         check_data_files(data_dir)
     is_secured = must_be_secured(options, host, is_invited=invite is not None)
     if not (members or is_given("name")):
         name = _default_name(host, data_dir) or name
+
     _end_on_signals()
     log_to_stderr(verbose=verbose, quiet=quiet)
+
     if not advertise and host in ("0.0.0.0", "::") and native_port:
         advertise = join_host_port(default_advertised_host(), native_port)
+
     node = NodeConfig(
         name=name,
         data_dir=data_dir or "",
@@ -277,6 +284,7 @@ def serve(
         engine=engine,
         etcd=access,
     )
+
     config = ServerConfig(
         node=node,
         host=host,
@@ -374,17 +382,21 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
 
     raise_files_max()
     await server.start()
+
     asyncio.get_running_loop().set_exception_handler(server.node.problems.handle_loop_error)
     signals.on_signals(signals.STOP, stop)
     tune_gc()
     scheduler().reset_stalls()  # Loading the data is not a stall, because no client was served.
+
     _warn_of_ignored_options(server, is_insecure=is_insecure)
     await _print_ready(server, data_dir)
     connections = server.registry.connection_tracker.present
     Collector(lambda: len(connections))
     notify_systemd("READY=1")
+
     await stopping.wait()
     notify_systemd("STOPPING=1")
+
     try:
         async with asyncio.timeout(STOP_S_MAX):
             await server.stop()
@@ -405,6 +417,7 @@ def _warn_of_ignored_options(server: Server, *, is_insecure: bool) -> None:
             "This registry has a secret, but its clients need no token. Run 'waypost secure "
             "--enforce' to require tokens."
         )
+
     engine = node.engine.status.engine
     if is_given("engine") and server.config.node.engine != engine:
         warn(
@@ -433,21 +446,23 @@ async def _print_ready(server: Server, data_dir: str) -> None:
         with contextlib.suppress(OSError):
             print(json.dumps(ready), flush=True)
         return
+
     native = server.native_address
     is_secured = server.node.catalog.identities.is_enforced
     dns = f", {addresses['dns']} (DNS)" if "dns" in addresses else ""
     https = f", https://{addresses['https']}" if "https" in addresses else ""
     others = "".join(f", {_describe_api(name, addresses)}" for name in server.config.apis)
-    keeps = (
+    storage = (
         f"Data is stored on disk in {data_dir}. Acknowledged writes survive a crash."
         if status.durable
         else "Data is stored in memory and is lost on restart. Use --data-dir to store it on disk."
     )
+
     hints = await access_hints(server, data_dir) if is_secured else _examples(native)
     print(
         f"Waypost is ready: {native} (native), http://{server.http_address}{https} (HTTP)"
         f"{dns}{others}\n"
-        f"{keeps}\n"
+        f"{storage}\n"
         f"\n{hints}"
         "\nPress Ctrl-C to stop.",
         flush=True,
@@ -487,12 +502,14 @@ def _die(error: BaseException) -> None:
     if isinstance(error, WaypostError):
         write_now(f"waypost: The node is exiting. {error}")
         os._exit(exits.exit_code_of(error))
+
     if isinstance(error, OSError):
         write_now(
             f"waypost: The node is exiting after a disk failure ({error}). Fix the disk and "
             "restart the node."
         )
         os._exit(exits.DISK_FAILED)
+
     for line in "".join(traceback.format_exception(error)).splitlines():
         write_now(line)
     write_now(

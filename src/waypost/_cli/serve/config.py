@@ -31,10 +31,12 @@ class InstallableCommand(GroupedCommand):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if ctx.resilient_parsing or "--install" not in args:
             return super().parse_args(ctx, args)
+
         values, rest, order = self.make_parser(ctx).parse_args(list(args))
         given = {_name(option): _saved(option, values[str(option.name)]) for option in order}
         if rest or "help" in given or not given.pop("install", False):
             return super().parse_args(ctx, args)
+
         ctx.meta[_GIVEN] = given
         return []
 
@@ -95,15 +97,17 @@ def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None
                 f"{path} is owned by another user. If you trust the file, pass it explicitly "
                 "with --config."
             )
+
     import tomllib
 
     try:
-        given = tomllib.loads(path.read_text("utf-8-sig"))
+        settings = tomllib.loads(path.read_text("utf-8-sig"))
     except (OSError, ValueError) as error:
         raise click.BadParameter(f"Cannot read {path} ({error}).") from None
+
     options = {_name(option): option for option in context.command.params[1:]}
     context.default_map = {}
-    for key, value in given.items():
+    for key, value in settings.items():
         option = options.get(key.replace("_", "-"))
         if option is None and key in _DECLARATIONS:
             raise click.BadParameter(
@@ -120,5 +124,5 @@ def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None
 def _text(value: Any) -> str:
     """Convert a TOML value to its command-line form."""
     if hasattr(value, "items"):
-        return ",".join(f"{key}={each}" for key, each in value.items())
+        return ",".join(f"{key}={item}" for key, item in value.items())
     return ",".join(map(str, value)) if hasattr(value, "append") else str(value)

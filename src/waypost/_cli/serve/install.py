@@ -103,12 +103,14 @@ def install(command: click.Command, given: dict[str, Any]) -> int:
     join = given.pop("join", "")
     host.require_systemd()
     require_usable_python()
+
     earlier = {
         file: file.read_text("utf-8-sig") for file in (CONFIG_FILE, SECRET_FILE) if file.exists()
     }
     before = earlier.get(CONFIG_FILE, "")
     settings = merged_settings(before, given)
     options = _validated(command, settings, join)
+
     state = _cluster_state()
     is_running = _property("MainPID") != "0"
     if state is not None and not is_running:
@@ -118,6 +120,7 @@ def install(command: click.Command, given: dict[str, Any]) -> int:
 
     host.ensure_user(host.NODE_USER, "Waypost node", USUAL_DATA_DIR.parent)
     digest = _write_config(before, settings)
+
     is_started = bool(join) or not _runs_with(digest)
     try:
         if is_started:
@@ -128,6 +131,7 @@ def install(command: click.Command, given: dict[str, Any]) -> int:
         raise Rejected(f"{error.message} {_undo(earlier, was_running=is_running)}") from None
     finally:
         JOIN_FILE.unlink(missing_ok=True)
+
     host.run("systemctl", "enable", UNIT)
     os.sync()  # systemctl does not sync the link that starts the unit at boot.
     _report(options["name"], state, is_started=is_started)
@@ -141,7 +145,7 @@ def require_usable_python() -> None:
     """Raise ``Rejected`` unless the node's user can run this Python and import Waypost."""
     for path in map(Path, (sys.executable, os.__file__, click.__file__, waypost.__file__)):
         homes = Path("/home"), Path("/root"), Path("/run/user")  # The unit has ProtectHome.
-        hidden = [each for each in homes if each in (*path.parents, *path.resolve().parents)]
+        hidden = [home for home in homes if home in (*path.parents, *path.resolve().parents)]
         if part := next(iter(hidden), None) or host.unreachable_part(path):
             raise Rejected(
                 f"The user {host.NODE_USER!r} cannot use {path}, because {part} is closed to it. "
@@ -155,17 +159,20 @@ def merged_settings(before: str, given: dict[str, Any]) -> dict[str, Any]:
     for key, problem in _REFUSED.items():
         if settings.get(key):
             raise click.UsageError(f"An installed node {problem}")
+
     if Path(settings.setdefault("data-dir", str(USUAL_DATA_DIR))) != USUAL_DATA_DIR:
         raise click.UsageError(
             f"An installed node stores its data in {USUAL_DATA_DIR}. Remove --data-dir. To use "
             f"another disk, mount it at {USUAL_DATA_DIR.parent}."
         )
+
     if "name" not in settings:
         identity = member_identity(str(USUAL_DATA_DIR))
         name = identity.node if identity else socket.gethostname().partition(".")[0].lower()
         if not is_member_name(name):
             raise click.UsageError(f"The host name {name!r} cannot name a node. Pass --name.")
         settings["name"] = name
+
     settings.setdefault("backup-dir", str(USUAL_DATA_DIR.with_name("backups")))
     return settings | {"secured": True}
 
@@ -181,14 +188,17 @@ def _validated(command: click.Command, settings: dict[str, Any], join: str) -> d
     """Parse the settings as the node will, and return its options."""
     if variables := sorted(name for name in os.environ if name.startswith("WAYPOST_SERVE_")):
         raise click.UsageError(f"--install does not save ${variables[0]}. Pass it as an option.")
+
     with tempfile.TemporaryDirectory() as folder:
         (file := Path(folder, CONFIG_FILE.name)).write_text(config_text(settings), "utf-8")
         arguments = ["--config", str(file), *([f"--join={join}"] if join else [])]
         options = command.make_context("waypost serve", arguments).params
+
     invite = read_join(join)[1]
     must_be_secured(options, options["host"], is_invited=invite is not None)
     if options["secret_file"]:
         read_cluster_secret(options["secret_file"])
+
     identity = member_identity(str(USUAL_DATA_DIR))
     if invite and identity and identity.fingerprint not in ("", invite.fingerprint):
         raise Rejected(
@@ -210,7 +220,7 @@ def config_text(settings: dict[str, Any]) -> str:
 
 def _toml(value: Any) -> str:
     if hasattr(value, "items"):
-        return "{" + ", ".join(f"{_toml(k)} = {_toml(each)}" for k, each in value.items()) + "}"
+        return "{" + ", ".join(f"{_toml(key)} = {_toml(item)}" for key, item in value.items()) + "}"
     return json.dumps(value, ensure_ascii=False)
 
 
@@ -227,11 +237,13 @@ def _write_config(before: str, settings: dict[str, Any]) -> str:
     if not CONFIG_FILE.parent.exists():
         CONFIG_FILE.parent.mkdir()
         CONFIG_FILE.parent.chmod(0o755)
+
     # The node's user cannot read root's file, which may also be a temporary one.
     if settings.get("secret-file"):
         secret = Path(settings["secret-file"]).read_text()
         host.write_file(SECRET_FILE, secret, 0o640, host.NODE_USER)
         settings = settings | {"secret-file": str(SECRET_FILE)}
+
     text = before if settings == _parsed(before) else config_text(settings)  # Keep the comments.
     host.write_file(CONFIG_FILE, text, 0o640, host.NODE_USER)
     return _write_unit(settings)
@@ -243,6 +255,7 @@ def _write_unit(settings: dict[str, Any]) -> str:
     for file in sorted(Path(waypost.__file__).parent.rglob("*")):
         if file.is_file() and file.parent.name != "__pycache__":
             digest.update(file.read_bytes())
+
     host.write_file(UNIT_FILE, unit_text(digest.hexdigest()))
     return digest.hexdigest()
 
@@ -264,6 +277,7 @@ def _runs_with(digest: str) -> bool:
 def _restart(join: str) -> None:
     host.run("systemctl", "stop", UNIT, check=False)
     JOIN_FILE.unlink(missing_ok=True)
+
     if join:
         seeds, invite = read_join(join)
         token, fingerprint = (invite.token, invite.fingerprint) if invite else ("", "")
@@ -275,6 +289,7 @@ def _restart(join: str) -> None:
     # user, but only if the directory itself has another owner.
     if USUAL_DATA_DIR.exists() and USUAL_DATA_DIR.stat().st_uid == 0:
         os.chown(USUAL_DATA_DIR.parent, 0, 0)
+
     host.run("systemctl", "daemon-reload")
     host.run("systemctl", "reset-failed", UNIT, check=False)
     host.run("systemctl", "start", "--no-block", UNIT)
@@ -299,6 +314,7 @@ def _wait(*, must_vote: bool, is_forming: bool) -> ClusterState | None:
         time.sleep(_POLL_S)
     else:
         problem = "The node has failed to start."
+
     log = " ".join(line.removeprefix("waypost: ") for line in host.journal_lines(UNIT, 3))
     raise Rejected(f"{problem} Its log ends with: {log or 'nothing.'}")
 
@@ -309,6 +325,7 @@ def _undo(earlier: dict[Path, str], *, was_running: bool) -> str:
     must_return = was_running and member_identity(str(USUAL_DATA_DIR)) is not None
     if must_return and _property("SubState") == "start":
         return "It is still starting, so watch 'journalctl -fu waypost'."
+
     host.run("systemctl", "stop", UNIT)
     for file in CONFIG_FILE, SECRET_FILE:
         if file in earlier:
@@ -316,6 +333,7 @@ def _undo(earlier: dict[Path, str], *, was_running: bool) -> str:
         else:
             file.unlink(missing_ok=True)
     _write_unit(_parsed(earlier.get(CONFIG_FILE, "")))
+
     if not must_return:
         return "The node is stopped, and the options were not saved."
     _restart("")
@@ -333,7 +351,7 @@ def _cluster_state() -> ClusterState | None:
 def _has_joined(state: ClusterState, *, is_learner: bool) -> bool:
     # Compare the ids, because a replacement has the name of a lost member.
     identity = member_identity(str(USUAL_DATA_DIR))
-    voters = [each.nid for each in state.members if each.votes]
+    voters = [member.nid for member in state.members if member.votes]
     return is_learner or (identity is not None and identity.nid in voters)
 
 
@@ -341,10 +359,12 @@ def _report(name: str, state: ClusterState | None, *, is_started: bool) -> None:
     if state is None:
         echo("The node is installed, and waits for the other members. Install them too.")
         return
+
     echo(f"Node {name} is {'ready' if is_started else 'unchanged'}, and starts at boot.")
     echo(f"Its options are in {CONFIG_FILE}, and 'journalctl -u waypost' shows its log.")
     if state.unready_reason and len(state.members) > 1 and not state.leader:
         echo(state.unready_reason)
+
     # Invites are secret, so a script that repeats the command must not fill its log with them.
     if len(state.members) == 1 and (is_started or sys.stdout.isatty()):
         with contextlib.suppress(OSError, WaypostError):
@@ -359,8 +379,9 @@ async def _invites() -> list[str]:
     server = operator_connection_string(USUAL_DATA_DIR)
     invites = [generate_invite() for _ in "bc"]
     state = await request_access(server, AccessRequest("list"))
-    if all(is_loopback(split_host_port(each)[0]) for each in state.addresses):
+    if all(is_loopback(split_host_port(address)[0]) for address in state.addresses):
         return []
+
     for invite in invites:
         await request_access(server, AccessRequest("invite", sha256=sha256_of(invite)))
-    return [connection_text(each, state.addresses, state.fingerprint) for each in invites]
+    return [connection_text(invite, state.addresses, state.fingerprint) for invite in invites]

@@ -62,9 +62,11 @@ class Unhindered(logging.Handler):
             repeats = self._tracebacks.omitted(bug)
             if not self._tracebacks.admit(bug, time.monotonic()):
                 return
+
         if repeats:  # The count precedes the traceback, because a long line is cut off.
             record = copy.copy(record)
             record.msg = f"{record.msg} ({repeats} repetitions were not logged.)"
+
         line = self.format(record)
         if self._dropped:
             line = f"{line} | {self._dropped} earlier lines were dropped."

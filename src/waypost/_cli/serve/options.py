@@ -322,14 +322,16 @@ def with_extensions(command: click.Command) -> click.Command:
     assert isinstance(command, GroupedCommand)
     groups = dict(_HELP_GROUPS)
     rules = [Needs("--check-scripts", "--with=consul")]
+
     for name, options in _EXTENSION_OPTIONS.items():
         command.params += options
         groups[f"The {_extensions.apis()[name].title} API"] = names = " ".join(
-            each.opts[-1] for each in options
+            option.opts[-1] for option in options
         )
         rules.append(Needs(names, f"--with={name}"))
+
     # A node opens the default TLS ports only if other machines can reach it.
-    tls_ports = " ".join(each.opts[-1] for each in command.params if each.type is TLS_PORT)
+    tls_ports = " ".join(option.opts[-1] for option in command.params if option.type is TLS_PORT)
     command.groups = groups
     return with_rules(*rules, Needs("--tls-cert", f"{tls_ports} --host --cluster"))(command)
 
@@ -351,8 +353,9 @@ def api_arguments(
 ) -> dict[str, Any]:
     """Convert the API options to keyword arguments of ``ServerConfig``."""
     domains = (domain, *DOMAINS) if domain else DOMAINS
-    names = (str(each.name) for options in _EXTENSION_OPTIONS.values() for each in options)
+    names = (str(option.name) for options in _EXTENSION_OPTIONS.values() for option in options)
     api_options = {name: others.pop(name) for name in names}
+
     return {
         "dns_port": None if "dns" in without else dns_port,
         "dns": DnsSettings(dns_ttl.pop("", 0), dns_ttl, dns_forward, domains, datacenter),
@@ -374,7 +377,7 @@ def _sites(given: tuple[str, ...], own_name: str) -> dict[str, str]:
     configuration file is passed to this function in that form.
     """
     sites: dict[str, str] = {}
-    for text in (each for option in given if option for each in re.split(r",(?=[\w-]+=)", option)):
+    for text in (site for option in given if option for site in re.split(r",(?=[\w-]+=)", option)):
         name, _, address = text.partition("=")
         try:
             if "@" in name or ("@" in address[1:] and not address.startswith("@")):
@@ -403,5 +406,6 @@ def _sites(given: tuple[str, ...], own_name: str) -> dict[str, str]:
             parse_connection_string(address)
         except (ValueError, Invalid, click.BadParameter) as error:
             raise click.BadParameter(str(error), param_hint="--site") from None
+
         sites[name] = address
     return sites

@@ -114,16 +114,21 @@ def up(
         names = names[1:]
     if not file.is_file():
         raise Invalid(f"{file} does not exist. Name a file, or write one as in docs/how-to/up.md.")
+
     for name in _IGNORED_VARIABLES:
         os.environ.pop(name, None)
+
     configuration = read_configuration(file, "", os.environ, "up")
     selection = select(file, configuration, names, without)
+
     # A command gets the variables of all programs.
     guarded = configuration.programs if command else selection.started | selection.left_out
-    for each in () if allow_outside else guarded.values():
-        plan.refuse_outside(each)
+    for program in () if allow_outside else guarded.values():
+        plan.refuse_outside(program)
+
     programs = plan.check(configuration, selection)
     foreground = Foreground(command, configuration.programs.values()) if command else None
+
     with Workspace() as workspace:
         # A replica forks, so it must not inherit the registry's thread and keys, or the log format.
         replicas = [
@@ -131,6 +136,7 @@ def up(
             for service, program in programs.items()
             for number in range(program.replicas)
         ]
+
         # The node would report every service as down until it has started.
         logging.basicConfig(level=logging.ERROR, format="registry | %(message)s")
         with LocalRegistry(workspace.folder) as registry:
@@ -156,15 +162,20 @@ class _Application:
         self._left_out = selection.left_out
         self._announced = set[str]()
         self._replicas = replicas
-        width = max(len(name) for name in ("waypost", *(each.name for each in self._replicas)))
-        colors = dict(zip(dict.fromkeys(each.service for each in replicas), cycle(_COLORS)))
-        for each in self._replicas:
-            each.prefix = click.style(each.name.ljust(width), colors[each.service])
+
+        width = max(
+            len(name) for name in ("waypost", *(replica.name for replica in self._replicas))
+        )
+        colors = dict(zip(dict.fromkeys(replica.service for replica in replicas), cycle(_COLORS)))
+        for replica in self._replicas:
+            replica.prefix = click.style(replica.name.ljust(width), colors[replica.service])
         self._prefix = click.style("waypost".ljust(width), bold=True)
+
         self._ports = dict(zip(self._replicas, free_ports(len(self._replicas)), strict=True))
         self._env = {"PYTHONUNBUFFERED": "1", **os.environ}
         self._signals = list[int]()
         self._reminded_s = time.monotonic()
+
         for number in (*signals.STOP, *signals.HANGUP):
             if number == signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:  # For nohup.
                 signal.signal(number, lambda number, _: self._signals.append(number))
@@ -182,6 +193,7 @@ class _Application:
                 code = self._serve() if foreground is None else self._run_command(foreground)
         finally:
             self._stop()
+
         if failed is not None:
             warn(f"The application cannot start, because {failed.name} {failed.ending}.")
             for line in excerpt_of(list(failed.last_lines)):
@@ -190,28 +202,32 @@ class _Application:
 
     def _start(self, *, awaits_all_jobs: bool) -> Replica | None:
         """Start all replicas, and return one whose end keeps the application from starting."""
-        awaited = {each for names in self._prerequisites.values() for each in names}
+        awaited = {name for names in self._prerequisites.values() for name in names}
         while not self._signals:
             missing = {name for name in self._left_out if not self._registry.is_ready(name)}
-            unready = {each.service for each in self._replicas if not each.is_ready}
+            unready = {replica.service for replica in self._replicas if not replica.is_ready}
             self._announce_left_out(unready)
             if not unready:
                 break
-            for each in self._replicas:
-                is_awaited = awaits_all_jobs or each.service in awaited
-                if each.pid is None:
-                    if not self._prerequisites[each.service] & (unready | missing):
-                        self._start_replica(each)
-                        each.is_ready = each.program.kind == "job" and not is_awaited
-                elif each.poll():
-                    self._report_end(each)
-                    if each.program.kind != "job" or (each.status and is_awaited):
-                        return each
-                    each.is_ready = True
-                elif not each.is_ready:
-                    self._look_at(each)
-            wanted = {each for name in unready for each in self._prerequisites[name]} & missing
-            slow = (each for each in self._replicas if each.is_running and not each.is_ready)
+
+            for replica in self._replicas:
+                is_awaited = awaits_all_jobs or replica.service in awaited
+                if replica.pid is None:
+                    if not self._prerequisites[replica.service] & (unready | missing):
+                        self._start_replica(replica)
+                        replica.is_ready = replica.program.kind == "job" and not is_awaited
+                elif replica.poll():
+                    self._report_end(replica)
+                    if replica.program.kind != "job" or (replica.status and is_awaited):
+                        return replica
+                    replica.is_ready = True
+                elif not replica.is_ready:
+                    self._look_at(replica)
+
+            wanted = {needed for name in unready for needed in self._prerequisites[name]} & missing
+            slow = (
+                replica for replica in self._replicas if replica.is_running and not replica.is_ready
+            )
             self._remind("Waiting for {}.", slow, wanted & self._announced)
             time.sleep(_BUSY_POLL_S)
         return None
@@ -243,6 +259,7 @@ class _Application:
         values = {"WAYPOST": self._registry.login_of(program.identity(program.namespace)[0])}
         if not outside_addresses(program, os.environ):  # The other shell, or .env, might have one.
             values |= dict.fromkeys(replaceable_variables(program), "")
+
         words = "waypost", "run", "--file", str(self._file), program.name
         if sys.platform == "win32":
             settings = (f"$env:{name} = '{value}';" for name, value in values.items())
@@ -280,17 +297,18 @@ class _Application:
             threading.Thread(target=console.serve_forever, args=[_IDLE_POLL_S], daemon=True).start()
             self._print_summary(console.link, login)
             while not self._signals and (
-                self._left_out or any(each.is_running for each in self._replicas)
+                self._left_out or any(replica.is_running for replica in self._replicas)
             ):
                 self._watch()
             console.shutdown()
-        return FAILED if any(each.has_crashed for each in self._replicas) else exits.OK
+        return FAILED if any(replica.has_crashed for replica in self._replicas) else exits.OK
 
     def _run_command(self, foreground: Foreground) -> int:
         if names := ", ".join(foreground.withheld):
             say(self._prefix, f"The command does not get {names}, for lack of a single value.")
         say(self._prefix, f"The application is ready. Running {shlex.join(foreground.command)}")
         foreground.start(self._registry.login_of(DEVELOPER), self._workspace)
+
         has_passed_on = False
         while (code := foreground.poll()) is None:
             self._watch()
@@ -299,30 +317,42 @@ class _Application:
             elif self._signals and not has_passed_on:
                 has_passed_on = True
                 foreground.pass_on(self._signals[0])
+
         say(self._prefix, f"The command exited with code {code}.")
-        for each in self._replicas:
-            if each.has_crashed:
-                say(self._prefix, f"While it ran, {each.name} {each.ending}.")
+        for replica in self._replicas:
+            if replica.has_crashed:
+                say(self._prefix, f"While it ran, {replica.name} {replica.ending}.")
         return code
 
     def _watch(self) -> None:
         time.sleep(_IDLE_POLL_S)
-        for each in filter(Replica.poll, self._replicas):
-            self._report_end(each)
+        for replica in filter(Replica.poll, self._replicas):
+            self._report_end(replica)
 
     def _print_summary(self, console: str, login: str) -> None:
         api = f"http://{self._registry.server.http_address}"
         if not output.is_for_people():
             replicas = [
-                {"name": e.name, "service": e.service, "address": e.address, "pid": e.pid}
-                for e in self._replicas
+                {
+                    "name": replica.name,
+                    "service": replica.service,
+                    "address": replica.address,
+                    "pid": replica.pid,
+                }
+                for replica in self._replicas
             ]
             ready = {"replicas": replicas, "console": console, "http": api, "WAYPOST": login}
             output.print_json({"event": "ready", **ready})
             return
+
         echo("")
-        rows = ([e.name, e.address or "-", str(e.pid)] for e in self._replicas if e.is_running)
+        rows = (
+            [replica.name, replica.address or "-", str(replica.pid)]
+            for replica in self._replicas
+            if replica.is_running
+        )
         output.print_table(["PROGRAM", "ADDRESS", "PID"], rows)
+
         export = (
             f"$env:WAYPOST = '{login}'"
             if sys.platform == "win32"
@@ -342,33 +372,40 @@ class _Application:
         """Stop each program once its callers have exited. A further signal kills the rest."""
         signals_before = min(len(self._signals), 1)
         self._reminded_s = time.monotonic()
-        if any(each.is_running for each in self._replicas):
+        if any(replica.is_running for replica in self._replicas):
             say(self._prefix, "Stopping the programs, callers first.")
-        while running := [each for each in self._replicas if each.is_running]:
-            called = {name for each in running for name in self._prerequisites[each.service]}
-            for each in running:
-                if each.poll():
-                    self._report_end(each)
+
+        while running := [replica for replica in self._replicas if replica.is_running]:
+            called = {name for replica in running for name in self._prerequisites[replica.service]}
+            for replica in running:
+                if replica.poll():
+                    self._report_end(replica)
                 elif len(self._signals) > signals_before:
-                    each.kill()
-                elif each.is_overdue:
-                    problem = f"it has not stopped within its drain of {each.program.drain_s:g}s"
+                    replica.kill()
+                elif replica.is_overdue:
+                    problem = f"it has not stopped within its drain of {replica.program.drain_s:g}s"
                     fix = "Raise drain in its table, or set the stop_signal that it obeys."
-                    say(self._prefix, f"Killing {each.name}, because {problem}. {fix}")
-                    each.kill()
-                elif each.service not in called:
-                    each.stop()
-            stopping = (each for each in running if each.is_stopping and each.is_running)
+                    say(self._prefix, f"Killing {replica.name}, because {problem}. {fix}")
+                    replica.kill()
+                elif replica.service not in called:
+                    replica.stop()
+            stopping = (
+                replica for replica in running if replica.is_stopping and replica.is_running
+            )
             self._remind("Waiting for {} to stop. Press Ctrl-C to kill all programs.", stopping)
             time.sleep(_BUSY_POLL_S)
-        for each in self._replicas:
-            each.close()
-            each.wait_for_output(END_S_MAX + 1)
+
+        for replica in self._replicas:
+            replica.close()
+            replica.wait_for_output(END_S_MAX + 1)
 
     def _remind(self, text: str, replicas: Iterable[Replica], left_out: Iterable[str] = ()) -> None:
         if time.monotonic() - self._reminded_s > _REMINDER_S:
             self._reminded_s = time.monotonic()
-            names = [f"{e.name} ({e.obstacle})" if e.obstacle else e.name for e in replicas]
-            names += (f"{each} (run it in a second terminal)" for each in sorted(left_out))
+            names = [
+                f"{replica.name} ({replica.obstacle})" if replica.obstacle else replica.name
+                for replica in replicas
+            ]
+            names += (f"{name} (run it in a second terminal)" for name in sorted(left_out))
             if names:
                 say(self._prefix, text.format(", ".join(names)))

@@ -40,27 +40,34 @@ class Foreground:
         """Raise ``Invalid`` if the command cannot be found."""
         if not shutil.which(command[0]):
             raise Invalid(f"Cannot find the command {command[0]!r}. Install it, or check $PATH.")
+
         self.command = command
         self._file = next(iter(programs)).file
-        groups = dict.fromkeys(each for program in programs for each in _groups_of(program))
+
+        groups = dict.fromkeys(group for program in programs for group in _groups_of(program))
         counts = Counter(name for _, pairs in groups for name, _ in pairs)
-        self._groups = [each for each in groups if all(counts[name] == 1 for name, _ in each[1])]
+        self._groups = [group for group in groups if all(counts[name] == 1 for name, _ in group[1])]
         while unusable := self._unusable_variable():
-            self._groups = [each for each in self._groups if unusable not in dict(each[1])]
-        self.withheld = sorted(counts.keys() - {name for _, e in self._groups for name, _ in e})
+            self._groups = [group for group in self._groups if unusable not in dict(group[1])]
+        self.withheld = sorted(
+            counts.keys() - {name for _, pairs in self._groups for name, _ in pairs}
+        )
 
     def start(self, login: str, workspace: Workspace) -> None:
         file = workspace.folder / "command.toml"
         lines = (line_text(("jobs", DEVELOPER, key), value) for key, value in self._table().items())
         file.write_text("\n".join(lines), "utf-8")
+
         if (env_file := self._file.with_name(variables.ENV_FILE)).is_file():
             shutil.copyfile(env_file, file.with_name(variables.ENV_FILE))
+
         # The shell's own value of such a variable might lead to production.
         env = {name: value for name, value in os.environ.items() if name not in self.withheld}
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", "waypost", "run", "--file", str(file), DEVELOPER],
             env=env | {"WAYPOST": login},
         )
+
         self._workspace = workspace
         workspace.note(self._process.pid, is_running=True)
 

@@ -19,6 +19,7 @@ def check(configuration: Configuration, selection: Selection) -> dict[str, Local
     """Return the programs to start, or raise ``Invalid`` unless they can run together here."""
     for written in (selection.started | selection.left_out).values():
         _check_dependencies(written, configuration)
+
     programs = dict[str, LocalProgram]()
     owners = dict[int, str]()
     for name, written in selection.started.items():

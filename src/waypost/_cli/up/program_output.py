@@ -39,8 +39,8 @@ _CONTROL: Final = re.compile(
 
 def plain_line(text: str) -> str:
     """Return the last state of a line that may have been redrawn, with only its text and colors."""
-    states = (_CONTROL.sub(r"\1", each) for each in reversed(_REDRAW.split(text)))
-    line = next((each for each in states if _COLOR.sub("", each).strip()), "")
+    states = (_CONTROL.sub(r"\1", state) for state in reversed(_REDRAW.split(text)))
+    line = next((state for state in states if _COLOR.sub("", state).strip()), "")
     return f"{line}\x1b[0m" if "\x1b" in line else line
 
 
@@ -95,6 +95,7 @@ class ProgramOutput:
             while data := os.read(self._source, _LINE_CHARS_MAX):
                 with self._lock:
                     self._add(decoder.decode(data))
+
         with self._lock:
             self._show_unfinished()
             self._is_open = False
@@ -107,6 +108,7 @@ class ProgramOutput:
                 self._on_line(line)
             self._due_s = inf
             self._is_shown = False
+
         if len(self._unfinished) >= _LINE_CHARS_MAX:
             self._show_unfinished()
         elif self._unfinished:

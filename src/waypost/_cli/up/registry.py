@@ -56,11 +56,13 @@ class LocalRegistry:
         A program that is not ``expected`` keeps its settings, but its absence is no problem.
         """
         operator = self._connection_string(operator_token(self.server.node.operator_keys[0]))
-        entries = {key: each.entry for key, each in configuration.entries.items()}
+
+        entries = {key: written.entry for key, written in configuration.entries.items()}
         for key, entry in entries.items():
             is_absent = key[1] in configuration.programs and key[1] not in expected
             if is_absent and isinstance(entry, DeclaredService | DeclaredWorker):
                 entries[key] = replace(entry, min_instances=0)
+
         namespace = configuration.namespace
         # With the file's source, the admin would be pruned by the user's own 'waypost apply'.
         grants = Grants(admin=True, calls=(EVERYTHING,), namespace=namespace)
@@ -99,8 +101,9 @@ class LocalRegistry:
                 return "it is not registered yet."
             if record.health in _USABLE:
                 return record.instance
+
             checks = catalog.checks.own((service, instance_id))
-            outputs = (each.output for each in checks if each.status != "passing")
+            outputs = (check.output for check in checks if check.status != "passing")
             return f"it is {record.health}. {' '.join(outputs).strip() or record.why}"
 
         return self._thread.submit(find()).result()
@@ -111,8 +114,8 @@ class LocalRegistry:
         async def look() -> bool:
             catalog = self.server.node.catalog
             if runs := catalog.declarations.runs.get(name):
-                return any(each.exit_code == 0 for each in runs)
-            return any(each.health in _USABLE for each in catalog.records(name))
+                return any(run.exit_code == 0 for run in runs)
+            return any(record.health in _USABLE for record in catalog.records(name))
 
         return self._thread.submit(look()).result()
 

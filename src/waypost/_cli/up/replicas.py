@@ -102,10 +102,12 @@ class Replica:
         if "mtls_port" in self.program.options:
             options += "--mtls-port", "0"  # Only other machines need a fixed one.
         arguments = "run", "--file", str(file), *options, self.program.name
+
         if self.program.kind == "job":  # A question must fail, because nobody can respond.
             stdin = os.open(os.devnull, os.O_RDONLY)
         else:  # Watchers such as 'tailwindcss --watch' exit at the end of their input.
             stdin, self._input = os.pipe()
+
         output = self._output = ProgramOutput(self._print, len(click.unstyle(f"{self.prefix} | ")))
         try:
             env = {**env, **_NO_PAGER} if output.is_terminal else env
@@ -113,6 +115,7 @@ class Replica:
         finally:
             os.close(stdin)
             os.close(output.descriptor)
+
         self._workspace.note(self._process.pid, is_running=True)
         self._started_s = monotonic()
 
@@ -120,8 +123,10 @@ class Replica:
         """Return True, only once, when the process has ended. Call this method regularly."""
         if self._output is not None:
             self._output.refresh()
+
         if self._process is None or not self.is_running or self._process.poll() is None:
             return False
+
         self.status = self._process.returncode
         self._workspace.note(self._process.pid, is_running=False)
         return True
@@ -161,6 +166,7 @@ class Replica:
         if self._standby is not None:
             self._standby.run(arguments, env, (stdin, output))
             return self._standby
+
         return subprocess.Popen(
             [sys.executable, "-P", "-m", "waypost", *arguments],
             env=env,

@@ -29,13 +29,15 @@ def select(
     programs = configuration.programs
     if not programs:
         raise Invalid(f"{file} has no program. Add a table [services.NAME.run] with a command.")
-    left_out = {_full_name(file, configuration, each) for each in without}
-    chosen = {_full_name(file, configuration, each) for each in names}
-    chosen = chosen or {name for name, each in programs.items() if not each.schedule}
+
+    left_out = {_full_name(file, configuration, name) for name in without}
+    chosen = {_full_name(file, configuration, name) for name in names}
+    chosen = chosen or {name for name, program in programs.items() if not program.schedule}
     chosen = order.with_dependencies(programs, chosen | left_out, os.environ) - left_out
+
     return Selection(
-        {name: each for name, each in programs.items() if name in chosen},
-        {name: each for name, each in programs.items() if name in left_out},
+        {name: program for name, program in programs.items() if name in chosen},
+        {name: program for name, program in programs.items() if name in left_out},
         order.prerequisites(programs, os.environ),
     )
 
@@ -46,6 +48,7 @@ def _full_name(file: Path, configuration: Configuration, name: str) -> str:
         raise program.invalid(
             "only", f"'waypost up' never starts {name}. Remove the name or the key."
         )
+
     if full not in (known := configuration.programs):
         fix = did_you_mean(name, known) or f" Choose from {', '.join(known)}."
         raise Invalid(f"{file} has no program {name!r}.{fix}")

@@ -60,6 +60,7 @@ def fork_standby(name: str) -> "Standby | None":
             return None
     except OSError:
         return None
+
     gc.freeze()  # A collection would copy the shared pages.
     ours, theirs = socket.socketpair()
     with theirs:
@@ -114,16 +115,19 @@ def _wait_and_run(channel: socket.socket, name: str) -> NoReturn:
         _detach(channel)
         _set_title(f"waypost: {name} has not started yet")
         _, streams, _, _ = socket.recv_fds(channel, 1, 2)
+
         if streams:  # Otherwise, 'waypost up' has ended.
             for source, target in (streams[0], 0), (streams[1], 1), (streams[1], 2):
                 os.dup2(source, target)
-            for each in streams:
-                os.close(each)
+            for stream in streams:
+                os.close(stream)
+
             with channel, channel.makefile("rb") as file:
                 arguments, env = msgspec.msgpack.decode(file.read(), type=_Order)
             os.environb.update(env)
             sys.argv[1:] = map(os.fsdecode, arguments)
             _set_title(" ".join(["waypost", *sys.argv[1:]]))
+
             code = main()
     except SystemExit as error:
         code = error.code if isinstance(error.code, int) else int(error.code is not None)
@@ -140,16 +144,19 @@ def _detach(channel: socket.socket) -> None:
     """Drop the parent's session, signal handlers, descriptors and variables."""
     assert sys.platform == "linux"
     os.setsid()  # Ctrl-C must reach only 'waypost up', which stops the callers first.
+
     for number in signal.valid_signals():
         if callable(signal.getsignal(number)):
             signal.signal(number, signal.SIG_DFL)
     # A shell ignores SIGINT for a background command, and the program would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
     null = os.open(os.devnull, os.O_RDWR)
     # The numbers stay in use, because the objects that own them may still close them.
-    for each in {int(path.name) for path in Path("/proc/self/fd").iterdir()}:
-        if each not in (null, channel.fileno()):
-            os.dup2(null, each, inheritable=each <= 2)
+    for descriptor in {int(path.name) for path in Path("/proc/self/fd").iterdir()}:
+        if descriptor not in (null, channel.fileno()):
+            os.dup2(null, descriptor, inheritable=descriptor <= 2)
+
     os.environ.clear()
 
 

@@ -28,6 +28,7 @@ class Workspace:
 
             end_descendants_at_exit()
             return self
+
         theirs, self._pipe = os.pipe()
         self._cleaner = os.fork()
         if self._cleaner == 0:
@@ -54,13 +55,16 @@ def _clean_up_after(pipe: int, folder: Path) -> NoReturn:
     try:
         os.setsid()  # A signal for the command's process group must not reach this process.
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+
         running = set[int]()
         with open(pipe, "rb") as lines:
             for pid in map(int, lines):
                 (running.add if pid > 0 else running.discard)(abs(pid))
+
         for pid in running:
             with suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
+
         shutil.rmtree(folder, ignore_errors=True)
         if running:  # A program may write to its cache while it stops.
             time.sleep(END_S_MAX + 1)
