@@ -85,7 +85,7 @@ class _ClusterScenario:
         self._screen = screen
         self._processes = processes
         self._addresses = addresses
-        self._line = ",".join(f"{name}={addresses[name]}" for name in "abc")
+        self._initial_members = ",".join(f"{name}={addresses[name]}" for name in "abc")
         self._members: dict[str, DemoProcess] = {}
         self._registry: waypost.Registry
         self._traffic: Traffic
@@ -97,7 +97,7 @@ class _ClusterScenario:
         self._screen.act("1. Start a three-node Raft cluster")
         began = time.monotonic()
         await asyncio.gather(*(self._start_member(name) for name in "abc"))
-        state = await self._until_members("abc")
+        state = await self._wait_for_members("abc")
         ready = ms_since(began)
         self._show(state)
         self._screen.measured("Time to form a new three-node cluster", ready)
@@ -126,17 +126,17 @@ class _ClusterScenario:
 
         try:
             async with self._traffic.running(self._screen.show(self._traffic, self._writes)):
-                await self._share()
+                await self._check_shared_traffic()
                 await self._kill_the_leader()
                 for engine in ("paxos", "raft"):
                     await self._switch(engine)
                 await self._replace_a_lost_disk()
-                await self._account()
+                await self._verify_all_writes()
         finally:
             await self._writer.stop()
             await self._watcher.stop()
 
-    async def _share(self) -> None:
+    async def _check_shared_traffic(self) -> None:
         await until(lambda: len(self._traffic.shares_since(0)) == 2, "calls to both providers")
         await until(lambda: self._writer.rate(WINDOW_S) > 0, "acknowledged writes")
 
@@ -154,14 +154,14 @@ class _ClusterScenario:
     async def _kill_the_leader(self) -> None:
         screen = self._screen
         writer = self._writer
-        before = await self._until_led(but="")
+        before = await self._wait_for_leader(but="")
         victim = self._members[before.leader]
         pid = victim.process.pid
         screen.act(f"2. Kill the leader, node {before.leader}, under load (kill -9 {pid})")
 
         killed = time.monotonic()
         self._processes.kill(victim)
-        state = await self._until_led(but=before.leader)
+        state = await self._wait_for_leader(but=before.leader)
         await until(lambda: writer.has_response_since(killed + LOOK_S), "an acknowledged write")
         await asyncio.sleep(WATCHED_S)
         gap_s = writer.longest_gap_s(killed)
@@ -175,7 +175,7 @@ class _ClusterScenario:
 
         began = time.monotonic()
         await self._start_member(before.leader)
-        await self._until_members("abc")
+        await self._wait_for_members("abc")
         duration = ms_since(began)
         screen.narrate(f"Node {before.leader} restarted and caught up in {duration}")
         screen.measured("Time for a node to restart and catch up", duration)
@@ -183,7 +183,7 @@ class _ClusterScenario:
     async def _switch(self, engine: str) -> None:
         screen = self._screen
         writer = self._writer
-        before = await self._until_led(but="")
+        before = await self._wait_for_leader(but="")
         number = {"paxos": 3, "raft": 4}[engine]
         screen.act(f"{number}. Switch the running cluster from {before.engine} to {engine}")
 
@@ -213,7 +213,7 @@ class _ClusterScenario:
     async def _replace_a_lost_disk(self) -> None:
         screen = self._screen
         processes = self._processes
-        before = await self._until_led(but="")
+        before = await self._wait_for_leader(but="")
         lost = next(name for name in sorted(self._members) if name != before.leader)
         screen.act(f"5. Kill node {lost}, delete its data, and replace it with node d")
 
@@ -226,12 +226,13 @@ class _ClusterScenario:
         )
 
         await self._replace(lost, "d")
-        state = await self._until_members("".join(sorted(self._members)))
+        state = await self._wait_for_members("".join(sorted(self._members)))
         duration = ms_since(began)
         self._show(state)
 
+        members = ", ".join(sorted(self._members))
         screen.check(
-            f"The members are {', '.join(sorted(self._members))}, and the replacement took {duration}",
+            f"The members are {members}, and the replacement took {duration}",
             state.epoch == before.epoch + 1,
         )
         screen.measured("Time to replace a lost node", duration)
@@ -239,7 +240,7 @@ class _ClusterScenario:
         await asyncio.sleep(WATCHED_S / 2)
         await self._check_nothing_lost(began)
 
-    async def _account(self) -> None:
+    async def _verify_all_writes(self) -> None:
         screen = self._screen
         writer = self._writer
         watcher = self._watcher
@@ -249,8 +250,8 @@ class _ClusterScenario:
         acknowledged = writer.acknowledged
         await until(lambda: watcher.has_seen(acknowledged), "the watcher to receive all writes")
 
-        ids_by_node = [await self._held_at(name) for name in sorted(self._members)]
-        lost = [name for name in acknowledged if not all(name in ids for ids in ids_by_node)]
+        ids_by_node = [await self._ids_at(name) for name in sorted(self._members)]
+        lost = acknowledged - acknowledged.intersection(*ids_by_node)
         screen.check(
             f"All {len(acknowledged)} acknowledged writes are readable on each of the three nodes",
             not lost,
@@ -281,14 +282,14 @@ class _ClusterScenario:
         )
         self._screen.check_no_failure(self._traffic, "during this step", began)
 
-    async def _held_at(self, name: str) -> set[str]:
+    async def _ids_at(self, name: str) -> set[str]:
         async with waypost.connect(self._addresses[name], cache_dir=None) as registry:
             result = await registry.resolve(LEDGER, health="any", consistency="linearizable")
         return {record.instance.id for record in result.records}
 
-    async def _start_member(self, name: str, *how: str) -> None:
+    async def _start_member(self, name: str, *join_options: str) -> None:
         port = str(split_host_port(self._addresses[name])[1])
-        options = ["--port", port, *(how or ("--cluster", self._line))]
+        options = ["--port", port, *(join_options or ("--cluster", self._initial_members))]
         self._members[name] = await self._processes.start_registry(*options, name=name)
 
     @property
@@ -298,7 +299,7 @@ class _ClusterScenario:
     async def _fetch_status(self) -> ClusterState:
         return await request_cluster(self._server, ClusterRequest("status"))
 
-    async def _until_led(self, but: str) -> ClusterState:
+    async def _wait_for_leader(self, but: str) -> ClusterState:
         """Wait until a node other than ``but`` is the leader."""
 
         async def look() -> ClusterState | None:
@@ -324,11 +325,11 @@ class _ClusterScenario:
 
         await until_given(look, f"node {newcomer} to become a member")
 
-    async def _until_members(self, names: str) -> ClusterState:
+    async def _wait_for_members(self, names: str) -> ClusterState:
         """Wait until the cluster has a leader and exactly these voting members, all caught up."""
 
         async def look() -> ClusterState | None:
-            state = await self._until_led(but="")
+            state = await self._wait_for_leader(but="")
             voting = [member for member in state.members if member.votes]
             is_settled = (
                 state.released

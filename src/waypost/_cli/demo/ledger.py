@@ -47,7 +47,9 @@ class LedgerWriter:
     def rate(self, span_s: float) -> float:
         """Return the acknowledged writes per second over the last ``span_s`` seconds."""
         since = time.monotonic() - span_s
-        return sum(1 for at in self._times[-int(4 * RATE * span_s) :] if at >= since) / span_s
+        recent_max = int(4 * RATE * span_s)  # The factor allows for a burst after a pause.
+        recent = [at for at in self._times[-recent_max:] if at >= since]
+        return len(recent) / span_s
 
     def has_response_since(self, timestamp: float) -> bool:
         """Return True if a write was acknowledged after ``timestamp``."""
@@ -58,7 +60,8 @@ class LedgerWriter:
 
         Only gaps that end after the time ``since`` are considered.
         """
-        return max((b - a for a, b in pairwise(self._times) if b > since), default=0.0)
+        gaps = (later - earlier for earlier, later in pairwise(self._times) if later > since)
+        return max(gaps, default=0.0)
 
     async def _write_all(self) -> None:
         began = time.monotonic()
@@ -117,9 +120,11 @@ def find_violations(changes: Sequence[tuple[int, str]], acknowledged: Collection
     missing = sum(id not in counts for id in acknowledged)
     revisions = [revision for revision, _ in changes]
 
-    violations = {
-        f"{repeated} repeated": repeated,
-        f"{missing} missing": missing,
-        "out of order": revisions != sorted(revisions),
-    }
-    return ", ".join(text for text, is_violated in violations.items() if is_violated)
+    violations: list[str] = []
+    if repeated:
+        violations.append(f"{repeated} repeated")
+    if missing:
+        violations.append(f"{missing} missing")
+    if revisions != sorted(revisions):
+        violations.append("out of order")
+    return ", ".join(violations)

@@ -44,7 +44,7 @@ services that it calls.
 async def run_playground(screen: DemoScreen, processes: DemoProcesses, _directory: str) -> None:
     addresses = {name: f"127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
     server = ",".join(addresses.values())
-    members = ",".join(map("=".join, addresses.items()))
+    members = ",".join(f"{name}={address}" for name, address in addresses.items())
     nodes: dict[str, DemoProcess] = {}
 
     async def start(name: str) -> None:
@@ -56,7 +56,8 @@ async def run_playground(screen: DemoScreen, processes: DemoProcesses, _director
     async def kill(count: int) -> None:
         if len(nodes) == len(addresses):
             leader = (await registry.status()).leader
-            victims = sorted(nodes, key=lambda name: name != leader)[:count]
+            leader_first = sorted(nodes, key=lambda name: name != leader)
+            victims = leader_first[:count]
             screen.narrate(
                 f"Killing {' and '.join(victims)} (kill -9) and restarting in {AWAY_S:g} s"
             )
@@ -93,11 +94,16 @@ async def run_playground(screen: DemoScreen, processes: DemoProcesses, _director
         screen.narrate("Press Ctrl-C to stop.")
 
 
-async def _instance(server: str, service: str, number: int, ms: int) -> None:
+async def _instance(server: str, service: str, number: int, latency_ms: int) -> None:
+    """Serve as one instance of the shop, and keep calling the services that it depends on."""
+    _, callees = SHOP[service]
+    is_flaky = service == "stock" and number == 3
+
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(EOFError, OSError, asyncio.CancelledError):
             while await reader.readuntil(b"\r\n\r\n"):
-                await asyncio.sleep(ms * (0.8 + 0.4 * random()) / 1000)
+                jitter = 0.8 + 0.4 * random()
+                await asyncio.sleep(latency_ms * jitter / 1000)
                 writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
         writer.close()
 
@@ -107,7 +113,7 @@ async def _instance(server: str, service: str, number: int, ms: int) -> None:
             service,
             id=f"{service}-{number}",
             port=listener.sockets[0].getsockname()[1],
-            zone=("east", "west")[number % 2],
+            zone="west" if number % 2 else "east",
             version="1.4.2",
             tags=["http"],
             meta={"team": "shop"},
@@ -121,11 +127,12 @@ async def _instance(server: str, service: str, number: int, ms: int) -> None:
             for turn in itertools.count():
                 await asyncio.sleep(0.25)
                 with suppress(httpx2.HTTPError, WaypostError):
-                    for callee in SHOP[service][1]:
+                    for callee in callees:
                         await http.get(f"http://{callee}/")
                     # Periodically toggle one instance's health, so that the console has changes to
                     # display.
-                    if (service, number, turn % 40) == ("stock", 3, 8):
+                    step = turn % 40  # One cycle takes at least ten seconds.
+                    if is_flaky and step == 8:
                         await registration.set_health("critical", "The database is not responding.")
-                    elif (service, number, turn % 40) == ("stock", 3, 28):
+                    elif is_flaky and step == 28:
                         await registration.set_health("passing")

@@ -145,11 +145,11 @@ async def _first_line(process: "subprocess.Popen[bytes]") -> bytes:
     return bytes(line)
 
 
-async def until(is_so: Callable[[], bool], what: str) -> None:
+async def until(condition: Callable[[], bool], what: str) -> None:
     """Wait until a condition is true. Raise ``DemoFailure`` on timeout."""
 
     async def look() -> bool:
-        return is_so()
+        return condition()
 
     await until_given(look, what, every_s=0.001)
 

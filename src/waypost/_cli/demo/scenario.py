@@ -115,20 +115,20 @@ class _Scenario:
         self._service = registry.service(SERVICE, POLICY)
         self._traffic = Traffic(self._service)
         async with self._traffic.running(self._screen.show(self._traffic)):
-            await self._share()
+            await self._check_shared_traffic()
             await self._kill_a_provider()
             await self._kill_the_registry()
             await self._drain_a_provider()
             await self._roll_out_a_faulty_version()
         await self._call_through_the_proxy()
 
-    async def _share(self) -> None:
+    async def _check_shared_traffic(self) -> None:
         await until(lambda: len(self._traffic.shares_since(0)) == 2, "calls to both providers")
         began = time.monotonic()
         await asyncio.sleep(WATCHED_S)
         shares = self._traffic.shares_since(began)
         self._screen.check(
-            "Calls are spread evenly over both providers: " + _shown(shares),
+            "Calls are spread evenly over both providers: " + _shares_text(shares),
             len(shares) == 2 and min(shares.values()) >= SHARE_MIN,
         )
         self._check_no_failure("in normal operation", began)
@@ -176,9 +176,7 @@ class _Scenario:
             "the first call to the new provider",
         )
 
-        called = min(
-            sample.ended for sample in traffic.since(began) if sample.instance == newcomer.name
-        )
+        called = min(sample.ended for sample in _calls_to(traffic, newcomer, began))
         duration = f"{(called - began) * 1000:.0f} ms"
         screen.narrate(f"{newcomer.name} served its first call {duration} after it was started")
         screen.measured("Time from starting a provider to its first call", duration)
@@ -199,7 +197,7 @@ class _Scenario:
         shares = traffic.shares_since(killed)
         # The shares can be uneven, because the new provider may still be in slow start.
         screen.check(
-            f"Traffic continues using the cached instances: {_shown(shares)}",
+            f"Traffic continues using the cached instances: {_shares_text(shares)}",
             shares.keys() == {provider.name for provider in self._providers},
         )
 
@@ -274,7 +272,8 @@ class _Scenario:
         done = time.monotonic()
         await until(
             lambda: all(
-                sample.ended < time.monotonic() - 0.1 for sample in _of(traffic, leaving, began)
+                sample.ended < time.monotonic() - 0.1
+                for sample in _calls_to(traffic, leaving, began)
             ),
             "the calls in flight to finish",
         )
@@ -285,7 +284,7 @@ class _Scenario:
         await asyncio.sleep(WATCHED_S / 2)
         screen.check(
             f"{leaving.name} received no calls after the drain and exited cleanly",
-            code == 0 and not _of(traffic, leaving, done),
+            code == 0 and not _calls_to(traffic, leaving, done),
         )
         self._check_no_failure("during the drain", began)
 
@@ -313,12 +312,12 @@ class _Scenario:
         screen.narrate(status.why or status.waiting)
         screen.measured("Time until the faulty version was rolled back", duration)
 
-        share = len(_of(traffic, faulty, began)) / len(traffic.since(began))
+        share = len(_calls_to(traffic, faulty, began)) / len(traffic.since(began))
         screen.measured("Calls that reached the faulty version", f"{share:.1%}")
 
         await asyncio.sleep(WATCHED_S / 2)
         screen.check(
-            f"All traffic goes to version {VERSION} again", not _of(traffic, faulty, ended)
+            f"All traffic goes to version {VERSION} again", not _calls_to(traffic, faulty, ended)
         )
         self._check_no_failure("after the rollback", ended)
 
@@ -327,9 +326,8 @@ class _Scenario:
         screen.act("6. Call through the proxy, as a program in any language does")
 
         survivor = self._providers[0]
-        good = {
-            provider.name: provider for provider in (survivor, await self._add_provider("hello-5"))
-        }
+        newcomer = await self._add_provider("hello-5")
+        good = {survivor.name: survivor, newcomer.name: newcomer}
 
         (port,) = free_ports(1)
         upstream = f"{SERVICE}:{port}"
@@ -346,7 +344,8 @@ class _Scenario:
             set(reached) <= good.keys(),
         )
 
-        victim = good.pop(max(good, key=reached.count))
+        busiest = max(good, key=reached.count)
+        victim = good.pop(busiest)
         self._processes.kill(victim)
         (other,) = good
         screen.check(
@@ -402,9 +401,9 @@ async def _responders(url: str) -> list[str]:
         raise DemoFailure(f"A call through the proxy failed with {error!r}.") from None
 
 
-def _of(traffic: Traffic, provider: DemoProcess, began: float) -> list[Sample]:
+def _calls_to(traffic: Traffic, provider: DemoProcess, began: float) -> list[Sample]:
     return [sample for sample in traffic.since(began) if sample.instance == provider.name]
 
 
-def _shown(shares: dict[str, float]) -> str:
+def _shares_text(shares: dict[str, float]) -> str:
     return ", ".join(f"{name} {share:.0%}" for name, share in shares.items())

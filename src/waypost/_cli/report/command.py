@@ -122,14 +122,13 @@ class _Reporter:
 
     def _explain_lines(self) -> None:
         lines = self._counts.lines
-        for kind, advice in (
-            ("bad", f"{self._counts.why_bad} Use a format from docs/how-to/gateways.md."),
-            (
-                "old",
-                f"Their time is over {AGE_S_MAX} s from now. Check the clocks if they are new.",
-            ),
-            ("dropped", "They are too long or too many. Log fewer fields, or split the log."),
-        ):
+        advice_by_kind = {
+            "bad": f"{self._counts.why_bad} Use a format from docs/how-to/gateways.md.",
+            "old": f"Their time is over {AGE_S_MAX} s from now. Check the clocks if they are new.",
+            "dropped": "They are too long or too many. Log fewer fields, or split the log.",
+        }
+
+        for kind, advice in advice_by_kind.items():
             count = lines[kind] - self._explained[kind]
             if count and self._warn(kind, f"Ignored {output.count_text(count, 'line')}. {advice}"):
                 self._explained[kind] = lines[kind]
@@ -151,14 +150,16 @@ class _Reporter:
                 break
             reports.pop()
 
-        self._unsent += sum(attempt.count for report in reports for attempt in report.attempts)
+        for unsent in reports:
+            self._unsent += sum(attempt.count for attempt in unsent.attempts)
         self._explain_error()
 
     def _explain_error(self) -> None:
         if (error := self._error) is not None:
             is_partial = isinstance(error, Denied)
             problem = "Cannot report some of the services" if is_partial else "Cannot report"
-            self._has_warned_of_error |= self._warn(error.code, with_cause(problem, error.message))
+            if self._warn(error.code, with_cause(problem, error.message)):
+                self._has_warned_of_error = True
         elif self._has_warned_of_error:
             self._has_warned_of_error = False
             write_now("waypost: The registry accepts the reports again.")

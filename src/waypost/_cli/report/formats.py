@@ -141,19 +141,23 @@ def _nginx(line: _Line) -> list[LoggedAttempt]:
         line.upstream_header_time,
         line.upstream_response_time,
     )
-    groups = (_NGINX_GROUPS.split("" if field is None else str(field)) for field in fields)
+
+    # Each field lists one value per attempt, with commas. An internal redirect starts a new group.
+    groups_by_field = (_NGINX_GROUPS.split("" if field is None else str(field)) for field in fields)
     attempts: list[LoggedAttempt] = []
-    for group in zip_longest(*groups, fillvalue=""):
-        rows = list(zip_longest(*(column.split(", ") for column in group), fillvalue=""))
-        for number, (address, *values) in enumerate(rows, 1):
-            if not address or address.startswith("unix:"):
+    for group in zip_longest(*groups_by_field, fillvalue=""):
+        columns = (column.split(", ") for column in group)
+        rows = list(zip_longest(*columns, fillvalue=""))
+        for number, (upstream, code, connected, header, total) in enumerate(rows, 1):
+            if not upstream or upstream.startswith("unix:"):
                 continue
-            status, seconds = _nginx_result(*values)
+
+            status, seconds = _nginx_result(code, connected, header, total)
             # nginx logs the name of the upstream if it has no server left.
-            address = address if address.rpartition(":")[2].isdecimal() else ""  # noqa: PLW2901
-            attempts.append(
-                LoggedAttempt(line.service, address, status, seconds, number < len(rows))
-            )
+            _, _, port = upstream.rpartition(":")
+            address = upstream if port.isdecimal() else ""
+            is_retried = number < len(rows)
+            attempts.append(LoggedAttempt(line.service, address, status, seconds, is_retried))
     return attempts
 
 
@@ -169,8 +173,15 @@ def _nginx_result(
 
     status = int(_number(code, "upstream_status"))
     if header == "-" and status in (502, 504):  # nginx has invented the status.
-        return CONNECT if connected == "-" else TIMEOUT if status == 504 else RESET, seconds
-    return status if status >= 100 else UNKNOWN, seconds
+        if connected == "-":
+            return CONNECT, seconds
+        if status == 504:
+            return TIMEOUT, seconds
+        return RESET, seconds
+
+    if status < 100:
+        return UNKNOWN, seconds
+    return status, seconds
 
 
 def _number(text: str, field: str) -> float:

@@ -17,6 +17,7 @@ COUNTERS_MAX: Final = 20_000
 """The number of different results in one period, which is enough for about 1,000 instances."""
 
 _Key = tuple[str, str, int | str, int | None, bool]
+"""An attempt's service, address, status and latency bucket, and whether it was retried."""
 
 
 class LogCounts:
@@ -41,7 +42,8 @@ class LogCounts:
     def note_dropped(self, count: int) -> None:
         """Count the lines that were lost before they could be parsed."""
         self.lines["dropped"] += count
-        self._is_partial |= count > 0
+        if count > 0:
+            self._is_partial = True
 
     def _add(self, line: bytes, now_s: float) -> str:
         try:
@@ -73,7 +75,8 @@ class LogCounts:
         ]
 
         # The clock may have been set meanwhile.
-        period_ms = round(1000 * min(max(now_s - self._began_s, 0), 2 * AGE_S_MAX))
+        period_s = min(max(now_s - self._began_s, 0), 2 * AGE_S_MAX)
+        period_ms = round(1000 * period_s)
         size = ATTEMPTS_PER_REPORT_MAX
         is_partial = self._is_partial
 

@@ -38,13 +38,16 @@ def read_join(text: str | None) -> tuple[tuple[str, ...], ConnectionString | Non
     if not text:
         return (), None
     target = parse_connection_string(text)
-    if target.token and not (target.token.startswith(INVITE_PREFIX) and target.fingerprint):
+    is_invite = target.token.startswith(INVITE_PREFIX) and target.fingerprint
+    if target.token and not is_invite:
         raise click.UsageError(
             "--join expects node addresses or the complete invite printed by 'waypost cluster "
             "invite'."
         )
 
-    return tuple(map(str, target.addresses)), target if target.token else None
+    seeds = tuple(map(str, target.addresses))
+    invite = target if target.token else None
+    return seeds, invite
 
 
 def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> bool:
@@ -55,7 +58,8 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
     """
     data_dir = options["data_dir"]
     is_private = is_loopback(host) and not options["secured"]
-    if options["insecure"] or (is_private and not (data_dir and options["secret_file"])):
+    is_given_secret = data_dir and options["secret_file"]
+    if options["insecure"] or (is_private and not is_given_secret):
         return False
 
     identity = member_identity(data_dir)
@@ -63,15 +67,25 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
         # An existing registry keeps its mode, because its clients may not have tokens yet.
         return identity is None
 
-    if (data_dir and secret_path(data_dir).exists()) or (identity and identity.fingerprint):
+    has_stored_secret = data_dir and secret_path(data_dir).exists()
+    if has_stored_secret or (identity and identity.fingerprint):
         return True
 
-    if identity is not None and options["secured"]:
+    _require_way_to_secure(options, host, has_registry=identity is not None, is_invited=is_invited)
+    return True
+
+
+def _require_way_to_secure(
+    options: dict[str, Any], host: str, *, has_registry: bool, is_invited: bool
+) -> None:
+    """Raise ``click.UsageError`` unless a node without a stored secret can get or create one."""
+    data_dir = options["data_dir"]
+    if has_registry and options["secured"]:
         raise click.UsageError(
             f"The registry in {data_dir} does not require authentication. Start the node with its "
             "previous options and run 'waypost secure' first."
         )
-    if identity is not None:
+    if has_registry:
         raise click.UsageError(
             f"The registry in {data_dir} does not require authentication, but {host} is reachable "
             "from other machines. Start the node with its previous options and run 'waypost "
@@ -80,7 +94,7 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
         )
 
     if options["secret_file"] or is_invited:
-        return True
+        return
     if not data_dir:
         needs = "--secret-file FILE" if options["etcd"] else "--data-dir DIR"
         raise click.UsageError(
@@ -99,7 +113,6 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
             "invite' to --join, or add --secret-file FILE. If the cluster is open, add "
             "--insecure."
         )
-    return True
 
 
 _INSECURE_EFFECT = "to let any client read and change everything"

@@ -472,11 +472,9 @@ async def _print_ready(server: Server, data_dir: str) -> None:
 def _describe_api(name: str, addresses: dict[str, str]) -> str:
     """Return the addresses of an extension's own ports and its path, followed by its title."""
     extension = _extensions.apis()[name]
-    places = (
-        addresses.get(name),
-        addresses.get(f"{name}_tls"),
-        extension.path and f"/{extension.path}",
-    )
+    places = [addresses.get(name), addresses.get(f"{name}_tls")]
+    if extension.path:
+        places.append(f"/{extension.path}")
     return f"{' and '.join(filter(None, places))} ({extension.title})"
 
 

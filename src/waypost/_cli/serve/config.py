@@ -52,7 +52,9 @@ def _saved(option: click.Parameter, value: Any) -> Any:
     """Convert a value from the command line to its form in the file."""
     if isinstance(option.type, click.Path) and value:
         return str(Path(value).absolute())
-    return int(value) if isinstance(option.type, click.IntRange) and value.isdecimal() else value
+    if isinstance(option.type, click.IntRange) and value.isdecimal():
+        return int(value)
+    return value
 
 
 def configurable(command: click.Command) -> click.Command:
@@ -123,6 +125,8 @@ def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None
 
 def _text(value: Any) -> str:
     """Convert a TOML value to its command-line form."""
-    if hasattr(value, "items"):
+    if hasattr(value, "items"):  # A table.
         return ",".join(f"{key}={item}" for key, item in value.items())
-    return ",".join(map(str, value)) if hasattr(value, "append") else str(value)
+    if hasattr(value, "append"):  # An array.
+        return ",".join(map(str, value))
+    return str(value)

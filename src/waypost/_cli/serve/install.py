@@ -115,7 +115,8 @@ def install(command: click.Command, given: dict[str, Any]) -> int:
     is_running = _property("MainPID") != "0"
     if state is not None and not is_running:
         raise Rejected(f"A node outside systemd uses {USUAL_DATA_DIR}. Stop it, and try again.")
-    if read_join(join)[1] and state and _has_joined(state, is_learner=options["learner"]):
+    _, invite = read_join(join)
+    if invite and state and _has_joined(state, is_learner=options["learner"]):
         join = ""  # The command is being repeated, so its invite is no longer needed.
 
     host.ensure_user(host.NODE_USER, "Waypost node", USUAL_DATA_DIR.parent)
@@ -146,7 +147,8 @@ def require_usable_python() -> None:
     for path in map(Path, (sys.executable, os.__file__, click.__file__, waypost.__file__)):
         homes = Path("/home"), Path("/root"), Path("/run/user")  # The unit has ProtectHome.
         hidden = [home for home in homes if home in (*path.parents, *path.resolve().parents)]
-        if part := next(iter(hidden), None) or host.unreachable_part(path):
+        part = hidden[0] if hidden else host.unreachable_part(path)
+        if part:
             raise Rejected(
                 f"The user {host.NODE_USER!r} cannot use {path}, because {part} is closed to it. "
                 "Install Waypost with the system's Python in /opt/waypost, after 'umask 022'."
@@ -190,11 +192,14 @@ def _validated(command: click.Command, settings: dict[str, Any], join: str) -> d
         raise click.UsageError(f"--install does not save ${variables[0]}. Pass it as an option.")
 
     with tempfile.TemporaryDirectory() as folder:
-        (file := Path(folder, CONFIG_FILE.name)).write_text(config_text(settings), "utf-8")
-        arguments = ["--config", str(file), *([f"--join={join}"] if join else [])]
+        file = Path(folder, CONFIG_FILE.name)
+        file.write_text(config_text(settings), "utf-8")
+        arguments = ["--config", str(file)]
+        if join:
+            arguments.append(f"--join={join}")
         options = command.make_context("waypost serve", arguments).params
 
-    invite = read_join(join)[1]
+    _, invite = read_join(join)
     must_be_secured(options, options["host"], is_invited=invite is not None)
     if options["secret_file"]:
         read_cluster_secret(options["secret_file"])
@@ -280,7 +285,8 @@ def _restart(join: str) -> None:
 
     if join:
         seeds, invite = read_join(join)
-        token, fingerprint = (invite.token, invite.fingerprint) if invite else ("", "")
+        token = invite.token if invite else ""
+        fingerprint = invite.fingerprint if invite else ""
         value = connection_text(token, seeds, fingerprint)
         host.write_file(JOIN_FILE, f'WAYPOST_SERVE_JOIN="{value}"\n', 0o600)
         if member_identity(str(USUAL_DATA_DIR)) is None:  # This may replace an erased node.
@@ -377,7 +383,7 @@ def _report(name: str, state: ClusterState | None, *, is_started: bool) -> None:
 async def _invites() -> list[str]:
     """Create two invites, or none if other machines cannot reach the node."""
     server = operator_connection_string(USUAL_DATA_DIR)
-    invites = [generate_invite() for _ in "bc"]
+    invites = [generate_invite(), generate_invite()]
     state = await request_access(server, AccessRequest("list"))
     if all(is_loopback(split_host_port(address)[0]) for address in state.addresses):
         return []

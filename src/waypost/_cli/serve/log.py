@@ -58,6 +58,7 @@ class Unhindered(logging.Handler):
         if record.exc_info:
             kind, _, traceback = record.exc_info
             places = [(frame.f_code.co_filename, line) for frame, line in walk_tb(traceback)]
+            # A bug is identified by the log statement, the exception's type and the last frame.
             bug = record.pathname, record.lineno, kind, *places[-1:]
             repeats = self._tracebacks.omitted(bug)
             if not self._tracebacks.admit(bug, time.monotonic()):
@@ -78,7 +79,8 @@ def write_now(line: str) -> bool:
     data = visible(line).encode()[:_LINE_BYTES_MAX] + b"\n"
     with suppress(OSError):
         while data and is_writable(_STDERR):
-            data = data[os.write(_STDERR, data[:_PIPE_BUF]) :]
+            written = os.write(_STDERR, data[:_PIPE_BUF])
+            data = data[written:]
     return not data
 
 
@@ -87,5 +89,11 @@ def log_to_stderr(*, verbose: bool, quiet: bool = False) -> None:
     handler = Unhindered()
     handler.setFormatter(OneLine())
     logging.getLogger().addHandler(handler)
-    level = {1: logging.DEBUG, 0: logging.INFO, -1: logging.WARNING}[verbose - quiet]
+
+    if verbose == quiet:
+        level = logging.INFO
+    elif verbose:
+        level = logging.DEBUG
+    else:
+        level = logging.WARNING
     logging.getLogger("waypost").setLevel(level)

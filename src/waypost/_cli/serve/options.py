@@ -311,9 +311,9 @@ _HELP_GROUPS: Final = {
     "Other APIs": "--with --without",
 }
 _EXTENSION_OPTIONS: Final[dict[str, Sequence[click.Option]]] = {
-    name: _extensions.load(name, each.options)
-    for name, each in _extensions.apis().items()
-    if each.options
+    name: _extensions.load(name, api.options)
+    for name, api in _extensions.apis().items()
+    if api.options
 }
 
 
@@ -325,10 +325,9 @@ def with_extensions(command: click.Command) -> click.Command:
 
     for name, options in _EXTENSION_OPTIONS.items():
         command.params += options
-        groups[f"The {_extensions.apis()[name].title} API"] = names = " ".join(
-            option.opts[-1] for option in options
-        )
-        rules.append(Needs(names, f"--with={name}"))
+        flags = " ".join(option.opts[-1] for option in options)
+        groups[f"The {_extensions.apis()[name].title} API"] = flags
+        rules.append(Needs(flags, f"--with={name}"))
 
     # A node opens the default TLS ports only if other machines can reach it.
     tls_ports = " ".join(option.opts[-1] for option in command.params if option.type is TLS_PORT)
@@ -353,8 +352,10 @@ def api_arguments(
 ) -> dict[str, Any]:
     """Convert the API options to keyword arguments of ``ServerConfig``."""
     domains = (domain, *DOMAINS) if domain else DOMAINS
-    names = (str(option.name) for options in _EXTENSION_OPTIONS.values() for option in options)
-    api_options = {name: others.pop(name) for name in names}
+    api_options: dict[str, Any] = {}
+    for options in _EXTENSION_OPTIONS.values():
+        for option in options:
+            api_options[str(option.name)] = others.pop(str(option.name))
 
     return {
         "dns_port": None if "dns" in without else dns_port,
@@ -376,11 +377,16 @@ def _sites(given: tuple[str, ...], own_name: str) -> dict[str, str]:
     A single value may list several sites, as in ``b=HOST,HOST,c=@FILE``. A table of sites in the
     configuration file is passed to this function in that form.
     """
+    texts: list[str] = []
+    for value in filter(None, given):
+        texts += re.split(r",(?=[\w-]+=)", value)  # Split only at a comma that precedes NAME=.
+
     sites: dict[str, str] = {}
-    for text in (site for option in given if option for site in re.split(r",(?=[\w-]+=)", option)):
+    for text in texts:
         name, _, address = text.partition("=")
         try:
-            if "@" in name or ("@" in address[1:] and not address.startswith("@")):
+            has_token = "@" in name or ("@" in address and not address.startswith("@"))
+            if has_token:
                 raise ValueError(
                     "A token on the command line is visible in 'ps'. Save the connection string "
                     "to a file and use NAME=@FILE."

@@ -20,6 +20,7 @@ from waypost._application.excerpts import excerpt_of
 from waypost._application.files import DEFAULT_FILE, read_configuration
 from waypost._application.local_programs import outside_addresses, replaceable_variables
 from waypost._application.program_checks import is_in_use
+from waypost._application.programs import FileProgram
 from waypost._cli import exits, output
 from waypost._cli.options import json_option
 from waypost._cli.output import echo
@@ -41,12 +42,18 @@ from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance
 
 FAILED: Final = 1
-_BUSY_POLL_S, _IDLE_POLL_S = 0.02, 0.2
-"""How often to look at the replicas while they start or stop, and in between."""
+_BUSY_POLL_S: Final = 0.02
+"""How often to look at the replicas while they start or stop."""
+
+_IDLE_POLL_S: Final = 0.2
+"""How often to look at the replicas while the application runs."""
+
 _WORKER_START_S: Final = 1.0
 """How long a worker must run to count as started. It has no port that could show that."""
+
 _REMINDER_S: Final = 5.0
 """The time between two lines about the programs that the command is waiting for."""
+
 _COLORS: Final = "cyan", "green", "yellow", "magenta", "blue"
 _IGNORED_VARIABLES: Final = (
     "WAYPOST",
@@ -68,8 +75,11 @@ class _UpCommand(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         end = args.index("--") if "--" in args else len(args)
         rest = super().parse_args(ctx, args[:end])
-        ctx.params["command"] = command = tuple(args[end + 1 :])
-        if "--" in args and not any(command[:1]) and not ctx.resilient_parsing:
+        command = tuple(args[end + 1 :])
+        ctx.params["command"] = command
+
+        lacks_command = "--" in args and not any(command[:1])
+        if lacks_command and not ctx.resilient_parsing:
             ctx.fail("Put a command after --, as in 'waypost up -- pytest'.")
         return rest
 
@@ -123,8 +133,9 @@ def up(
 
     # A command gets the variables of all programs.
     guarded = configuration.programs if command else selection.started | selection.left_out
-    for program in () if allow_outside else guarded.values():
-        plan.refuse_outside(program)
+    if not allow_outside:
+        for program in guarded.values():
+            plan.refuse_outside(program)
 
     programs = plan.check(configuration, selection)
     foreground = Foreground(command, configuration.programs.values()) if command else None
@@ -141,7 +152,9 @@ def up(
         logging.basicConfig(level=logging.ERROR, format="registry | %(message)s")
         with LocalRegistry(workspace.folder) as registry:
             application = _Application(file.absolute(), selection, replicas, workspace, registry)
-            expected = [*selection.started, *selection.left_out, *([DEVELOPER] if command else [])]
+            expected = [*selection.started, *selection.left_out]
+            if command:
+                expected.append(DEVELOPER)
             asyncio.run(registry.configure(configuration, expected))
             return application.run(foreground)
 
@@ -163,10 +176,10 @@ class _Application:
         self._announced = set[str]()
         self._replicas = replicas
 
-        width = max(
-            len(name) for name in ("waypost", *(replica.name for replica in self._replicas))
-        )
-        colors = dict(zip(dict.fromkeys(replica.service for replica in replicas), cycle(_COLORS)))
+        names = ["waypost", *(replica.name for replica in replicas)]
+        width = max(map(len, names))
+        services = dict.fromkeys(replica.service for replica in replicas)
+        colors = dict(zip(services, cycle(_COLORS)))
         for replica in self._replicas:
             replica.prefix = click.style(replica.name.ljust(width), colors[replica.service])
         self._prefix = click.style("waypost".ljust(width), bold=True)
@@ -177,7 +190,8 @@ class _Application:
         self._reminded_s = time.monotonic()
 
         for number in (*signals.STOP, *signals.HANGUP):
-            if number == signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:  # For nohup.
+            is_ignored = signal.getsignal(number) == signal.SIG_IGN  # As under nohup.
+            if number == signal.SIGINT or not is_ignored:
                 signal.signal(number, lambda number, _: self._signals.append(number))
 
     def run(self, foreground: Foreground | None) -> int:
@@ -202,7 +216,7 @@ class _Application:
 
     def _start(self, *, awaits_all_jobs: bool) -> Replica | None:
         """Start all replicas, and return one whose end keeps the application from starting."""
-        awaited = {name for names in self._prerequisites.values() for name in names}
+        awaited = set[str]().union(*self._prerequisites.values())
         while not self._signals:
             missing = {name for name in self._left_out if not self._registry.is_ready(name)}
             unready = {replica.service for replica in self._replicas if not replica.is_ready}
@@ -213,31 +227,40 @@ class _Application:
             for replica in self._replicas:
                 is_awaited = awaits_all_jobs or replica.service in awaited
                 if replica.pid is None:
-                    if not self._prerequisites[replica.service] & (unready | missing):
+                    is_blocked = self._prerequisites[replica.service] & (unready | missing)
+                    if not is_blocked:
                         self._start_replica(replica)
                         replica.is_ready = replica.program.kind == "job" and not is_awaited
                 elif replica.poll():
                     self._report_end(replica)
-                    if replica.program.kind != "job" or (replica.status and is_awaited):
+                    has_failed_job = replica.status and is_awaited
+                    if replica.program.kind != "job" or has_failed_job:
                         return replica
                     replica.is_ready = True
                 elif not replica.is_ready:
                     self._look_at(replica)
 
-            wanted = {needed for name in unready for needed in self._prerequisites[name]} & missing
-            slow = (
-                replica for replica in self._replicas if replica.is_running and not replica.is_ready
-            )
-            self._remind("Waiting for {}.", slow, wanted & self._announced)
+            self._remind_of_start(unready, missing)
             time.sleep(_BUSY_POLL_S)
         return None
 
+    def _remind_of_start(self, unready: set[str], missing: set[str]) -> None:
+        """Name the replicas that are still starting, and the left-out programs that others need."""
+        needed = set[str]()
+        for name in unready:
+            needed |= self._prerequisites[name]
+
+        slow = [
+            replica for replica in self._replicas if replica.is_running and not replica.is_ready
+        ]
+        self._remind("Waiting for {}.", slow, needed & missing & self._announced)
+
+    def _login_of(self, program: FileProgram) -> str:
+        identity, _ = program.identity(program.namespace)
+        return self._registry.login_of(identity)
+
     def _start_replica(self, replica: Replica) -> None:
-        env = self._env | {
-            "WAYPOST": self._registry.login_of(
-                replica.program.identity(replica.program.namespace)[0]
-            )
-        }
+        env = self._env | {"WAYPOST": self._login_of(replica.program)}
         if replica.program.kind == "service":
             env["PORT"] = str(self._port_of(replica))
         say(self._prefix, f"Starting {replica.name}.")
@@ -256,7 +279,7 @@ class _Application:
 
     def _command_of(self, name: str) -> str:
         program = self._left_out[name]
-        values = {"WAYPOST": self._registry.login_of(program.identity(program.namespace)[0])}
+        values = {"WAYPOST": self._login_of(program)}
         if not outside_addresses(program, os.environ):  # The other shell, or .env, might have one.
             values |= dict.fromkeys(replaceable_variables(program), "")
 
@@ -264,7 +287,8 @@ class _Application:
         if sys.platform == "win32":
             settings = (f"$env:{name} = '{value}';" for name, value in values.items())
             return " ".join((*settings, subprocess.list2cmdline(words)))
-        settings = (f"{name}={value and shlex.quote(value)}" for name, value in values.items())
+        quoted = {name: shlex.quote(value) if value else "" for name, value in values.items()}
+        settings = (f"{name}={value}" for name, value in quoted.items())
         return " ".join((*settings, shlex.join(words)))
 
     def _report_end(self, replica: Replica) -> None:
@@ -296,12 +320,13 @@ class _Application:
         with PageServer(0, RegistryHttp(login)) as console:
             threading.Thread(target=console.serve_forever, args=[_IDLE_POLL_S], daemon=True).start()
             self._print_summary(console.link, login)
-            while not self._signals and (
-                self._left_out or any(replica.is_running for replica in self._replicas)
-            ):
+            while not self._signals and (self._left_out or self._is_any_running()):
                 self._watch()
             console.shutdown()
         return FAILED if any(replica.has_crashed for replica in self._replicas) else exits.OK
+
+    def _is_any_running(self) -> bool:
+        return any(replica.is_running for replica in self._replicas)
 
     def _run_command(self, foreground: Foreground) -> int:
         if names := ", ".join(foreground.withheld):
@@ -312,7 +337,7 @@ class _Application:
         has_passed_on = False
         while (code := foreground.poll()) is None:
             self._watch()
-            if self._signals[1:]:
+            if len(self._signals) > 1:
                 foreground.kill()
             elif self._signals and not has_passed_on:
                 has_passed_on = True
@@ -372,11 +397,14 @@ class _Application:
         """Stop each program once its callers have exited. A further signal kills the rest."""
         signals_before = min(len(self._signals), 1)
         self._reminded_s = time.monotonic()
-        if any(replica.is_running for replica in self._replicas):
+        if self._is_any_running():
             say(self._prefix, "Stopping the programs, callers first.")
 
         while running := [replica for replica in self._replicas if replica.is_running]:
-            called = {name for replica in running for name in self._prerequisites[replica.service]}
+            called = set[str]()
+            for replica in running:
+                called |= self._prerequisites[replica.service]
+
             for replica in running:
                 if replica.poll():
                     self._report_end(replica)

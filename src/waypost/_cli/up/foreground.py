@@ -12,7 +12,7 @@ import sys
 from collections import Counter
 from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -25,8 +25,18 @@ from waypost._cli.up.registry import DEVELOPER
 from waypost._cli.up.workspace import Workspace
 from waypost.errors import Invalid
 
-_Group = tuple[str, tuple[tuple[str, str], ...]]
-"""A key of a table, with one of its variables or with a host and its port."""
+
+class _Group(NamedTuple):
+    """Variables that the command gets together or not at all, such as a host and its port."""
+
+    key: str
+    """The key of the program's table, which is "env" or "upstreams"."""
+    values: tuple[tuple[str, str], ...]
+    """The name and the value of each variable."""
+
+    @property
+    def names(self) -> list[str]:
+        return [name for name, _ in self.values]
 
 
 class Foreground:
@@ -44,21 +54,26 @@ class Foreground:
         self.command = command
         self._file = next(iter(programs)).file
 
-        groups = dict.fromkeys(group for program in programs for group in _groups_of(program))
-        counts = Counter(name for _, pairs in groups for name, _ in pairs)
-        self._groups = [group for group in groups if all(counts[name] == 1 for name, _ in group[1])]
+        groups = _distinct_groups(programs)
+        definitions = Counter[str]()
+        for group in groups:
+            definitions.update(group.names)
+
+        ambiguous = {name for name, count in definitions.items() if count > 1}
+        self._groups = [group for group in groups if ambiguous.isdisjoint(group.names)]
         while unusable := self._unusable_variable():
-            self._groups = [group for group in self._groups if unusable not in dict(group[1])]
-        self.withheld = sorted(
-            counts.keys() - {name for _, pairs in self._groups for name, _ in pairs}
-        )
+            self._groups = [group for group in self._groups if unusable not in group.names]
+
+        passed_on = {name for group in self._groups for name in group.names}
+        self.withheld = sorted(definitions.keys() - passed_on)
 
     def start(self, login: str, workspace: Workspace) -> None:
         file = workspace.folder / "command.toml"
         lines = (line_text(("jobs", DEVELOPER, key), value) for key, value in self._table().items())
         file.write_text("\n".join(lines), "utf-8")
 
-        if (env_file := self._file.with_name(variables.ENV_FILE)).is_file():
+        env_file = self._file.with_name(variables.ENV_FILE)
+        if env_file.is_file():
             shutil.copyfile(env_file, file.with_name(variables.ENV_FILE))
 
         # The shell's own value of such a variable might lead to production.
@@ -80,7 +95,8 @@ class Foreground:
 
     def pass_on(self, number: int) -> None:
         """Forward a signal. A terminal sends Ctrl-C to both, and a second one aborts a teardown."""
-        if number != signal.SIGINT or not (sys.platform == "win32" or _is_in_foreground()):
+        was_delivered = number == signal.SIGINT and (sys.platform == "win32" or _is_in_foreground())
+        if not was_delivered:
             self._process.send_signal(signal.SIGTERM if sys.platform == "win32" else number)
 
     def kill(self) -> None:
@@ -91,8 +107,8 @@ class Foreground:
             "command": [word.replace("$", "$$") for word in self.command],
             "directory": str(Path.cwd()).replace("$", "$$"),
         }
-        for key, pairs in self._groups:
-            table.setdefault(key, {}).update(pairs)
+        for group in self._groups:
+            table.setdefault(group.key, {}).update(group.values)
         return table
 
     def _unusable_variable(self) -> str:
@@ -109,14 +125,28 @@ class Foreground:
         return ""
 
 
+def _distinct_groups(programs: Collection[FileProgram]) -> list[_Group]:
+    groups = list[_Group]()
+    for program in programs:
+        groups += _groups_of(program)
+    return list(dict.fromkeys(groups))
+
+
 def _groups_of(program: FileProgram) -> list[_Group]:
     groups = list[_Group]()
     for name, text in program.table.upstreams.items():
-        if not program.upstream_services[name]:  # It is the port of the previous host.
-            groups[-1] = "upstreams", (*groups[-1][1], (name, str(text)))
+        variable = (name, str(text))
+        is_port_of_previous_host = not program.upstream_services[name]
+        if is_port_of_previous_host:
+            host = groups.pop()
+            groups.append(_Group("upstreams", (*host.values, variable)))
         elif not name.isdecimal():
-            groups.append(("upstreams", ((name, str(text)),)))
-    return groups + [("env", ((name, str(text)),)) for name, text in program.table.env.items()]
+            groups.append(_Group("upstreams", (variable,)))
+
+    for name, text in program.table.env.items():
+        variable = (name, str(text))
+        groups.append(_Group("env", (variable,)))
+    return groups
 
 
 def _is_in_foreground() -> bool:

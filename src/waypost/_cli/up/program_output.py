@@ -39,9 +39,13 @@ _CONTROL: Final = re.compile(
 
 def plain_line(text: str) -> str:
     """Return the last state of a line that may have been redrawn, with only its text and colors."""
-    states = (_CONTROL.sub(r"\1", state) for state in reversed(_REDRAW.split(text)))
-    line = next((state for state in states if _COLOR.sub("", state).strip()), "")
-    return f"{line}\x1b[0m" if "\x1b" in line else line
+    for state in reversed(_REDRAW.split(text)):
+        line = _CONTROL.sub(r"\1", state)  # The first group is a color, which stays.
+        has_text = _COLOR.sub("", line).strip()
+        if has_text:
+            # Reset the colors, so that they do not continue in the next program's line.
+            return f"{line}\x1b[0m" if "\x1b" in line else line
+    return ""
 
 
 class ProgramOutput:

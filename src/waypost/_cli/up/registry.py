@@ -59,7 +59,8 @@ class LocalRegistry:
 
         entries = {key: written.entry for key, written in configuration.entries.items()}
         for key, entry in entries.items():
-            is_absent = key[1] in configuration.programs and key[1] not in expected
+            _, name = key
+            is_absent = name in configuration.programs and name not in expected
             if is_absent and isinstance(entry, DeclaredService | DeclaredWorker):
                 entries[key] = replace(entry, min_instances=0)
 
@@ -84,7 +85,8 @@ class LocalRegistry:
             await request_access(
                 operator, AccessRequest("rotate", identity, sha256=sha256_of(token))
             )
-            (file := self._token_file(identity)).touch(0o600)
+            file = self._token_file(identity)
+            file.touch(0o600)
             directory_beside(file).mkdir(0o700)  # The cached keys go with the workspace.
             file.write_text(f"WAYPOST={self._connection_string(token)}\n")
 

@@ -77,9 +77,12 @@ class Replica:
     @property
     def has_crashed(self) -> bool:
         """Whether the process has failed. Obeying a stop signal, also a user's, is no failure."""
-        own = getattr(signal, f"SIG{self.program.options.get('stop_signal', '')}".upper(), None)
-        requests = *signals.STOP, own or signal.SIGTERM
-        return bool(self.status) and not signals.is_ended_by(self.status or 0, requests)
+        if not self.status:
+            return False
+
+        signal_name = f"SIG{self.program.options.get('stop_signal', '')}".upper()
+        own_signal = getattr(signal, signal_name, signal.SIGTERM)
+        return not signals.is_ended_by(self.status, (*signals.STOP, own_signal))
 
     @property
     def is_overdue(self) -> bool:
@@ -134,7 +137,9 @@ class Replica:
     def stop(self) -> None:
         """Let ``waypost run`` drain the instance, and stop the program."""
         if self._process is not None and not self.is_stopping:
-            self.is_stopping, self.obstacle, self._stopped_s = True, "", monotonic()
+            self.is_stopping = True
+            self.obstacle = ""
+            self._stopped_s = monotonic()
             try:
                 self._process.send_signal(getattr(signal, "CTRL_BREAK_EVENT", signal.SIGTERM))
             except (OSError, SystemError):  # Python 3.11 raises the second one on Windows.

@@ -49,7 +49,8 @@ def _full_name(file: Path, configuration: Configuration, name: str) -> str:
             "only", f"'waypost up' never starts {name}. Remove the name or the key."
         )
 
-    if full not in (known := configuration.programs):
+    known = configuration.programs
+    if full not in known:
         fix = did_you_mean(name, known) or f" Choose from {', '.join(known)}."
         raise Invalid(f"{file} has no program {name!r}.{fix}")
     return full

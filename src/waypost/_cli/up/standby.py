@@ -44,6 +44,7 @@ SHARED_MODULES: Final = (
 )
 """The modules that ``waypost run`` imports on demand."""
 _Order = tuple[list[bytes], dict[bytes, bytes]]
+"""The arguments and the variables with which a waiting child runs."""
 
 # The process of the workspace, which is the first fork, then shares these modules too.
 for _module in SHARED_MODULES if sys.platform == "linux" else ():
@@ -95,8 +96,10 @@ class Standby:
 
     def poll(self) -> int | None:
         assert sys.platform == "linux"
-        if self.returncode is None and (ended := os.waitpid(self.pid, os.WNOHANG))[0]:
-            self.returncode = os.waitstatus_to_exitcode(ended[1])
+        if self.returncode is None:
+            ended_pid, status = os.waitpid(self.pid, os.WNOHANG)
+            if ended_pid:
+                self.returncode = os.waitstatus_to_exitcode(status)
         return self.returncode
 
     def send_signal(self, number: int) -> None:
@@ -117,8 +120,10 @@ def _wait_and_run(channel: socket.socket, name: str) -> NoReturn:
         _, streams, _, _ = socket.recv_fds(channel, 1, 2)
 
         if streams:  # Otherwise, 'waypost up' has ended.
-            for source, target in (streams[0], 0), (streams[1], 1), (streams[1], 2):
-                os.dup2(source, target)
+            stdin, output = streams
+            os.dup2(stdin, 0)
+            os.dup2(output, 1)
+            os.dup2(output, 2)
             for stream in streams:
                 os.close(stream)
 
@@ -130,7 +135,10 @@ def _wait_and_run(channel: socket.socket, name: str) -> NoReturn:
 
             code = main()
     except SystemExit as error:
-        code = error.code if isinstance(error.code, int) else int(error.code is not None)
+        if isinstance(error.code, int):
+            code = error.code
+        else:
+            code = 0 if error.code is None else 1
     except BaseException as error:  # noqa: BLE001  (never unwind into the parent's code)
         sys.excepthook(type(error), error, error.__traceback__)
     finally:

@@ -59,7 +59,10 @@ def _clean_up_after(pipe: int, folder: Path) -> NoReturn:
         running = set[int]()
         with open(pipe, "rb") as lines:
             for pid in map(int, lines):
-                (running.add if pid > 0 else running.discard)(abs(pid))
+                if pid > 0:
+                    running.add(pid)
+                else:  # ``note`` negates the id of a child that has ended.
+                    running.discard(-pid)
 
         for pid in running:
             with suppress(OSError):
