@@ -227,17 +227,12 @@ def allow(
             raise click.UsageError("--add needs a permission. Pass one, such as --calls SERVICE.")
         return run(_add(server, name, grants), f"change the identity {name}", server)
 
-    own = () if no_register or name in WITHOUT_TOKEN else (name,)
-    if grants.calls:
-        grants = _combined(grants, Grants(register=own))
-    elif grants == Grants(namespace=grants.namespace):
-        grants = msgspec.structs.replace(grants, register=own, resolve=("*",))
+    grants = _with_default_grants(grants, name, no_register=no_register)
 
     token = "" if name in WITHOUT_TOKEN else _token_from(token_file)
     sha256 = sha256_of(token) if token else b""
-    request = AccessRequest(
-        "allow", name, grants, sha256, round((expires or 0) * 1000), replace, anyway
-    )
+    lifetime_ms = round((expires or 0) * 1000)
+    request = AccessRequest("allow", name, grants, sha256, lifetime_ms, replace, anyway)
 
     is_new = not token_file
     return run(
@@ -315,6 +310,18 @@ def _token_from(file: Path | None) -> str:
     return token
 
 
+def _with_default_grants(grants: Grants, name: str, *, no_register: bool) -> Grants:
+    """Add the permissions that the identity ``name`` gets without an option for them."""
+    own_service = () if no_register or name in WITHOUT_TOKEN else (name,)
+    if grants.calls:
+        return _combined(grants, Grants(register=own_service))
+
+    lists_no_permission = grants == Grants(namespace=grants.namespace)
+    if lists_no_permission:
+        return msgspec.structs.replace(grants, register=own_service, resolve=("*",))
+    return grants
+
+
 def _combined(grants: Grants, more: Grants) -> Grants:
     """Return the permissions of both arguments, in the namespace of the first."""
     fields = (*_GRANT_OPTIONS, "deploy")
@@ -366,16 +373,32 @@ async def _allow(
     if state.warning:
         warn(state.warning)
 
-    had_expiry = any(each.ends_in_ms > 0 or each.is_expired for each in existing[:1])
-    if had_expiry and state.identities and state.identities[0].ends_in_ms < 0:
-        warn(f"Identity {request.name} no longer expires. To change that, add --expires.")
+    if existing and state.identities:
+        had_expiry = existing[0].ends_in_ms > 0 or existing[0].is_expired
+        if had_expiry and state.identities[0].ends_in_ms < 0:
+            warn(f"Identity {request.name} no longer expires. To change that, add --expires.")
 
-    if token and (is_new or delivery.file or delivery.is_token_only):
+    must_deliver = is_new or delivery.file or delivery.is_token_only
+    if token and must_deliver:
         _deliver_token(request.name, token, server, state, delivery)
         if delivery.file and output.is_for_people():
             echo(f"Identity {request.name} may {grants_text(request.grants)}.")
         return exits.OK
 
+    _report_without_token(server, request, state, token, delivery, is_new=is_new)
+    return exits.OK
+
+
+def _report_without_token(
+    server: str,
+    request: AccessRequest,
+    state: AccessState,
+    token: str,
+    delivery: _Delivery,
+    *,
+    is_new: bool,
+) -> None:
+    """Print the result of ``waypost allow`` if it has no token to deliver."""
     changed = "allowed" if state.outcome else "unchanged"
     is_hidden = is_new and request.name not in WITHOUT_TOKEN
     more = ""
@@ -399,7 +422,6 @@ async def _allow(
     elif is_hidden and not output.is_for_people() and not is_json_chosen():
         # The output may be going to a file that the user expects to hold a connection string.
         warn(f"Identity {request.name} already exists, so its token is not printed.{more}")
-    return exits.OK
 
 
 async def _rotate(
@@ -409,7 +431,8 @@ async def _rotate(
         state = await request_access(server, request)
     except (Unavailable, Unauthenticated):
         # Ending an admin's own token closes the connection, and the new token must not be lost.
-        if not is_new or (confirmed := await _state_with(token, server, request.name)) is None:
+        confirmed = await _state_with(token, server, request.name) if is_new else None
+        if confirmed is None:
             raise
         state = confirmed
 

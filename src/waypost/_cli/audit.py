@@ -4,6 +4,7 @@ import contextlib
 import hashlib
 import json
 from collections import Counter
+from typing import Any
 
 import click
 
@@ -17,7 +18,11 @@ from waypost._protocol.json_views import AUDIT_GAPS
 from waypost._protocol.native import admin_wire, wire
 from waypost.errors import Rejected
 
-_ASIDE = ("what", "refused")
+_OWN_COLUMNS = ("what", "refused")
+"""The fields of an event that are left out of the column DETAILS."""
+
+_REVISIONS_SHOWN = 8
+"""The number of differing revisions that fit into a row of the table."""
 
 
 @click.command()
@@ -57,13 +62,9 @@ async def _audit(ago_ms: int, kind: int, server: str) -> int:
     async for chunk in read_audit(server, ago_ms, kind):
         for stored in chunk.splitlines():
             text = stored.decode()
-            line = json.loads(text)
+            entry = json.loads(text)
             if output.is_for_people():
-                who = (line["time"], line["by"] or "registry", line["address"], line["protocol"])
-                if kind == wire.ACCESS_LOG:
-                    rows.append((*who, line["what"], "; ".join(line["about"]), str(line["count"])))
-                else:
-                    rows += [(*who, *_shown(event)) for event in line["did"]]
+                rows += _rows_of(entry, kind)
             else:
                 click.echo(visible_json(text))
 
@@ -73,38 +74,36 @@ async def _audit(ago_ms: int, kind: int, server: str) -> int:
     return exits.OK
 
 
-def _shown(did: dict[str, object]) -> tuple[str, str, str]:
-    about = " ".join(f"{name}={value}" for name, value in did.items() if name not in _ASIDE)
-    return str(did["what"]), about, str(did.get("refused", ""))
+def _rows_of(entry: dict[str, Any], kind: int) -> list[tuple[str, ...]]:
+    """Return one row for an entry of the access log, or one for each event of an audit entry."""
+    origin = (entry["time"], entry["by"] or "registry", entry["address"], entry["protocol"])
+    if kind == wire.ACCESS_LOG:
+        return [(*origin, entry["what"], "; ".join(entry["about"]), str(entry["count"]))]
+    return [(*origin, *_event_cells(event)) for event in entry["did"]]
+
+
+def _event_cells(event: dict[str, object]) -> tuple[str, str, str]:
+    details = [f"{name}={value}" for name, value in event.items() if name not in _OWN_COLUMNS]
+    return str(event["what"]), " ".join(details), str(event.get("refused", ""))
 
 
 async def _compare(ago_ms: int, server: str) -> int:
     """Report the revisions at which a node's audit log differs from that of most other nodes."""
     cluster = await request_cluster(server, admin_wire.ClusterRequest("status"))
-    trails, skipped = await _read_all(cluster.members, ago_ms, server)
+    logs, skipped = await _read_all(cluster.members, ago_ms, server)
 
     # Each node is queried at a slightly different time, so the logs can start at different
     # revisions. Compare only the revisions that all logs cover.
-    first = max(min(trail, default=0) for trail in trails.values())
-    differing: dict[str, list[int]] = {name: [] for name in trails}
-    for revision in sorted(
-        {r for trail in trails.values() for r in trail if first <= r <= cluster.commit}
-    ):
-        counts = Counter(trail.get(revision) for trail in trails.values())
-        for name, trail in trails.items():
-            if 2 * counts[trail.get(revision)] <= len(trails):
-                differing[name].append(revision)
+    first = max(min(log, default=0) for log in logs.values())
+    differing = _differing_revisions(logs, first, cluster.commit)
 
     if output.is_for_people():
-        rows = [
-            (
-                name,
-                str(min(trails[name], default="-")),
-                str(len(found)),
-                " ".join(map(str, found[:8])),
-            )
-            for name, found in differing.items()
-        ]
+        rows: list[tuple[str, ...]] = []
+        for name, revisions in differing.items():
+            first_of_node = min(logs[name], default="-")
+            examples = " ".join(map(str, revisions[:_REVISIONS_SHOWN]))
+            rows.append((name, str(first_of_node), str(len(revisions)), examples))
+
         note = (
             f"Compared revisions {first} to {cluster.commit}. A node has no audit entries for "
             "revisions that it received in a snapshot."
@@ -117,6 +116,24 @@ async def _compare(ago_ms: int, server: str) -> int:
         )
 
     return exits.NOT_AS_WANTED if any(differing.values()) else exits.OK
+
+
+def _differing_revisions(
+    logs: dict[str, dict[int, bytes]], first: int, last: int
+) -> dict[str, list[int]]:
+    """Return, for each node, the revisions at which its digest is not that of a majority."""
+    revisions = set[int]()
+    for log in logs.values():
+        revisions.update(revision for revision in log if first <= revision <= last)
+
+    differing: dict[str, list[int]] = {name: [] for name in logs}
+    for revision in sorted(revisions):
+        nodes_by_digest = Counter(log.get(revision) for log in logs.values())
+        for name, log in logs.items():
+            is_in_majority = 2 * nodes_by_digest[log.get(revision)] > len(logs)
+            if not is_in_majority:
+                differing[name].append(revision)
+    return differing
 
 
 async def _read_all(

@@ -68,12 +68,12 @@ async def _collect(
 
     await asyncio.gather(*map(add, seeds))
 
-    others: dict[Address, str] = {
-        parse_addresses(member["address"])[0]: member["name"]
-        for part in nodes.values()
-        for member in part["members"]
-        if member["address"] and member["name"] not in nodes
-    }
+    others: dict[Address, str] = {}
+    for part in nodes.values():
+        for member in part["members"]:
+            if member["address"] and member["name"] not in nodes:
+                address = parse_addresses(member["address"])[0]
+                others[address] = member["name"]
     await asyncio.gather(*map(add, others.keys() - errors.keys()))
 
     return nodes, {others.get(address, str(address)): error for address, error in errors.items()}

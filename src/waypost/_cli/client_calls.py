@@ -79,7 +79,8 @@ async def _connected(
         try:
             return await use(registry, **arguments)
         except (UnknownService, UnknownInstance, UnknownRollout) as error:
-            name, instance_id = arguments.get("name", ""), arguments.get("instance_id", "")
+            name = arguments.get("name", "")
+            instance_id = arguments.get("instance_id", "")
             programs = list[ProgramHealth]()
             with suppress(WaypostError):  # The name may select another site, for example.
                 programs = await core_of(registry).programs(name) if name else []
@@ -110,7 +111,8 @@ async def _nearest(registry: "waypost.Registry", service: str, instance_id: str)
 
     services = {summary.shown_service for summary in (await registry.services()).services}
     namespace = core_of(registry).namespace
-    if (full_name := service and namespace.qualify(service)) not in services:
+    full_name = namespace.qualify(service) if service else ""
+    if full_name not in services:
         hint = did_you_mean(full_name, services)
         if full_name.endswith(f"/{service}"):
             source = NAMESPACE_SOURCES[namespace.source]

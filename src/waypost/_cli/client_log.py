@@ -9,7 +9,8 @@ from waypost._client.settings.variables import ACCESS_LOG_VARIABLE
 
 def log_warnings() -> None:
     """Send the client library's warnings to stderr."""
-    if has_access_log := bool(os.environ.get(ACCESS_LOG_VARIABLE)):
+    has_access_log = bool(os.environ.get(ACCESS_LOG_VARIABLE))
+    if has_access_log:
         from waypost._calls import access_log
 
         access_log.read_variable()  # 'waypost up' imports the module before it forks a replica.

@@ -156,8 +156,9 @@ def invite(name: str, file: Path | None, server: str) -> int | None:
         )
         connection_string = connection_string_for(invite, server, state)
         if file is None and output.is_for_people():
+            name_option = f"--name {name} " if name else ""
             echo(
-                f"waypost serve --install {name and f'--name {name} '}"
+                f"waypost serve --install {name_option}"
                 f"--host NODE_ADDRESS --join '{connection_string}'"
             )
         else:
@@ -224,21 +225,9 @@ def rotate(
 
     async def send_request() -> None:
         if not finish and sys.stdin.isatty():
-            for member in (await request_cluster(server, ClusterRequest("status"))).members:
-                stays = member.name not in without if member.votes else member.name in learners
-                warn(
-                    f"Node {member.name} at {member.address} will "
-                    f"{'get the secret' if stays else 'be excluded'}."
-                )
-            click.confirm("Rotate the cluster secret?", abort=True, err=True)
-
+            await _confirm_rotation(server, without, learners)
         if finish:
-            warn(
-                "Finishing cuts off the TLS clients that trust only the old CA, and the "
-                "nodes cannot detect them. Give them the certificate from 'waypost ca'."
-            )
-            if not anyway and sys.stdin.isatty():
-                click.confirm("Finish the rotation?", abort=True, err=True)
+            _confirm_finish(anyway=anyway)
 
         state = await request_access(server, request)
         if not output.is_for_people():
@@ -256,6 +245,27 @@ def rotate(
             )
 
     return run(send_request(), "rotate the secret", server)
+
+
+async def _confirm_rotation(
+    server: str, without: tuple[str, ...], learners: tuple[str, ...]
+) -> None:
+    """Show what will happen to each node, and abort unless the user agrees."""
+    state = await request_cluster(server, ClusterRequest("status"))
+    for member in state.members:
+        stays = member.name not in without if member.votes else member.name in learners
+        outcome = "get the secret" if stays else "be excluded"
+        warn(f"Node {member.name} at {member.address} will {outcome}.")
+    click.confirm("Rotate the cluster secret?", abort=True, err=True)
+
+
+def _confirm_finish(*, anyway: bool) -> None:
+    warn(
+        "Finishing cuts off the TLS clients that trust only the old CA, and the "
+        "nodes cannot detect them. Give them the certificate from 'waypost ca'."
+    )
+    if not anyway and sys.stdin.isatty():
+        click.confirm("Finish the rotation?", abort=True, err=True)
 
 
 @cluster.command("status")
@@ -424,10 +434,10 @@ def _row(member: MemberView, last: int) -> list[Any]:
         last_contact = "-"
     elif member.last_contact_ms == UNREACHABLE:
         last_contact = "unreachable"
+    elif member.last_contact_ms < 0:
+        last_contact = "never"
     else:
-        last_contact = (
-            "never" if member.last_contact_ms < 0 else f"{member.last_contact_ms / 1000:.1f} s ago"
-        )
+        last_contact = f"{member.last_contact_ms / 1000:.1f} s ago"
 
     return [
         member.name,

@@ -68,8 +68,11 @@ class _Description(msgspec.Struct, frozen=True):
     @property
     def hidden(self) -> dict[str, str]:
         """The parts that the token may not see, each with an explanation."""
-        parts = ["checks"] * (self.checks is None)
-        parts += [] if self.details.may_inspect else ["callers", "routes", "actors"]
+        parts: list[str] = []
+        if self.checks is None:
+            parts.append("checks")
+        if not self.details.may_inspect:
+            parts += ["callers", "routes", "actors"]
         return {part: _HIDDEN[part] for part in parts}
 
 
@@ -89,12 +92,13 @@ async def describe(registry: "waypost.Registry", name: str) -> int:
     """
     description = await _collect(registry, name)
     health = description.details.health
-    if health.state == "absent" and not (
+    has_traces = (
         description.details.declared
         or description.changes
         or description.split
         or description.overrides
-    ):
+    )
+    if health.state == "absent" and not has_traces:
         raise UnknownService(
             f"The service {health.service!r} has no instances, declaration or history. Check the "
             "name with 'waypost list services'."
@@ -121,23 +125,32 @@ async def _collect(registry: "waypost.Registry", name: str) -> _Description:
     with suppress(Denied):
         checks = (await registry.checks(name)).checks
 
-    split = next(iter((await registry.splits(name)).splits), None)
+    splits = (await registry.splits(name)).splits
     with suppress(UnknownRollout):
         rollout = await registry.rollout(name)
 
     traffic = await core.inspect(Inspect("traffic", name))
     page = await core.inspect(Inspect("history", name, limit=_CHANGES_MAX))
 
+    records = await _records_of(registry, name)
+    overrides = (await registry.overrides(name)).overrides
+
     return _Description(
-        details,
-        await _records_of(registry, name),
-        checks,
-        (await registry.overrides(name)).overrides,
-        split,
-        rollout,
-        msgspec.json.decode(traffic, type=ServiceTraffic),
-        newest_first(msgspec.json.decode(page, type=PastChanges))[:_CHANGES_MAX][::-1],
+        details=details,
+        records=records,
+        checks=checks,
+        overrides=overrides,
+        split=splits[0] if splits else None,
+        rollout=rollout,
+        traffic=msgspec.json.decode(traffic, type=ServiceTraffic),
+        changes=_latest_changes(page),
     )
+
+
+def _latest_changes(page: bytes) -> list[PastEvent]:
+    """Return the latest changes on a page of the history, oldest first."""
+    changes = newest_first(msgspec.json.decode(page, type=PastChanges))
+    return list(reversed(changes[:_CHANGES_MAX]))
 
 
 def _as_json(shown: _Description) -> dict[str, object]:
@@ -173,59 +186,82 @@ def _print(shown: _Description) -> None:
     details = shown.details
     health = shown.details.health
     output.print_line(styled(health.service, "bold"), output.state_text(health.state), health.why)
-    calls = details.declared and details.declared.calls
-    facts: dict[str, Sequence[str | Text]] = {
-        "Declared": [_declaration_text(details.declared)],
-        "Calls": [calls_text(calls)] if calls else [],
-        "Mutual TLS": protection_lines(details.mtls) if details.mtls else [],
-        "Checks": _check_lines(shown.checks),
-        "Overrides": [override_text(override) for override in shown.overrides],
-        "Versions": list(map(_version_text, details.versions)) or ["none"],
-        "Split": [shares_text(shown.split.shares if shown.split else {}) or "none"],
-        "Rollout": [_rollout_text(shown.rollout), *_rejected_routes(shown)],
-        "Traffic": [_traffic_text(shown.traffic), *_report_lines(shown.traffic, details.versions)],
-        "Failing routes": _route_lines(shown.traffic),
-        "By version": _ranked(
-            (version.version, version.current)
-            for version in shown.traffic.versions
-            if version.current
-        ),
-        "By instance": _ranked(
-            (instance.id, instance.current) for instance in shown.traffic.instances
-        ),
-        "Callers": _caller_lines(shown.traffic, details.called_by),
-        "Problems": [
-            styled(f"{problem.kind}: {problem.message}", output.problem_color(problem))
-            for problem in details.problems
-        ]
-        + [styled(text, "yellow") for text in _guessed_ports(shown.records)],
-    }
-    width = max(map(len, facts))
-    for label, lines in facts.items():
-        more = [f"and {len(lines) - _ROWS_MAX} more"] if len(lines) > _ROWS_MAX else []
-        for place, line in enumerate([*lines[:_ROWS_MAX], *more]):
-            output.print_line(styled(("" if place else label).ljust(width), "bold"), line)
+
+    _print_facts(_facts_of(shown))
 
     if shown.records:
         click.echo()
         note = f"{health.pickable} of {output.count_text(health.instances, 'instance')} usable"
         if len(shown.records) > _ROWS_MAX:
             note += ". Run 'waypost resolve --health any' to list all."
-        output.print_instances(sorted(shown.records, key=is_pickable)[:_ROWS_MAX], note)
+        unusable_first = sorted(shown.records, key=is_pickable)
+        output.print_instances(unusable_first[:_ROWS_MAX], note)
 
     if shown.changes:
         click.echo()
         rows = rows_of(shown.changes, with_service=False)[-_ROWS_MAX:]
-        output.print_table(HEADINGS, rows, *([] if details.may_inspect else [_HIDDEN["actors"]]))
+        notes = [] if details.may_inspect else [_HIDDEN["actors"]]
+        output.print_table(HEADINGS, rows, *notes)
+
+
+def _facts_of(shown: _Description) -> "dict[str, Sequence[str | Text]]":
+    """Return the lines of each fact, by its label. A fact without lines is not printed."""
+    details = shown.details
+    traffic = shown.traffic
+    calls = details.declared.calls if details.declared else None
+    shares = shown.split.shares if shown.split else {}
+    by_version = [(row.version, row.current) for row in traffic.versions if row.current]
+    by_instance = [(row.id, row.current) for row in traffic.instances]
+
+    return {
+        "Declared": [_declaration_text(details.declared)],
+        "Calls": [calls_text(calls)] if calls else [],
+        "Mutual TLS": protection_lines(details.mtls) if details.mtls else [],
+        "Checks": _check_lines(shown.checks),
+        "Overrides": [override_text(override) for override in shown.overrides],
+        "Versions": [_version_text(version) for version in details.versions] or ["none"],
+        "Split": [shares_text(shares) or "none"],
+        "Rollout": [_rollout_text(shown.rollout), *_rejected_routes(shown)],
+        "Traffic": [_traffic_text(traffic), *_report_lines(traffic, details.versions)],
+        "Failing routes": _route_lines(traffic),
+        "By version": _ranked(by_version),
+        "By instance": _ranked(by_instance),
+        "Callers": _caller_lines(traffic, details.called_by),
+        "Problems": _problem_lines(shown),
+    }
+
+
+def _print_facts(facts: "dict[str, Sequence[str | Text]]") -> None:
+    width = max(map(len, facts))
+    for label, all_lines in facts.items():
+        lines = list(all_lines[:_ROWS_MAX])
+        if len(all_lines) > _ROWS_MAX:
+            lines.append(f"and {len(all_lines) - _ROWS_MAX} more")
+
+        for index, line in enumerate(lines):
+            heading = label if index == 0 else ""
+            output.print_line(styled(heading.ljust(width), "bold"), line)
+
+
+def _problem_lines(shown: _Description) -> "list[Text]":
+    problems = [
+        styled(f"{problem.kind}: {problem.message}", output.problem_color(problem))
+        for problem in shown.details.problems
+    ]
+    guesses = [styled(text, "yellow") for text in _guessed_ports(shown.records)]
+    return problems + guesses
 
 
 def _guessed_ports(records: list[Record]) -> list[str]:
-    return [
-        f"Port {record.instance.port} of {record.instance.id} was guessed, but it also listens "
-        f"on {others}. Pass --port to 'waypost run'."
-        for record in records
-        if (others := record.instance.meta.get(OTHER_PORTS_KEY))
-    ]
+    warnings: list[str] = []
+    for record in records:
+        instance = record.instance
+        if other_ports := instance.meta.get(OTHER_PORTS_KEY):
+            warnings.append(
+                f"Port {instance.port} of {instance.id} was guessed, but it also listens "
+                f"on {other_ports}. Pass --port to 'waypost run'."
+            )
+    return warnings
 
 
 def _declaration_text(declared: DeclaredService | None) -> str:
@@ -234,7 +270,8 @@ def _declaration_text(declared: DeclaredService | None) -> str:
 
     parts = [f"at least {output.count_text(declared.min_instances, 'instance')}"]
     if declared.rollout is not None:
-        parts.append(f"rollout steps {' '.join(f'{step:g}%' for step in declared.rollout.steps)}")
+        steps = " ".join(f"{step:g}%" for step in declared.rollout.steps)
+        parts.append(f"rollout steps {steps}")
     if declared.automatic:
         parts.append("automatic rollouts")
     return f"{', '.join(parts)} (source: {declared.source or 'unnamed'})"
@@ -245,14 +282,13 @@ def _check_lines(checks: Sequence[CheckState] | None) -> list[str]:
         return [_HIDDEN["checks"]]
 
     counts = Counter(check.status for check in checks)
-    return [
-        ", ".join(f"{count} {status}" for status, count in counts.items()) or "none",
-        *(
-            f"{state.id or state.node} {state.check.id} is {state.status}: {output.check_output(state)}"
-            for state in checks
-            if state.status != "passing"
-        ),
-    ]
+    summary = ", ".join(f"{count} {status}" for status, count in counts.items())
+    lines = [summary or "none"]
+    for state in checks:
+        if state.status != "passing":
+            subject = f"{state.id or state.node} {state.check.id}"
+            lines.append(f"{subject} is {state.status}: {output.check_output(state)}")
+    return lines
 
 
 def _rollout_text(rollout: RolloutStatus | None) -> str:
@@ -274,26 +310,26 @@ def _rejected_routes(shown: _Description) -> list[str]:
     if shown.rollout is None or shown.rollout.state != "rolled_back":
         return []
 
-    routes = [
-        route
-        for route in shown.traffic.routes or ()
-        if route.route and route.version == shown.rollout.version
-    ]
-    return list(map(output.route_text, routes[:1]))
+    for route in shown.traffic.routes or ():
+        if route.route and route.version == shown.rollout.version:
+            return [output.route_text(route)]
+    return []
 
 
 def _route_lines(traffic: ServiceTraffic) -> list[str]:
     if traffic.routes is None:
         return [_HIDDEN["routes"]] if traffic.current and traffic.current.errors else []
 
-    routes = traffic.routes
-    if len(routes) > _ROWS_MAX and not routes[-1].route:  # The other routes may be the majority.
-        routes = [*routes[: _ROWS_MAX - 1], routes[-1], *routes[_ROWS_MAX - 1 : -1]]
+    routes = list(traffic.routes)
+    if len(routes) > _ROWS_MAX and not routes[-1].route:
+        # The unnamed row sums up the other routes. They may be the majority, so keep it visible.
+        other_routes = routes.pop()
+        routes.insert(_ROWS_MAX - 1, other_routes)
     return list(map(output.route_text, routes))
 
 
 def _version_text(shown: VersionShare) -> str:
-    verdict = shown.verdict + " (not measured)" * shown.is_unmeasured
+    verdict = f"{shown.verdict} (not measured)" if shown.is_unmeasured else shown.verdict
     facts = f"{verdict}, {shown.healthy} usable, {shown.share:g}% of the calls"
     return f"{shown.version or '(none)'}: {facts}. {shown.why}"
 
@@ -321,14 +357,10 @@ def _report_lines(traffic: ServiceTraffic, shares: Sequence[VersionShare]) -> li
         # The providers may know a cause that the consumers do not, such as "exception".
         lines.append(f"as the providers see it: {_figures_text(traffic.providers)}")
 
-    called = {
-        version.version
-        for version in traffic.versions
-        if version.current and version.current.requests
-    }
-    if strays := [
-        share.version or "(none)" for share in shares if not share.share and share.version in called
-    ]:
+    called = {row.version for row in traffic.versions if row.current and row.current.requests}
+    without_share = [share.version for share in shares if not share.share]
+    strays = [version or "(none)" for version in without_share if version in called]
+    if strays:
         lines.append(
             f"These versions have no share, but got calls recently: {', '.join(strays)}. If this "
             "lasts over a minute, a caller has an old list of instances. Check the gateways' logs."
@@ -338,26 +370,43 @@ def _report_lines(traffic: ServiceTraffic, shares: Sequence[VersionShare]) -> li
 
 def _ranked(rows: Iterable[tuple[str, TrafficFigures]]) -> list[str]:
     """Format named figures. Those with the most errors come first, because a list may be cut."""
-    ranked = sorted(rows, key=lambda row: (-row[1].errors, -row[1].rate))
+
+    def rank(row: tuple[str, TrafficFigures]) -> tuple[float, float]:
+        _, figures = row
+        return -figures.errors, -figures.rate
+
+    ranked = sorted(rows, key=rank)
     return [f"{name or '(none)'}: {_figures_text(figures)}" for name, figures in ranked]
 
 
 def _caller_lines(traffic: ServiceTraffic, called_by: str) -> list[str]:
     if traffic.consumers is None:
         return [_HIDDEN["callers"]]
-    lines = _ranked((caller.consumer, caller.current) for caller in traffic.consumers)
-    return lines or [f"a client with the identity {called_by!r}" if called_by else "none reported"]
+    if traffic.consumers:
+        return _ranked((caller.consumer, caller.current) for caller in traffic.consumers)
+    return [f"a client with the identity {called_by!r}" if called_by else "none reported"]
 
 
 def _figures_text(figures: TrafficFigures) -> str:
-    is_tunnel = figures.sources == ["tcp"]
-    errors = "errors: -"
-    if (rate := figures.error_rate) is not None:
-        errors = "<0.1% errors" if 0 < rate < 0.001 else f"{rate:.1%} errors"
-    parts = [
-        f"{figures.rate:,.1f} {'connections' if is_tunnel else 'req'}/s",
-        f"{errors} ({figures.main_error})" if figures.main_error else errors,
-    ]
-    parts += [f"{n:,} with status {s}" for s, n in figures.statuses.items() if s in _REJECTIONS]
-    parts += [] if figures.p99_ms is None else [f"p99 {figures.p99_ms:,.1f} ms"]
-    return ", ".join(parts + [f"{figures.overdue:,} overdue"] * bool(figures.overdue))
+    unit = "connections" if figures.sources == ["tcp"] else "req"
+    parts = [f"{figures.rate:,.1f} {unit}/s", _errors_text(figures)]
+
+    for status, count in figures.statuses.items():
+        if status in _REJECTIONS:
+            parts.append(f"{count:,} with status {status}")
+    if figures.p99_ms is not None:
+        parts.append(f"p99 {figures.p99_ms:,.1f} ms")
+    if figures.overdue:
+        parts.append(f"{figures.overdue:,} overdue")
+    return ", ".join(parts)
+
+
+def _errors_text(figures: TrafficFigures) -> str:
+    rate = figures.error_rate
+    if rate is None:
+        text = "errors: -"
+    elif 0 < rate < 0.001:
+        text = "<0.1% errors"
+    else:
+        text = f"{rate:.1%} errors"
+    return f"{text} ({figures.main_error})" if figures.main_error else text

@@ -163,7 +163,8 @@ def doctor(
         require_server()
 
     registry = _registry(data_dir)
-    if members is not None and {"@", "#"} & set(members):
+    is_connection_string = members is not None and ("@" in members or "#" in members)
+    if members and is_connection_string:
         registry = parse_connection_string(members)
         members = None
     if members is None and registry is not None:
@@ -186,6 +187,11 @@ def doctor(
         text = "No cluster was checked. Pass --cluster or set $WAYPOST to check one."
         findings.append(Finding("cluster", "note", text))
 
+    return _report(findings)
+
+
+def _report(findings: list[Finding]) -> int:
+    """Print the findings, and return the exit code."""
     is_bad = any(finding.state == "bad" for finding in findings)
     if output.is_for_people():
         rows = [
@@ -203,9 +209,12 @@ def _registry(data_dir: Path | None) -> ConnectionString | None:
     """Return the connection string from $WAYPOST, or else from the local node's operator socket."""
     with contextlib.suppress(OSError):
         connection_string = os.environ.get(ADDRESS_VARIABLE)
-        if connection_string := connection_string or (
-            operator_connection_string(data_dir) if data_dir else find_operator_connection_string()
-        ):
+        if not connection_string and data_dir:
+            connection_string = operator_connection_string(data_dir)
+        elif not connection_string:
+            connection_string = find_operator_connection_string()
+
+        if connection_string:
             return parse_connection_string(connection_string)
     return None
 
@@ -356,7 +365,7 @@ def file_system_of(path: Path, mounts: Path = Path("/proc/mounts")) -> str:
     kind = ""
     for line in lines:
         fields = line.split()
-        mount = Path(fields[1].replace("\\040", " "))
+        mount = Path(fields[1].replace("\\040", " "))  # The file escapes spaces in octal.
         if where.is_relative_to(mount) and len(mount.parts) >= longest_mount:
             longest_mount = len(mount.parts)
             kind = fields[2]
@@ -434,18 +443,17 @@ async def check_members(
         *(look(name, address, registry) for name, address in members.items())
     )
 
-    known = set(map(str, members.values()))
-    named = {
-        member.address: member.name
-        for node in seen
-        for member in (node.cluster.members if node.cluster else ())
-        if member.address and member.address not in known
-    }
-    others = (look(name, parse_addresses(address)[0], registry) for address, name in named.items())
-    seen += await asyncio.gather(*others)
+    unasked = _other_members(seen, known=set(map(str, members.values())))
+    seen += await asyncio.gather(
+        *(look(name, parse_addresses(address)[0], registry) for address, name in unasked.items())
+    )
 
-    security = dict.fromkeys(finding for node in seen for finding in node.security)
-    findings = [*map(_judge_one, seen), *security, *judge_together(seen), *_check_coverage(seen)]
+    findings = [
+        *map(_judge_one, seen),
+        *_security_findings(seen),
+        *judge_together(seen),
+        *_check_coverage(seen),
+    ]
 
     if any(node.status for node in seen):
         text = (
@@ -456,9 +464,31 @@ async def check_members(
     return findings
 
 
+def _other_members(seen: Sequence[Seen], known: set[str]) -> dict[str, str]:
+    """Return the names of the reported members by their addresses, except for ``known`` ones."""
+    names: dict[str, str] = {}
+    for node in seen:
+        if node.cluster is None:
+            continue
+        for member in node.cluster.members:
+            if member.address and member.address not in known:
+                names[member.address] = member.name
+    return names
+
+
+def _security_findings(seen: Sequence[Seen]) -> list[Finding]:
+    """Return the security findings of all members, without repetitions."""
+    findings = [finding for node in seen for finding in node.security]
+    return list(dict.fromkeys(findings))
+
+
 def _check_coverage(seen: Sequence[Seen]) -> list[Finding]:
     """Report the members that were not queried because their addresses are unknown."""
-    members = {name for node in seen if node.status for name in node.status.members}
+    members = set[str]()
+    for node in seen:
+        if node.status:
+            members.update(node.status.members)
+
     if missed := sorted(members - {node.name for node in seen}):
         text = f"Did not check {', '.join(missed)}, because the member list is not available."
         return [Finding("members", "poor", text, "Pass the address of every member to --cluster.")]
@@ -647,13 +677,15 @@ def _judge_problems(statuses: list[NodeStatus]) -> list[Finding]:
         if not status.problems:
             text = "The node reports no problems to this client."
             findings.append(Finding(f"health of {status.node}", "good", text))
-    return findings + [
-        Finding(
-            f"health of {problem.service or ', '.join(nodes)}",
-            "bad" if problem.is_failure else "poor",
-            problem.message,
-            (problem.command and f"Run '{problem.command}'. ")
-            + f"See Waypost{problem.kind} in docs/reference/runbook.md.",
-        )
-        for problem, nodes in reporters.items()
-    ]
+
+    findings += [_problem_finding(problem, nodes) for problem, nodes in reporters.items()]
+    return findings
+
+
+def _problem_finding(problem: NodeProblem, nodes: list[str]) -> Finding:
+    subject = problem.service or ", ".join(nodes)
+    state: State = "bad" if problem.is_failure else "poor"
+    remedy = f"See Waypost{problem.kind} in docs/reference/runbook.md."
+    if problem.command:
+        remedy = f"Run '{problem.command}'. {remedy}"
+    return Finding(f"health of {subject}", state, problem.message, remedy)

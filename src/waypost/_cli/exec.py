@@ -53,8 +53,10 @@ class _ExecCommand(click.Command):
         rest = super().parse_args(ctx, args[:end])
         ctx.params["command"] = args[end + 1 :]
 
-        is_complete = ctx.params.get("program") and any(ctx.params["command"][:1]) and not rest
-        if not (is_complete or ctx.params.get("is_machine") or ctx.resilient_parsing):
+        has_command = any(ctx.params["command"][:1])
+        is_complete = ctx.params.get("program") and has_command and not rest
+        may_be_incomplete = ctx.params.get("is_machine") or ctx.resilient_parsing
+        if not (is_complete or may_be_incomplete):
             ctx.fail("Name a program, and put the command after --, as in 'waypost exec db -- sh'.")
         return rest
 

@@ -33,6 +33,12 @@ if TYPE_CHECKING:
 HEADINGS: Final = ("TIME", "INSTANCE", "EVENT", "REASON", "ACTOR")
 _COMPARED: Final = ("host", "port", "weight", "zone", "version", "tags", "meta", "incarnation")
 
+_DEFAULT_LIMIT: Final = 20
+"""The number of changes that fit on one screen."""
+
+_NO_LIMIT: Final = 1 << 30
+"""A limit that is far above the number of changes that the registry retains."""
+
 
 @click.command()
 @click.argument("name", default="")
@@ -61,7 +67,9 @@ async def history(
     The names of actors, and of the witnesses of a rollout's decisions, are shown only to viewers
     and to identities that may operate the service.
     """
-    limit = limit or (20 if since_ms is None else 1 << 30)
+    if limit is None:
+        limit = _DEFAULT_LIMIT if since_ms is None else _NO_LIMIT
+
     changes = list[PastEvent]()
     before = 0
     while len(changes) < limit:
@@ -70,10 +78,11 @@ async def history(
         changes += newest_first(page)
         if not page.is_complete:
             warn("The history is incomplete because older changes are no longer retained.")
-        if not (before := page.before):
+        before = page.before
+        if not before:
             break
 
-    changes = changes[:limit][::-1]
+    changes = list(reversed(changes[:limit]))
 
     if not output.is_for_people():
         for change in changes:
@@ -93,37 +102,45 @@ def newest_first(page: PastChanges) -> list[PastEvent]:
 def rows_of(changes: Sequence[PastEvent], *, with_service: bool) -> "list[list[str | Text]]":
     """Format changes as table rows. The changes must be in chronological order."""
     rows: list[list[str | Text]] = []
-    last: dict[tuple[str, str], InstanceView] = {}
+    latest_views: dict[tuple[str, str], InstanceView] = {}
     for change in changes:
-        who = " ".join(filter(None, (change.by, change.address, change.protocol))) or "registry"
         if isinstance(change, PastSplit):
-            of = change.split.service if with_service else ""
-            rows.append([output.time_text(change.time_ms), of, *_split_cells(change), who])
-            continue
-        if isinstance(change, PastCallSettings):
-            of = change.service if with_service else ""
-            what = output.styled("calls", "blue")
-            rows.append([output.time_text(change.time_ms), of, what, calls_text(change.calls), who])
-            continue
-        now = change.instance
-        before = last.get((now.service, now.id), now)
-        last[now.service, now.id] = now
-        why = now.why if change.kind == "down" else output.reason_text(now)
-        whys = [why] if why else []
-        if change.kind == "up":
-            whys.insert(0, f"registered at {join_host_port(now.host, now.port)}")
-        elif change.kind == "changed":
-            whys += [
-                f"{field} {getattr(now, field)}"
-                for field in _COMPARED
-                if getattr(before, field) != getattr(now, field)
-            ]
-        if not whys and before.health != now.health:
-            whys.append(f"was {before.health}")
-        of = f"{now.service} {now.id}" if with_service else now.id
-        what = _event_text(change.event)
-        rows.append([output.time_text(change.time_ms), of, what, "; ".join(whys), who])
+            subject = change.split.service if with_service else ""
+            event, reason = _split_cells(change)
+        elif isinstance(change, PastCallSettings):
+            subject = change.service if with_service else ""
+            event = output.styled("calls", "blue")
+            reason = calls_text(change.calls)
+        else:
+            view = change.instance
+            previous = latest_views.get((view.service, view.id), view)
+            latest_views[view.service, view.id] = view
+            subject = f"{view.service} {view.id}" if with_service else view.id
+            event = _event_text(change.event)
+            reason = _instance_reason(change.kind, previous, view)
+
+        actor = " ".join(filter(None, (change.by, change.address, change.protocol))) or "registry"
+        rows.append([output.time_text(change.time_ms), subject, event, reason, actor])
     return rows
+
+
+def _instance_reason(kind: str, before: InstanceView, now: InstanceView) -> str:
+    """Describe what has changed about an instance, and why."""
+    reasons: list[str] = []
+    if kind == "up":
+        reasons.append(f"registered at {join_host_port(now.host, now.port)}")
+
+    why = now.why if kind == "down" else output.reason_text(now)
+    if why:
+        reasons.append(why)
+
+    if kind == "changed":
+        changed = [field for field in _COMPARED if getattr(before, field) != getattr(now, field)]
+        reasons += [f"{field} {getattr(now, field)}" for field in changed]
+
+    if not reasons and before.health != now.health:
+        reasons.append(f"was {before.health}")
+    return "; ".join(reasons)
 
 
 def _event_text(event: InstanceEvent) -> "Text":
@@ -141,9 +158,9 @@ def _event_text(event: InstanceEvent) -> "Text":
 def _split_cells(change: PastSplit) -> "tuple[Text, str]":
     """Return the event and the reason for a change to a split."""
     split = change.split
-    whys = [change.why or shares_text(split.shares) or "removed"]
+    reasons = [change.why or shares_text(split.shares) or "removed"]
     for role, names in witnesses_of(split).items():
-        whys.append(f"{role.replace('_', ' ')}: {', '.join(names)}")
+        reasons.append(f"{role.replace('_', ' ')}: {', '.join(names)}")
     event = "rollout" if change.why else "split"
     what = output.styled(event, "red" if change.event == "rolled_back" else "blue")
-    return what, "; ".join(why.removesuffix(".") for why in whys if why)
+    return what, "; ".join(why.removesuffix(".") for why in reasons if why)

@@ -21,7 +21,8 @@ from waypost.model import InstanceKey, is_pickable
 
 def _target(arguments: dict[str, Any]) -> str:
     """Name the object of a command for its error message."""
-    return "/".join(filter(None, map(arguments.get, ("name", "instance_id", "host", "machine"))))
+    parts = [arguments.get(key) for key in ("name", "instance_id", "host", "machine")]
+    return "/".join(part for part in parts if part)
 
 
 @click.command()
@@ -173,12 +174,12 @@ async def _drain_host(registry: "waypost.Registry", host: str, deadline: float, 
 
 async def _registered_at(registry: "waypost.Registry", host: str) -> list[InstanceKey]:
     listed = await registry.services()
-    return [
-        (summary.service, record.instance.id)
-        for summary in in_namespace(registry, listed.services)
-        for record in (await registry.resolve(summary.service, health="any")).records
-        if record.instance.host == host and not record.site
-    ]
+    keys: list[InstanceKey] = []
+    for summary in in_namespace(registry, listed.services):
+        result = await registry.resolve(summary.service, health="any")
+        local = [record.instance for record in result.records if not record.site]
+        keys += [(summary.service, instance.id) for instance in local if instance.host == host]
+    return keys
 
 
 async def _drain_arrivals(

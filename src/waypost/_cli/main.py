@@ -114,24 +114,30 @@ _REMEDIES: Final = {
 @cache
 def command_groups() -> dict[str, dict[str, Command]]:
     """Return all subcommands with absolute modules, including those of the extensions."""
-    groups = {
-        title: {
+    groups: dict[str, dict[str, Command]] = {}
+    for title, group in GROUPS.items():
+        groups[title] = {
             name: command._replace(target=f"{__package__}.{command.target}")
             for name, command in group.items()
         }
-        for title, group in GROUPS.items()
-    }
-    others = {
-        command_name: command._replace(target=absolute(name, command.target))
-        for name, extension in extensions().items()
-        for command_name, command in extension.commands.items()
-    }
-    return groups | ({"Connect other systems": others} if others else {})
+
+    extension_commands: dict[str, Command] = {}
+    for extension_name, extension in extensions().items():
+        for name, command in extension.commands.items():
+            target = absolute(extension_name, command.target)
+            extension_commands[name] = command._replace(target=target)
+
+    if extension_commands:
+        groups["Connect other systems"] = extension_commands
+    return groups
 
 
 def declared_commands() -> dict[str, Command]:
     """Return all subcommands by name, in the order of the help."""
-    return {name: command for group in command_groups().values() for name, command in group.items()}
+    by_name: dict[str, Command] = {}
+    for group in command_groups().values():
+        by_name.update(group)
+    return by_name
 
 
 class LazyCommands(click.Group):

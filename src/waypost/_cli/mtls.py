@@ -49,7 +49,8 @@ def mtls(
     --enforce needs a secured registry, and waits up to 15 s for the instances to confirm. If some
     do not, it names them and exits with 5, and the setting stays.
     """
-    request = ProtectionRequest(name, enforce if enforce or back else None, anyway)
+    is_change = enforce or back
+    request = ProtectionRequest(name, enforce if is_change else None, anyway)
     verb = "show" if request.is_enforced is None else "change"
     return run(_protect(server, namespace, request), f"{verb} the mutual TLS of {name!r}", server)
 

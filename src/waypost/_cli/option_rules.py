@@ -174,7 +174,9 @@ def _holds(term: str, given: dict[str, object]) -> bool:
     value = given[name]
     if isinstance(value, set):
         return wanted in value
-    return wanted == (f"{value:g}" if isinstance(value, int | float) else value)
+    if isinstance(value, int | float):
+        return wanted == f"{value:g}"
+    return wanted == value
 
 
 def _warn_of_repeats(context: click.Context, arguments: list[str]) -> None:

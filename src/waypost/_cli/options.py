@@ -45,8 +45,9 @@ class GroupedCommand(click.Command):
             title: [records.pop(name) for name in names.split()]
             for title, names in self.groups.items()
         }
+        sections = {"Options": list(records.values()), **groups}
 
-        for title, rows in ({"Options": list(records.values())} | groups).items():
+        for title, rows in sections.items():
             with formatter.section(title):
                 formatter.write_dl([row for row in rows if row])
 

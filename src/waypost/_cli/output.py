@@ -21,7 +21,7 @@ from waypost._protocol.health_checks import CheckState, CheckStatus
 from waypost._protocol.json_views import SILENCE_TEXTS, InstanceView, instance_view
 from waypost._protocol.native.diagnostics import ServiceState
 from waypost._protocol.problems import NodeProblem
-from waypost.model import AS_OF_KEY, HEALTHS, SITE_KEY, Health, InstanceKey, Record, Role
+from waypost.model import AS_OF_KEY, SITE_KEY, Health, InstanceKey, Record, Role
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -29,9 +29,13 @@ if TYPE_CHECKING:
 
     from waypost._protocol.native.diagnostics import FailingRoute
 
-_STYLES: Final[dict[Health | CheckStatus, str]] = dict(
-    zip(HEALTHS, ("cyan", "green", "yellow", "red", "magenta"), strict=True)
-)
+_STYLES: Final[dict[Health | CheckStatus, str]] = {
+    "starting": "cyan",
+    "passing": "green",
+    "warning": "yellow",
+    "critical": "red",
+    "draining": "magenta",
+}
 _STATE_STYLES: Final = {
     "healthy": "green",
     "registered": "dim",
@@ -118,12 +122,15 @@ def print_instances(
         _instance_row(record, roles or {})
         for record in sorted(records, key=lambda record: record.instance.id)
     ]
-    shown = [
+    columns = [
         column
         for column in range(len(_COLUMNS))
         if column < _ALWAYS_SHOWN or any(row[column] for row in rows)
     ]
-    print_table([_COLUMNS[n] for n in shown], [[row[n] for n in shown] for row in rows], note)
+
+    headings = [_COLUMNS[column] for column in columns]
+    cells = [[row[column] for column in columns] for row in rows]
+    print_table(headings, cells, note)
 
 
 def print_table(
@@ -137,13 +144,10 @@ def print_table(
     from rich import box
     from rich.console import Console
     from rich.table import Table
-    from rich.text import Text
 
     console = Console()
     headings = [visible(heading) for heading in headings]
-    cells = [
-        [Text(visible(cell)) if isinstance(cell, str) else cell for cell in row] for row in rows
-    ]
+    cells = [_as_texts(row) for row in rows]
     widths = _widths(headings, cells, console.width)
 
     if widths is None and len(headings) > 2:
@@ -160,27 +164,37 @@ def print_table(
         console.print(visible(note), style="dim", markup=False, highlight=False)
 
 
+def _as_texts(row: "Sequence[str | Text]") -> "list[Text]":
+    return [styled(cell, "") if isinstance(cell, str) else cell for cell in row]
+
+
 def _widths(
     headings: Sequence[str], rows: "Sequence[Sequence[Text]]", available: int
 ) -> list[int] | None:
     """Return column widths that break no word, or None if the terminal is too narrow for that."""
     from rich.cells import cell_len
 
-    wanted = list[int]()
+    full_widths = list[int]()
     widths = list[int]()
-    for place, heading in enumerate(headings):
-        texts = [heading, *(row[place].plain for row in rows)]
-        full = max(map(cell_len, texts))
-        word = max((cell_len(word) for text in texts for word in text.split()), default=0)
-        least = max(_FOLDED_CHARS_MIN, min(word, _WORD_CHARS_MAX))
-        wanted.append(full)
-        widths.append(full if heading in _WHOLE else min(full, least))
+    for column, heading in enumerate(headings):
+        texts = [heading, *(row[column].plain for row in rows)]
+        full_width = max(map(cell_len, texts))
+        longest_word = max(map(cell_len, " ".join(texts).split()), default=0)
+        wrapped_width = max(_FOLDED_CHARS_MIN, min(longest_word, _WORD_CHARS_MAX))
+        full_widths.append(full_width)
+        widths.append(full_width if heading in _WHOLE else min(full_width, wrapped_width))
 
     spare = available - sum(widths) - _GAP_CHARS * (len(widths) - 1)
+    if spare < 0:
+        return None
+
+    # Give each spare character to the narrowest column that still wraps.
     for _ in range(spare):
-        if wrapped := [place for place, width in enumerate(widths) if width < wanted[place]]:
-            widths[min(wrapped, key=widths.__getitem__)] += 1
-    return None if spare < 0 else widths
+        wrapped = [column for column, width in enumerate(widths) if width < full_widths[column]]
+        if wrapped:
+            narrowest = min(wrapped, key=lambda column: widths[column])
+            widths[narrowest] += 1
+    return widths
 
 
 def _print_paragraphs(
@@ -278,7 +292,9 @@ def expiry_text(left_ms: int) -> str:
 
 def count_text(count: int, noun: str, plural: str = "") -> str:
     """Format a count with its noun, such as "1 service" or "2 services"."""
-    return f"{count} {noun if count == 1 else plural or noun + 's'}"
+    if count == 1:
+        return f"{count} {noun}"
+    return f"{count} {plural or noun + 's'}"
 
 
 def confirmation_text(watchers: int, unseen: int, unreached: tuple[str, ...]) -> str:
@@ -301,8 +317,13 @@ def route_text(route: "FailingRoute") -> str:
     counts = ", ".join(
         f"{count:,} \N{MULTIPLICATION SIGN} {status}" for status, count in route.statuses.items()
     )
-    ids = ", ".join(route.instances) + " and others" * route.has_more_instances
-    place = (ids and f" on {ids}") + (route.version and f" (version {route.version})")
+    instances = ", ".join(route.instances)
+    if route.has_more_instances:
+        instances += " and others"
+
+    place = f" on {instances}" if instances else ""
+    if route.version:
+        place += f" (version {route.version})"
     return f"{route.route}: {counts}{place}, {when}"
 
 

@@ -46,7 +46,8 @@ def find_holder(port: int, proc: Path = _PROC) -> PortHolder | None:
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error):
                 sockets = process.net_connections("tcp")
-                if any(s.status == psutil.CONN_LISTEN and s.laddr.port == port for s in sockets):
+                listening = (sock for sock in sockets if sock.status == psutil.CONN_LISTEN)
+                if any(sock.laddr.port == port for sock in listening):
                     return PortHolder(process.pid, " ".join(process.cmdline()))
         return None
 
@@ -65,7 +66,8 @@ def listen_problem(error: OSError, host: str, ports: Mapping[str, int | None]) -
         for option, port in ports.items():
             if not port:
                 continue
-            if (other := options.setdefault(port, option)) != option:
+            other = options.setdefault(port, option)
+            if other != option:
                 return (
                     f"Cannot listen on port {port} for both {other} and {option}. Set one of "
                     "these options to another port."
@@ -92,7 +94,8 @@ def listen_problem(error: OSError, host: str, ports: Mapping[str, int | None]) -
 
 
 def _is_taken(host: str, port: int, *, by_udp: bool) -> bool:
-    for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM)[: 1 + by_udp]:
+    kinds = [socket.SOCK_STREAM, socket.SOCK_DGRAM] if by_udp else [socket.SOCK_STREAM]
+    for kind in kinds:
         with socket.socket(address_family(host), kind) as trial:
             # On Windows, SO_REUSEADDR would allow binding a port on which another socket listens.
             if kind == socket.SOCK_STREAM and sys.platform != "win32":

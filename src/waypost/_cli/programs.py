@@ -33,9 +33,7 @@ async def list_workers(registry: "waypost.Registry") -> None:
         (
             worker.name,
             output.styled(worker.state, _STYLES.get(worker.state, "")),
-            f"{worker.running}, needs {worker.min_instances}"
-            if worker.running < (worker.min_instances or 0)
-            else str(worker.running),
+            _running_text(worker),
             _of_running(worker, "version"),
             _of_running(worker, "host"),
         )
@@ -87,23 +85,30 @@ async def _listed(registry: "waypost.Registry", kind: str) -> list[ProgramHealth
     ]
 
 
+def _running_text(worker: ProgramHealth) -> str:
+    if worker.running < (worker.min_instances or 0):
+        return f"{worker.running}, needs {worker.min_instances}"
+    return str(worker.running)
+
+
 def _of_running(worker: ProgramHealth, field: str) -> str:
     values = {getattr(run, field) for run in worker.runs if run.state == "running"}
     return ", ".join(sorted(values - {""})) or "-"
 
 
 def _latest_cells(job: ProgramHealth) -> tuple[str, str, str, str]:
-    if (run := next((past for past in job.runs if past.state != "running"), None)) is None:
+    ended_runs = [run for run in job.runs if run.state != "running"]
+    if not ended_runs:
         return "-", "-", "-", "-"
+
+    run = ended_runs[0]
     code = run.state if run.exit_code is None else str(run.exit_code)
     return output.time_text(run.time_ms), code, run.version or "-", run.host
 
 
 def _notes(registry: "waypost.Registry", programs: list[ProgramHealth]) -> list[str]:
-    return [
-        *(f"{program.name}: {program.why}" for program in programs if program.why),
-        *namespace_notes(registry),
-    ]
+    reasons = [f"{program.name}: {program.why}" for program in programs if program.why]
+    return reasons + namespace_notes(registry)
 
 
 def _none_text(registry: "waypost.Registry", table: str) -> str:

@@ -74,8 +74,10 @@ async def ready(
             state = status.state
             is_late = time.monotonic() >= ends_s
 
-            if error and (is_late or exits.exit_code_of(error) != exits.NO_RESPONSE):
-                raise error
+            if error:
+                is_registry_down = exits.exit_code_of(error) == exits.NO_RESPONSE
+                if is_late or not is_registry_down:
+                    raise error
 
             if state != shown:
                 await _show(registry, request.service, status)

@@ -83,17 +83,20 @@ def _confirm(question: str) -> bool:
 
 
 def _row(survivor: "Survivor") -> list[str]:
-    identity = survivor.findings.directory
-    state = identity.whole or identity.contents
+    directory = survivor.findings.directory
+    contents = directory.whole or directory.contents
+    if contents is None:
+        state = "unreadable"
+    else:
+        state = f"{output.count_text(contents.instances, 'instance')}, {contents.digest[:12]}"
+
     return [
         str(survivor.path),
         survivor.name,
-        str(identity.epoch.number) if identity.epoch else "-",
-        f"{identity.last} (ballot {identity.last_ballot})",
-        str(identity.commit),
-        "unreadable"
-        if state is None
-        else f"{output.count_text(state.instances, 'instance')}, {state.digest[:12]}",
+        str(directory.epoch.number) if directory.epoch else "-",
+        f"{directory.last} (ballot {directory.last_ballot})",
+        str(directory.commit),
+        state,
         "member" if survivor.is_taken else survivor.why,
     ]
 
@@ -115,12 +118,10 @@ def _warnings(recovery: "Recovery") -> list[str]:
             "may never have been acknowledged."
         )
 
-    lines += [
-        f"{output.count_text(survivor.dropped, 'entry', 'entries')} that only {survivor.path} has will be "
-        "discarded."
-        for survivor in recovery.survivors
-        if survivor.dropped and not recovery.failure
-    ]
+    for survivor in recovery.survivors:
+        if survivor.dropped and not recovery.failure:
+            entries = output.count_text(survivor.dropped, "entry", "entries")
+            lines.append(f"{entries} that only {survivor.path} has will be discarded.")
 
     if not recovery.is_needed:
         lines.append(

@@ -68,13 +68,15 @@ async def resolve(
     is_static = core.cache.is_static(core.namespace.full_name(name))
     if result.source in ("cache", "disk") and not is_static:
         # The client also falls back to its cache if the registry rejects the token.
-        if isinstance(error := core.channel.unavailable(), Unauthenticated):
+        error = core.channel.unavailable()
+        if isinstance(error, Unauthenticated):
             raise error
         why = "has no confirmed result" if core.channel.connection else "is unreachable"
         warn(f"The registry {why}. Showing a cached result from {result.age:.0f} s ago.")
 
     records = result.records
-    if cut_off := sorted({record.site for record in records if AS_OF_KEY in record.instance.meta}):
+    cut_off = sorted({record.site for record in records if AS_OF_KEY in record.instance.meta})
+    if cut_off:
         warn(
             f"Site {', '.join(cut_off)} is unreachable. Showing its instances as of "
             f"{result.age:.0f} s ago."
@@ -93,11 +95,17 @@ async def resolve(
             output.print_instances(records, note)
     else:
         views = [instance_view(record) for record in records]
-        instances = {"instance": views[0] if views else None} if one else {"instances": views}
-        freshness = {"revision": result.revision, "age_ms": age_ms, "source": result.source}
-        output.print_json(
-            {"service": core_of(registry).namespace.qualify(name), **freshness, **instances}
-        )
+        document: dict[str, object] = {
+            "service": core.namespace.qualify(name),
+            "revision": result.revision,
+            "age_ms": age_ms,
+            "source": result.source,
+        }
+        if one:
+            document["instance"] = views[0] if views else None
+        else:
+            document["instances"] = views
+        output.print_json(document)
 
     if not records:
         await _explain_none(registry, name)

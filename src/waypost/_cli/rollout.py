@@ -1,6 +1,7 @@
 """The ``waypost rollout`` commands, which start, follow and control the rollout of a version."""
 
 import asyncio
+import math
 import time
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Any, Final
@@ -46,13 +47,16 @@ class _StartsByDefault(click.Group):
     """A group that runs ``start`` unless the first argument names another subcommand."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        is_start = args and args[0] not in (*self.commands, *ctx.help_option_names)
-        if is_start and len(args) > 1 and args[1] in self.commands and args[0][:1] != "-":
+        if not args or args[0] in self.commands or args[0] in ctx.help_option_names:
+            return super().parse_args(ctx, args)
+
+        is_action_second = len(args) > 1 and args[1] in self.commands
+        if is_action_second and not args[0].startswith("-"):
             raise click.UsageError(
                 f"The action comes before the service. Run 'waypost rollout {args[1]} {args[0]}'.",
                 ctx,
             )
-        return super().parse_args(ctx, ["start", *args] if is_start else args)
+        return super().parse_args(ctx, ["start", *args])
 
 
 @click.group(cls=_StartsByDefault)
@@ -251,7 +255,8 @@ class _Display:
         output.print_json(current)
         if phase != self._phase and current.state == "paused":
             _explain(current)
-        self._phase, self._printed_s = phase, time.monotonic()
+        self._phase = phase
+        self._printed_s = time.monotonic()
 
     def finish(self, current: RolloutStatus) -> None:
         """Show the last status."""
@@ -278,7 +283,8 @@ class _Display:
     def _warn_of(self, current: RolloutStatus) -> None:
         # The version may be misspelled, and the stdout of a pipeline is often not logged.
         is_missing = not current.has_begun and not output.is_for_people()
-        for message in current.warning, current.waiting if is_missing else "":
+        messages = [current.warning, current.waiting] if is_missing else [current.warning]
+        for message in messages:
             if message and message not in self._warnings:
                 self._warnings.add(message)
                 self.warn(message)
@@ -290,7 +296,10 @@ async def _show(registry: "waypost.Registry", current: RolloutStatus, *, follows
     if follows:
         try:
             async with aclosing(follow(current, registry.rollout, display.warn)) as statuses:
-                while (current := await anext(statuses)).is_active and not current.needs_operator:
+                while True:
+                    current = await anext(statuses)
+                    if not current.is_active or current.needs_operator:
+                        break
                     display.update(current)
         except asyncio.CancelledError:
             display.warn(
@@ -328,7 +337,12 @@ def _reason(current: RolloutStatus) -> str:
 
 
 def _row(current: RolloutStatus) -> "list[str | Text]":
-    has_passed = current.state == "completed"
+    note = current.warning or current.waiting
+    if not note and current.state != "completed":
+        note = current.why
+    # The first sentence states the problem, and 'waypost rollout status' shows the rest.
+    first_sentence, _, _ = note.partition(". ")
+
     return [
         current.service,
         current.version,
@@ -336,8 +350,7 @@ def _row(current: RolloutStatus) -> "list[str | Text]":
         f"{current.step + 1} of {len(current.steps)}" if current.has_begun else "not begun",
         f"{current.shares.get(current.version, 0):g}%",
         output.time_text(current.started_ms),
-        # The first sentence states the problem, and 'waypost rollout status' shows the rest.
-        (current.warning or current.waiting or ("" if has_passed else current.why)).split(". ")[0],
+        first_sentence,
     ]
 
 
@@ -387,11 +400,13 @@ def _steps_text(current: RolloutStatus, color: str) -> "Text":
 
 
 def _time_text(left_ms: int) -> str:
-    return format_duration(-(-left_ms // 1000) * 10**9)
+    whole_seconds = math.ceil(left_ms / 1000)
+    return format_duration(whole_seconds * 10**9)
 
 
 def _cells(figures: VersionFigures) -> list[str]:
-    is_known = figures.requests and (figures.errors or figures.sources != ("tcp",))
+    can_see_errors = figures.errors or figures.sources != ("tcp",)
+    is_known = figures.requests and can_see_errors
     errors = f"{figures.errors / figures.requests:.1%}" if is_known else "-"
     times = ("-" if ms is None else f"{ms:,g} ms" for ms in (figures.p50_ms, figures.p90_ms))
     sources = sources_text(figures.sources, figures.unaccounted) or "-"

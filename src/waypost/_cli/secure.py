@@ -1,6 +1,7 @@
 """The ``waypost secure`` command, which changes the authentication mode of the registry."""
 
 import shlex
+from typing import Literal
 
 import click
 
@@ -53,8 +54,16 @@ def secure(enforce: bool, back: bool, anyway: bool, server: str) -> int | None:
 
     To protect the calls between services, see 'waypost mtls'.
     """
+    operation: Literal["enforce", "open", "secure"]
+    if enforce:
+        operation = "enforce"
+    elif back:
+        operation = "open"
+    else:
+        operation = "secure"
+
     request = AccessRequest(
-        "enforce" if enforce else "open" if back else "secure",
+        operation,
         anyway=anyway,
         sends_secret=not is_given("secret_file"),
     )

@@ -30,6 +30,8 @@ async def services(registry: "waypost.Registry", site: str) -> None:
     """
     listed = await registry.services(site)
     healths = [] if site else await _states(registry)
+    health_by_service = {health.service: health for health in healths}
+    states: dict[str, ServiceState] = {health.service: health.state for health in healths}
     minimums = {
         health.service: health.min_instances
         for health in healths
@@ -38,11 +40,12 @@ async def services(registry: "waypost.Registry", site: str) -> None:
     missing = {
         health.service for health in healths if health.state == "down" and not health.instances
     }
+
+    # The registry lists only services with instances, so the others get empty summaries.
     by_name = {name: ServiceSummary(name, 0, 0, 0) for name in (*minimums, *missing)}
-    by_name |= {summary.service: summary for summary in in_namespace(registry, listed.services)}
+    for summary in in_namespace(registry, listed.services):
+        by_name[summary.service] = summary
     summaries = [by_name[name] for name in sorted(by_name)]
-    states: dict[str, ServiceState] = {health.service: health.state for health in healths}
-    by_service = {health.service: health for health in healths}
 
     traffic = {} if site else await _traffic(registry)
     age_ms = round(listed.age * 1000)
@@ -66,7 +69,7 @@ async def services(registry: "waypost.Registry", site: str) -> None:
         (
             summary.shown_service,
             output.state_text(states[summary.service]) if summary.service in states else "-",
-            _usable_text(summary, by_service.get(summary.service)),
+            _usable_text(summary, health_by_service.get(summary.service)),
             *_traffic_cells(traffic.get(summary.service)),
         )
         for summary in summaries
@@ -85,7 +88,8 @@ async def services(registry: "waypost.Registry", site: str) -> None:
 
     for health in healths:
         is_undeclared = health.service in missing and health.service not in minimums
-        if is_undeclared or (health.pickable and (health.cause or health.faulty)):
+        is_partly_failing = health.pickable and (health.cause or health.faulty)
+        if is_undeclared or is_partly_failing:
             warn(f"{health.service} is {health.state}. {health.why}")
 
 
@@ -120,7 +124,9 @@ def _traffic_cells(figures: TrafficSummary | None) -> tuple[str, str, str, str]:
 
 def _number_text(number: float) -> str:
     """Format a number briefly. Rare calls or errors are never rounded to zero."""
-    return "<0.1" if 0 < number < 0.1 else f"{number:.{0 if number >= 100 else 1}f}"
+    if 0 < number < 0.1:
+        return "<0.1"
+    return f"{number:.0f}" if number >= 100 else f"{number:.1f}"
 
 
 def _latency_text(ms: float | None) -> str:
@@ -135,11 +141,12 @@ def _traffic_notes(
     if site:
         return [f"To see the states and the traffic, connect to a node at site {site}."]
     # The columns omit open attempts, so a service that hangs would seem to have no errors.
-    hangs = [
-        f"{summary.shown_service} has {output.count_text(figures.overdue, 'overdue call')}."
-        for summary in summaries
-        if (figures := traffic.get(summary.service)) and figures.hang_level
-    ]
+    hangs: list[str] = []
+    for summary in summaries:
+        figures = traffic.get(summary.service)
+        if figures and figures.hang_level:
+            overdue = output.count_text(figures.overdue, "overdue call")
+            hangs.append(f"{summary.shown_service} has {overdue}.")
     return [*hangs, "The traffic covers the last 30 s. A dash means not measured."]
 
 

@@ -114,9 +114,7 @@ def inspect(path: Path) -> int:
             _print_directory(directory)
         else:
             output.print_json(directory)
-        damaged = bool(directory.unreadable or directory.is_suspect or directory.contents is None)
-        damaged = damaged or any(file.damage for file in directory.snapshots)
-        return exits.DAMAGED if damaged or directory.failed_entry else exits.OK
+        return exits.DAMAGED if _is_damaged(directory) else exits.OK
 
     saved, contents = inspect_snapshot(path)
     if output.is_for_people():
@@ -203,6 +201,14 @@ def restore(
             f"the snapshot: {', '.join(restored.identities)}."
         )
     return exits.OK
+
+
+def _is_damaged(directory: "DirectoryContents") -> bool:
+    if directory.contents is None or directory.is_suspect:
+        return True
+    if directory.unreadable or directory.failed_entry:
+        return True
+    return any(file.damage for file in directory.snapshots)
 
 
 def _print_directory(found: "DirectoryContents") -> None:

@@ -39,7 +39,12 @@ def _share(text: str) -> tuple[str, float]:
 
 
 def _action(arguments: dict[str, Any]) -> str:
-    verb = "remove" if arguments["remove"] else "set" if arguments["shares"] else "get"
+    if arguments["remove"]:
+        verb = "remove"
+    elif arguments["shares"]:
+        verb = "set"
+    else:
+        verb = "get"
     return f"{verb} the split of {arguments['name']}"
 
 
@@ -131,9 +136,10 @@ async def _records_of(registry: "waypost.Registry", name: str) -> Sequence[Recor
 
 
 def _count_healthy(records: Sequence[Record]) -> Counter[str]:
+    """Count the healthy instances by version. A version that has none is included with 0."""
     healthy = Counter[str]()
     for record in records:
-        healthy[record.instance.version] += is_pickable(record)
+        healthy[record.instance.version] += 1 if is_pickable(record) else 0
     return healthy
 
 

@@ -189,16 +189,10 @@ async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) ->
 
 async def _list(server: str) -> int:
     rules = (await request_access(server, AccessRequest("list"))).rules
-    rows = [
-        [
-            rule.name,
-            rule.issuer,
-            rule.audience,
-            " ".join(map("=".join, rule.globs)),
-            grants_text(rule.grants),
-        ]
-        for rule in rules
-    ]
+    rows: list[list[str]] = []
+    for rule in rules:
+        claims = " ".join(f"{claim}={glob}" for claim, glob in rule.globs)
+        rows.append([rule.name, rule.issuer, rule.audience, claims, grants_text(rule.grants)])
 
     asdict = msgspec.structs.asdict
     output.print_list(

@@ -41,18 +41,27 @@ async def whoami(registry: "waypost.Registry") -> int:
     namespace = core.namespace
     is_known = namespace.is_certain("name") or namespace.name not in ("", UNKNOWN)
     facts: dict[str, Any] = {
-        "identity": caller and caller.identity,
+        "identity": None,
         "login": "operator" if caller and caller.identity == OPERATOR else _login_of(server),
-        "trust_rule": caller and rule_name_of(caller.identity),
-        "holder": (caller and caller.holder) or None,
-        "mode": caller and caller.mode,
-        "grants": caller and msgspec.structs.asdict(caller.grants),
-        "expires_in_ms": (caller and caller.token_left_ms) or None,
+        "trust_rule": None,
+        "holder": None,
+        "mode": None,
+        "grants": None,
+        "expires_in_ms": None,
         "namespace": namespace.name if is_known else None,
         "namespace_source": namespace.source,
         "registry": shown_server(server),
-        "error": error and {"code": error.code, "message": error.message},
+        "error": None if error is None else {"code": error.code, "message": error.message},
     }
+    if caller is not None:
+        facts.update(
+            identity=caller.identity,
+            trust_rule=rule_name_of(caller.identity),
+            holder=caller.holder or None,
+            mode=caller.mode,
+            grants=msgspec.structs.asdict(caller.grants),
+            expires_in_ms=caller.token_left_ms or None,
+        )
 
     if output.is_for_people():
         output.print_table(("", facts["registry"]), _rows(facts, caller))
@@ -68,32 +77,36 @@ def _login_of(server: str) -> str:
     if is_static(server):
         return "none"
     registry = parse_connection_string(server)
-    return "jwt" if registry.jwt_file else "token" if registry.token else "none"
+    if registry.jwt_file:
+        return "jwt"
+    return "token" if registry.token else "none"
 
 
-def _rows(facts: dict[str, Any], found: Whoami | None) -> list[tuple[str, str]]:
+def _rows(facts: dict[str, Any], caller: Whoami | None) -> list[tuple[str, str]]:
     logins = {
         "operator": "the cluster secret or the node's socket",
-        "jwt": f"a JWT, by the trust rule {facts['trust_rule']}" if found else "a JWT",
+        "jwt": f"a JWT, by the trust rule {facts['trust_rule']}" if caller else "a JWT",
         "token": "a token",
         "none": "no token",
     }
+    login = logins[facts["login"]]
 
-    rows = [("identity", "unknown" if found is None else found.identity or "anonymous")]
-    rows.append(("login", logins[facts["login"]]))
-    if found is not None:
-        if found.holder:
-            rows.append(("token holder", found.holder))
-        permissions = grants_text(msgspec.structs.replace(found.grants, namespace=""))
-        if found.mode == "open" or not found.identity:
-            permissions = f"not checked, because the authentication mode is {found.mode}"
+    if caller is None:
+        rows = [("identity", "unknown"), ("login", login)]
+    else:
+        rows = [("identity", caller.identity or "anonymous"), ("login", login)]
+        if caller.holder:
+            rows.append(("token holder", caller.holder))
+        permissions = grants_text(msgspec.structs.replace(caller.grants, namespace=""))
+        if caller.mode == "open" or not caller.identity:
+            permissions = f"not checked, because the authentication mode is {caller.mode}"
         rows.append(("permissions", permissions))
         if facts["login"] in ("token", "jwt"):
-            rows.append(("token expires", output.expiry_text(found.token_left_ms or -1)))
+            rows.append(("token expires", output.expiry_text(caller.token_left_ms or -1)))
 
     namespace = facts["namespace"]
     source = facts["namespace_source"]
-    shown = "unknown" if namespace is None else namespace or "none"
+    shown = "unknown" if namespace is None else (namespace or "none")
     if namespace or source != "identity":
         shown += f" (from {NAMESPACE_SOURCES[source]})"
     return [*rows, ("namespace", shown)]
