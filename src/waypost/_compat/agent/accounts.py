@@ -67,6 +67,7 @@ class Accounts:
         sender = request.sender
         if not self._is_new(token_hash):
             return
+
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self.slots.take(sender)
@@ -90,6 +91,7 @@ class Accounts:
         finally:
             del self._lookups[token_hash]
             self.slots.release(sender)
+
         if token_hash not in self._known:
             self._unknown.pop(token_hash, None)
             self._unknown[token_hash] = time.monotonic() + UNKNOWN_S

@@ -87,6 +87,7 @@ class Agent:
         self._default_token, of_default = _read_token(config.default_token_file)
         self._journal = Journal(config.name, config.data_dir)
         cache = Cache(config.data_dir)
+
         namespace = config.namespace or config.registry.namespace or of_default
         namespace = namespace and validate_namespace(namespace)
         own_names = names_of_this_machine()
@@ -102,6 +103,7 @@ class Agent:
             AgentNamespace(namespace, sha256_of(config.registry.token), cache, self._journal),
             ("consul",) if config.xds_port is None else ("consul", "xds"),
         )
+
         self._lookups = lookups = Lookups(cache, self.session)
         accounts = self.session.accounts
         for cached in lookups.cache:
@@ -110,6 +112,7 @@ class Agent:
         for saved in self._journal:
             if saved.request.token:  # The default token may have been replaced.
                 accounts.remember(accounts.hash_of(saved.request), saved.account)
+
         files = Files()
         self._tracker = ConnectionTracker(Limits(), files, time.monotonic_ns)
         clients = ClientPolicy(
@@ -118,10 +121,12 @@ class Agent:
             default_token_from=config.default_token_from,
             tokens_from=config.tokens_from,
         )
+
         self._reads = ConsulReads(self.session, lookups)
         self._consul = ConsulProxy(self.session, self._journal, self._reads, self._tracker, clients)
         self._http = HttpServer(self._consul, files, config.host, config.http_port)
         self._dns = DnsProxy(self.session, lookups, self._tracker)
+
         self._xds: XdsProxy | None = None
         if config.xds_port is not None:
             _extensions.load("xds", "server:XdsServer")  # Its error names a missing package.
@@ -143,20 +148,24 @@ class Agent:
         config = self._config
         session = self.session
         cache = self._lookups.cache
+
         try:
             await self._journal.save()
         except OSError as error:
             if not cache:
                 raise
             log.error("The agent cannot save its registrations (%s). Repair its --data-dir.", error)
+
         self.addresses["http"] = join_host_port(*await self._http.start())
         self.addresses["dns"] = join_host_port(*await self._dns.start(config.host, config.dns_port))
         if self._xds is not None:
             self.addresses["xds"] = join_host_port(*await self._xds.start(config.xds_port or 0))
+
         caching = self._lookups.keep_current(self._refresh_entry), self._lookups.keep_saved()
         self._tasks = list(map(asyncio.create_task, (session.run(), self._refresh(), *caching)))
         while not (session.is_in_sync or session.refusal) and session.outage_s < HOLD_S:
             await session.wait_for_change(HOLD_S - session.outage_s)
+
         self._lookups.honor_revocation()
         if not cache:
             await self._raise_final_refusal()
@@ -171,6 +180,7 @@ class Agent:
         if isinstance(session.refusal, Unauthenticated):
             while not session.is_in_sync and time.monotonic() < until_s:
                 await session.wait_for_change(until_s - time.monotonic())
+
         refusal = session.refusal
         if isinstance(refusal, Denied | Invalid) or (
             isinstance(refusal, Unauthenticated) and refusal.cluster
@@ -179,8 +189,9 @@ class Agent:
 
     async def run_until(self, stopping: asyncio.Event) -> None:
         """Wait for an event or until the machine has left, or raise a background task's error."""
-        waiting = [asyncio.create_task(each.wait()) for each in (stopping, self.session.has_left)]
+        waiting = [asyncio.create_task(event.wait()) for event in (stopping, self.session.has_left)]
         done, _ = await asyncio.wait([*waiting, *self._tasks], return_when=asyncio.FIRST_COMPLETED)
+
         for waiter in waiting:
             waiter.cancel()
         for task in done:
@@ -195,6 +206,7 @@ class Agent:
             await self._xds.stop()
         await cancel_all(self._tasks)
         await self._lookups.stop()
+
         if self.session.is_leaving:
             self._journal.clear()
             try:

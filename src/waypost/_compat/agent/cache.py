@@ -142,9 +142,11 @@ class Cache:
         self._sizes = Counter[str]()
         """The bytes of each tenant."""
         self._owners = Counter[bytes]()
+
         self._next_save_s = 0.0
         self._saving: asyncio.Future[None] | None = None
         self._has_failed = self._has_changed = self._has_revoked = False
+
         saved = None if self._file is None else _load(self._file)
         self.origin = None if saved is None else saved.origin
         """The origin of the entries, or None if it is not known yet."""
@@ -160,7 +162,7 @@ class Cache:
 
     def owned_by(self, owner: bytes) -> list[Entry]:
         entries = self._entries.values() if owner in self._owners else ()
-        return [each for each in entries if each.owner == owner]
+        return [entry for entry in entries if entry.owner == owner]
 
     def can_refresh(self, entry: Entry) -> bool:
         """Return True if the entry has a request, and the token for that request is known."""
@@ -182,6 +184,7 @@ class Cache:
         if entry.size > BYTES_MAX // 2:
             self.drop(entry.key)
             return
+
         before = self._entries.get(entry.key)
         self._entries[entry.key] = entry
         self._groups[entry.group][entry.key] = None
@@ -191,11 +194,13 @@ class Cache:
             self._count(before, -1)
             if before.group != entry.group:
                 self._ungroup(before)
+
         if entry.is_saved:
             is_new = before is None or not before.is_saved or before.cluster != entry.cluster
             # Replies from upstream DNS servers differ every time, so they alone cause no write.
             is_different = before is not None and entry.request and before.body != entry.body
             self._has_changed |= bool(is_new or is_different)
+
         if self._sizes.total() > BYTES_MAX:
             keys = self._least_valuable()
             while self._sizes.total() > BYTES_MAX - BYTES_MAX // _FREED_SHARE:
@@ -205,10 +210,12 @@ class Cache:
         """Yield the keys in the order of their eviction. The caller must drop each of them."""
         entries = self._entries.values()
         abandoned_s = time.monotonic() - ABANDONED_S
-        unused = takewhile(lambda each: each.used_s < abandoned_s, entries)
-        yield from [each.key for each in unused if not self.can_refresh(each)]
+        unused = takewhile(lambda entry: entry.used_s < abandoned_s, entries)
+        yield from [entry.key for entry in unused if not self.can_refresh(entry)]
+
         while keys := self._groups.get((_WITHOUT_TOKEN, 0)):
             yield next(iter(keys))
+
         while True:
             tenant = max(self._sizes, key=self._sizes.__getitem__)
             keys = next(filter(None, (self._groups.get((tenant, rank)) for rank in _RANKS)))
@@ -237,6 +244,7 @@ class Cache:
         self._sizes[tenant := tenant_of(entry.account)] += sign * entry.size
         if not self._sizes[tenant]:
             del self._sizes[tenant]
+
         self._owners[entry.owner] += sign
         if not self._owners[entry.owner]:
             del self._owners[entry.owner]
@@ -252,13 +260,16 @@ class Cache:
         """Write the changed cache to its file if the rate allows it. Only log a failure."""
         if self._saving is not None:  # A canceled call has left its write running.
             await asyncio.wait([self._saving])
+
         now_s = time.monotonic()
         is_due = is_last or self._has_revoked or now_s >= self._next_save_s
         if self._file is None or not (self._has_changed and is_due):
             return
-        entries = [each for each in self._entries.values() if each.is_saved]
+
+        entries = [entry for entry in self._entries.values() if entry.is_saved]
         content = msgspec.msgpack.encode(_Saved(time.time(), now_s, entries, self.origin))
         self._has_changed, self._next_save_s = False, now_s + len(content) / WRITE_BYTES_PER_S
+
         has_revoked = self._has_revoked
         self._has_revoked = False
         self._saving = asyncio.get_running_loop().run_in_executor(
@@ -285,6 +296,7 @@ def _load(file: Path) -> _Saved | None:
     with contextlib.suppress(OSError):
         for unfinished in file.parent.glob(f"{FILE}.{'[0-9a-f]' * 8}"):
             unfinished.unlink()
+
     try:
         with open_cache_file(file) as stream:
             checksum, content = stream.read(_CHECKSUM_BYTES), stream.read(2 * BYTES_MAX)
@@ -298,6 +310,7 @@ def _load(file: Path) -> _Saved | None:
             "The agent starts with an empty cache, because %s is unusable (%s).", file, error
         )
         return None
+
     now_s = time.monotonic()
     shift_s = now_s - saved.monotonic_s
     for entry in saved.entries:

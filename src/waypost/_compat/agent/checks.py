@@ -87,6 +87,7 @@ class LocalChecks:
                 self._running[key] = _RunningCheck(
                     account, state, self._probes, self._slots, self._on_change
                 )
+
         for removed in before.values():
             removed.task.cancel()
 
@@ -139,15 +140,15 @@ class LocalChecks:
 
     def confirm(self, results: Iterable[ReportCheck]) -> None:
         """Record that the registry has stored some results."""
-        for each in results:
-            if running := self._running.get(_key_of(each)):
+        for result in results:
+            if running := self._running.get(_key_of(result)):
                 running.is_unsure = False
-                output = abbreviated(each.output)
+                output = abbreviated(result.output)
                 running.stored = structs.replace(
                     running.stored,
-                    status=each.status,
+                    status=result.status,
                     output=output,
-                    has_timed_out=each.has_timed_out,
+                    has_timed_out=result.has_timed_out,
                 )
 
 
@@ -185,6 +186,7 @@ class _RunningCheck:
         self.is_answered = False
         self.is_unsure = False
         """True if a result was sent, and it is unknown whether the registry has stored it."""
+
         self._probes = probes
         self._slots = slots
         self._on_change = on_change
@@ -209,30 +211,32 @@ class _RunningCheck:
         is_first = True
         streak = 0
         skipped_s = math.inf
+
         await asyncio.sleep(random() * SOON_S)
         while True:
             began_s = clock()
             delay_s = next_s(check, random())
-            found = await self._probe()
+            result = await self._probe()
             status = self.status
-            skipped_s = min(skipped_s, began_s) if found.is_busy else math.inf
-            if found.is_busy:
+            skipped_s = min(skipped_s, began_s) if result.is_busy else math.inf
+            if result.is_busy:
                 delay_s = min(delay_s, COUNTED_S + random())
                 if clock() - skipped_s >= SKIPPED_S:
-                    self._publish(found)
+                    self._publish(result)
                     is_first = True
-            elif is_first and found.status == "critical" and clock() < appears_by_s:
+            elif is_first and result.status == "critical" and clock() < appears_by_s:
                 if status == "critical" and self.result is None:
-                    self._publish(found)
+                    self._publish(result)
                 delay_s = appears_in_s(check, appears_by_s - clock())
             else:
-                has_changed, streak = judge(check, status, found.status, streak)
-                if has_changed or is_first or self._has_new_cause(found):
+                has_changed, streak = judge(check, status, result.status, streak)
+                if has_changed or is_first or self._has_new_cause(result):
                     is_first = False
                     streak = 0
-                    self._publish(found)
+                    self._publish(result)
                 elif abs(streak) == 1:
                     delay_s = second_s(check)
+
             await asyncio.sleep(began_s + delay_s - clock())
 
     async def _probe(self) -> ProbeResult:
@@ -250,6 +254,7 @@ class _RunningCheck:
                 await self._slots.take(self.account)
         except TimeoutError:
             return _NO_SLOT
+
         loop = asyncio.get_running_loop()
         until_s = loop.time() + COUNTED_S
         try:

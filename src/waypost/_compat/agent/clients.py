@@ -53,15 +53,19 @@ class ClientPolicy:
         """
         token = query_token(http.query_string) or sent_token(http.headers)
         _validate(token)
+
         # A web page can invent a token, and an open registry would accept it.
         self._hosts.check(http.headers)
+
         # A login has its credentials in the bodies of the request and the response.
         if token not in ("", NO_TOKEN) or path == "/v1/acl/login":
             self._require_private_network(http.client.address, http.client.is_exposed)
+
         if token or path.startswith(_NEEDS_OWN_TOKEN):
             return token or NO_TOKEN
         if not self._may_borrow(http.client.address, http.headers):
             return NO_TOKEN
+
         if self._hosts.is_fixed(http.headers):
             return ""
         if not self._has_default_token:
@@ -83,6 +87,7 @@ class ClientPolicy:
         _validate(token)
         if token not in ("", NO_TOKEN):
             self._require_private_network(address, is_exposed)
+
         # By default, Envoy adds only this header to the calls that it forwards.
         is_lent = "x-forwarded-proto" not in metadata and self._may_borrow(address, metadata)
         return token or ("" if is_lent else NO_TOKEN)

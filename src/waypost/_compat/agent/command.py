@@ -31,7 +31,9 @@ from waypost._server.transport.allowed_addresses import Network
 
 
 def _networks(text: str) -> tuple[Network, ...]:
-    return tuple(ip_network(each.strip(), strict=False) for each in text.split(",") if each)
+    return tuple(
+        ip_network(network.strip(), strict=False) for network in text.split(",") if network
+    )
 
 
 @with_rules(Needs("--default-token-from", "--default-token-file"))
@@ -139,6 +141,7 @@ def agent(server: str, verbose: bool, **options: Any) -> int:
     log_to_stderr(verbose=verbose)
     raise_files_max()
     gc.freeze()  # The modules are loaded now, and later collections can skip their objects.
+
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
             runner.run(_run(config))
@@ -162,6 +165,7 @@ async def _run(config: AgentConfig) -> None:
     signals.on_signals(signals.STOP, lambda _: stopping.set())
     for number in signals.HANGUP:
         signal.signal(number, signal.SIG_IGN)
+
     try:
         await running.start()
         with contextlib.suppress(OSError):
@@ -179,6 +183,7 @@ def _ready_line(running: Agent) -> str:
         state = {"name": session.name, "address": session.address, "problem": session.problem}
         state |= {"namespace": session.namespace.name}
         return json.dumps({"event": "ready"} | addresses | state)
+
     namespace = session.namespace.name
     xds = f", {addresses['xds']} (xDS)" if "xds" in addresses else ""
     return (

@@ -126,6 +126,7 @@ class ConsulProxy:
         raw_path = canonical_path(http.head.raw_path.decode("latin-1")).encode("latin-1")
         path = path_of(raw_path)
         headers = http.headers
+
         if path in ("/healthz", "/readyz"):
             problem = self._session.problem if path == "/readyz" else ""
             return BufferedResponse.of(
@@ -137,12 +138,14 @@ class ConsulProxy:
                 f"An agent serves only the Consul API under /v1/, {READY_PREFIX}NAME, "
                 f"{' and '.join(forwarding.GATEWAY_PATHS)}. Send the request to a node.",
             )
+
         query = ConsulQuery(http.query_string, headers)
         method = "GET" if http.method == "HEAD" else http.method
         forwarded = {name: headers[name] for name in _FORWARDED_HEADERS if name in headers}
         if method != "GET":
             check_origin(headers)
             forwarded[ORIGIN_HEADER] = check_origin_of(http)
+
         request = Request(
             method,
             without_parameters(raw_path + b"?" + http.query_string, (b"token",)),
@@ -151,6 +154,7 @@ class ConsulProxy:
             encode_headers(forwarded),
             account_at(self.connection_tracker.network_of(http.client.address)),
         )
+
         accounts = self._session.accounts
         if self._session.tunnels is not None:
             with http.held_back():  # No share limits the requests whose account is still unknown.
@@ -158,10 +162,12 @@ class ConsulProxy:
         if not is_address(account := accounts.of(request)):
             http.client.info.count_toward_account(account)
         request = msgspec.structs.replace(request, body=await read_body(http))
+
         limit = self._blocking if method == "GET" and is_blocking_query(query) else self._requests
         with http.held_back():
             request = await self._identified(path, request, limit)
         ACCOUNT.set(account := self._admit(request, limit))
+
         try:
             return await self._handle(http, request, query)
         finally:
@@ -174,6 +180,7 @@ class ConsulProxy:
         is_crowded = limit.held(account) >= CROWDED or not limit.room(account)
         if session.tunnels is None or not is_crowded:
             return request
+
         await session.accounts.confirm(request, forwarding.HOLD_S)
         if path == "/v1/acl/login" and is_address(session.accounts.of(request)):
             ACCOUNT.set(account)
@@ -208,6 +215,7 @@ class ConsulProxy:
             ):
                 await self._leave()
             return response
+
         # A blocking query holds a connection to the node, so end it when the client leaves.
         task = asyncio.ensure_future(self._reads.read(path, request, query))
         self._read_tasks.add(task)
@@ -216,6 +224,7 @@ class ConsulProxy:
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         self._read_tasks.discard(task)
         gone.cancel()
+
         if task.cancel():
             raise ClientGone
         if task.cancelled():
@@ -232,10 +241,12 @@ class ConsulProxy:
             entry.account = session.accounts.of(request)
             if not (entry.is_removal and session.is_current_for(request)):
                 self._journal.require_room(entry)
+
         # A change to the machine must not overtake an earlier one with the same token.
         may_send = partial(is_ready_for, session) if entry is None else session.is_current_for
         is_idempotent = entry is not None or path.startswith("/v1/session/renew/")
         failure = ""
+
         while True:
             if may_send(request):
                 try:
@@ -252,10 +263,12 @@ class ConsulProxy:
                     if not (is_idempotent and is_outage(response)):
                         return response
                     failure = response.body.decode(errors="replace")
+
             if not may_hold(session, "consul", began_s):
                 break
             await session.wait_for_change(forwarding.RETRY_S)
             await pause(Priority.INPUT)
+
         lacks_api = "consul" in session.missing_apis
         if lacks_api or not session.is_in_sync:
             failure = session.problem
@@ -264,6 +277,7 @@ class ConsulProxy:
         is_refused |= lacks_api
         if entry is None or is_refused or session.is_leaving or session.replay.would_drop(entry):
             raise unreachable(failure)
+
         validate_checks(entry)
         self._journal.require_room(entry)
         await self._record(entry, is_applied=False)
@@ -289,6 +303,7 @@ class ConsulProxy:
             self._journal.confirm(entry)
         if entry.kind != "status":
             self._session.report_soon()
+
         try:
             await self._journal.save()
         except OSError as error:

@@ -127,6 +127,7 @@ class ConsulReads:
         token = "" if entry.uses_default_token else stored.tokens.get(entry.owner)
         if token is None:
             return
+
         request = Request("GET", entry.request, token, sender=entry.account)
         key = self._key_of(request)
         stamp = stamp_of(self._session.changes, entry.counters)
@@ -252,7 +253,7 @@ def _services_in(path: str, target: bytes) -> list[str]:
     if path == forwarding.TRAEFIK_PATH:
         return ConsulQuery(target.partition(b"?")[2], {}).all("service")
     prefixes = (*_SERVICE_LOOKUPS, "/v1/health/checks/")
-    return [path.removeprefix(each) for each in prefixes if path.startswith(each)]
+    return [path.removeprefix(prefix) for prefix in prefixes if path.startswith(prefix)]
 
 
 def _has_no_instance(entry: cache.Entry) -> bool:
@@ -262,7 +263,9 @@ def _has_no_instance(entry: cache.Entry) -> bool:
     if entry.status != 200 or not path_of(entry.subject).startswith(_SERVICE_LOOKUPS):
         return False
     instances = msgspec.json.decode(entry.body, type=list[_Instance])
-    return all(any(check.status == "critical" for check in each.checks) for each in instances)
+    return all(
+        any(check.status == "critical" for check in instance.checks) for instance in instances
+    )
 
 
 def _with_wait(request: Request, wait_s: float) -> Request:

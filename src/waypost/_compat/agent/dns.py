@@ -155,10 +155,11 @@ class DnsProxy:
         listener = listen(host, port)
         address: tuple[str, int] = listener.getsockname()[:2]
         rate = ReplyRate(time.monotonic, random)
-        for each in (listener, *listen_on_loopback(*address)):
-            self._servers.append(await loop.create_server(self._connected, sock=each))
+
+        for sock in (listener, *listen_on_loopback(*address)):
+            self._servers.append(await loop.create_server(self._connected, sock=sock))
             udp = Datagrams(
-                each.family, each.getsockname(), _parse, self._forward, self._counts, rate
+                sock.family, sock.getsockname(), _parse, self._forward, self._counts, rate
             )
             self._datagrams.append(udp)
             loop.add_reader(udp, _read_all, udp)
@@ -201,6 +202,7 @@ class DnsProxy:
             # The node sees only the agent's address, so it would resolve any name for anybody.
             data = data[:2] + (int.from_bytes(data[2:4]) & ~RD).to_bytes(2) + data[4:]
             question = structs.replace(question, flags=question.flags & ~RD)
+
         account = account_at(self._connection_tracker.network_of(client[0]))
         place = _Place(self._internal, account)
         if len(data) > QUERY_BYTES_MAX or not place.take():
@@ -235,6 +237,7 @@ class DnsProxy:
                         reply = await fetch()
                     if reply is None and self._session.connection is not first:
                         reply = await fetch()  # A failover has closed the query's connection.
+
         if reply:
             return reply
         await pause(place.queue.priority)  # Many queries time out together.

@@ -122,8 +122,10 @@ def entry_of(path: str, request: Request) -> Entry | None:
         # Nomad never repeats a logout. The id keeps the logouts of different tokens apart.
         subject = sha256_of(request.token).hex()[:16]
         return Entry("logout", subject, _without_body(request), is_removal=True)
+
     if request.method != "PUT" or not path.startswith("/v1/agent/"):
         return None
+
     path = path.removeprefix("/v1/agent/")
     if path == "service/register":
         return Entry("service", wanted(decode(request.body, ServiceForm)).service_id, request)
@@ -132,6 +134,7 @@ def entry_of(path: str, request: Request) -> Entry | None:
         return Entry("check", form.check_id, request)
     if path == "maintenance":
         return _maintenance("", request)
+
     noun, verb, subject, *_ = [*path.split("/", 2), "", ""]
     kind = _KINDS_BY_PATH.get(f"{noun}/{verb}")
     if not (kind and subject):
@@ -191,6 +194,7 @@ class Journal:
         """The position of each tenant's latest confirmation that may have added a check."""
         self._is_saved = False
         self._saving = asyncio.Lock()
+
         if self._file is not None and self._file.exists():
             try:
                 saved = msgspec.msgpack.decode(self._file.read_bytes(), type=_Saved)
@@ -226,8 +230,10 @@ class Journal:
         return self._changed.get(tenant_of(account), 0) > mark
 
     def has_pending_registration(self) -> bool:
-        entries = itertools.chain.from_iterable(each.values() for each in self._pending.values())
-        return any(each.kind in ("service", "check") and not each.is_removal for each in entries)
+        entries = itertools.chain.from_iterable(
+            of_token.values() for of_token in self._pending.values()
+        )
+        return any(entry.kind in ("service", "check") and not entry.is_removal for entry in entries)
 
     def _has_room(self, entry: Entry) -> bool:
         before = self._entries.get(entry.key)
@@ -252,6 +258,7 @@ class Journal:
             self.drop(before)
         if entry.kind == "check" and entry.is_removal:
             entry.is_inline = before is None or before.is_inline
+
         if has_room:
             self._insert(entry)
             self._is_saved &= entry.kind == "status"
@@ -287,10 +294,12 @@ class Journal:
         if entry.kind == "logout":
             self.drop(entry)
             return
+
         entry.confirmed, tenant = self.mark(), tenant_of(entry.account)
         if entry.kind != "status":
             self._changed[tenant] = entry.confirmed
             self._is_saved = False
+
         content = entry.request.target, entry.request.body
         for other in self._about(entry.kind, entry.id):
             if other.position > entry.position:
@@ -302,6 +311,7 @@ class Journal:
             is_earlier = other is not entry and not other.is_pending
             if is_repeated and is_earlier and tenant_of(other.account) == tenant:
                 self.drop(other)
+
         for check_id, _ in _checks_of(entry):
             for other in self._about("check", check_id):
                 is_undone = other.is_removal and other.position < entry.position
@@ -313,7 +323,9 @@ class Journal:
 
     def awaits_subject_of(self, entry: Entry) -> bool:
         """Return True if the subject of an entry has a pending registration."""
-        return any(e.is_pending and not e.is_removal for e in self._about(entry.kind, entry.id))
+        return any(
+            other.is_pending and not other.is_removal for other in self._about(entry.kind, entry.id)
+        )
 
     def drop(self, entry: Entry) -> None:
         if self._entries.get(entry.key) is entry:
@@ -343,11 +355,11 @@ class Journal:
     def has_pending(self, default_hash: bytes, token: str | None = None) -> bool:
         """Return True if ``pending`` has an entry with a token, or by default with any token."""
         tokens = self._pending if token is None else (token,)
-        return any(any(self._sendable(each, default_hash)) for each in tokens)
+        return any(any(self._sendable(pending_token, default_hash)) for pending_token in tokens)
 
     def _sendable(self, token: str, default_hash: bytes) -> Iterable[Entry]:
         entries = self._pending.get(token, {}).values()
-        return (each for each in entries if each.expired_hash != default_hash)
+        return (entry for entry in entries if entry.expired_hash != default_hash)
 
     def pending(
         self, default_hash: bytes, account_of: Callable[[Request], str], held: Container[str]
@@ -367,8 +379,9 @@ class Journal:
                 for entry in own:
                     if entry.account != account and not is_address(account):
                         self._assign(entry, account)
-        entries.sort(key=lambda each: (_ORDER[each.kind], each.position))
-        return in_turns(entries, lambda each: accounts[each.request.token])
+
+        entries.sort(key=lambda entry: (_ORDER[entry.kind], entry.position))
+        return in_turns(entries, lambda entry: accounts[entry.request.token])
 
     def reconcile(self, session: str, listed: AgentEntries, mark: int) -> bool:
         """Compare the journal with the catalog, which was read after position ``mark``.
@@ -392,13 +405,18 @@ class Journal:
         if session != self._session:
             self._session = session
             self._is_saved = False
-            added = {(e.kind, e.id) for e in entries if not e.is_removal}
+            added = {(entry.kind, entry.id) for entry in entries if not entry.is_removal}
             for entry in entries:
                 may_return = entry.is_inline or (entry.kind, entry.id) in added
                 if not entry.is_removal or may_return or is_listed(entry):
                     self._set_pending(entry, True)
             return True
-        owners = {e.request.token for e in entries if e.kind == "service" and not e.is_removal}
+
+        owners = {
+            entry.request.token
+            for entry in entries
+            if entry.kind == "service" and not entry.is_removal
+        }
         removals: list[Entry] = []
         for entry in reversed(entries):
             if entry.is_pending or entry.confirmed > mark:
@@ -414,8 +432,11 @@ class Journal:
                 removals.append(entry)
             if not is_needed:
                 self.drop(entry)
+
         left = REMOVALS_BYTES_MAX
-        for entry in in_turns(removals, lambda each: each.account, lambda each: each.size):
+        for entry in in_turns(
+            removals, lambda removal: removal.account, lambda removal: removal.size
+        ):
             if (left := left - entry.size) < 0:
                 self.drop(entry)
         return False
@@ -427,8 +448,9 @@ class Journal:
         async with self._saving:
             if self._is_saved:
                 return
+
             # The status of a TTL check changes often, and is outdated after a restart.
-            entries = [each for each in self._entries.values() if each.kind != "status"]
+            entries = [entry for entry in self._entries.values() if entry.kind != "status"]
             saved = _Saved(self._session, entries, self._namespace)
             content = msgspec.msgpack.encode(saved)
             self._is_saved = True

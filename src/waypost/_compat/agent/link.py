@@ -25,13 +25,16 @@ class Link:
         if self._idle is not None:
             self._idle.cancel()
         self._idle = loop.call_later(IDLE_S, self.close)
+
         opening = self._opening
         if opening is None or (opening.done() and _connection_of(opening) is None):
             opening = self._opening = loop.create_task(self._open())
         if not opening.done():
             await asyncio.wait([opening])
+
         if (connection := _connection_of(opening)) is not None:
             return await connection.request(kind, body)
+
         result = None if opening.cancelled() else opening.result()
         why = result.message if isinstance(result, WaypostError) else "the connection was closed"
         raise Unavailable(f"The agent cannot open another connection to the node ({why}).")

@@ -82,6 +82,7 @@ class Lookups:
             has_lost_data = entry.cluster != old.cluster or entry.revision < old.revision
             if has_lost_data or is_empty(entry):
                 return False
+
         if not self._session.is_revoked:
             self.cache.put(entry)
         return True
@@ -103,6 +104,7 @@ class Lookups:
         """
         if key in self._late:
             raise TimeoutError
+
         task = asyncio.get_running_loop().create_task(fetch())
         try:
             await asyncio.wait([task], timeout=STALE_AFTER_S)
@@ -147,20 +149,23 @@ class Lookups:
         scanned = (b"", "")
         scanned_s = 0.0
         outdated: list[Entry] = []
+
         while True:
             await asyncio.sleep(TICK_S)
             state = (session.changes, session.default_token())
             now_s = time.monotonic()
             if not session.is_in_sync:
                 continue
+
             if outdated or state != scanned or now_s - scanned_s > SCAN_S:
                 if state[1] != scanned[1]:
                     self._outdate_default_token(is_replaced=bool(scanned[1]))
                 outdated = self._outdated(now_s)
                 scanned = state
                 scanned_s = now_s
+
             retry_s = now_s - RETRY_TICKS * TICK_S
-            due = [each for each in outdated if not each.attempted_s > retry_s]
+            due = [entry for entry in outdated if not entry.attempted_s > retry_s]
             for entry in due[:REFRESHES_PER_TICK]:
                 if self.cache.get(entry.key) is entry:
                     await _try_refresh(refresh, entry)
@@ -185,7 +190,7 @@ class Lookups:
         cache = self.cache
         changed: list[Entry] = []
         old: list[Entry] = []
-        for entry in sorted(cache, key=lambda each: (each.is_disposable, each.checked_s)):
+        for entry in sorted(cache, key=lambda entry: (entry.is_disposable, entry.checked_s)):
             if now_s - entry.used_s > UNUSED_S:
                 cache.drop(entry.key)
             elif not cache.can_refresh(entry):
@@ -194,7 +199,7 @@ class Lookups:
                 changed.append(entry)
             elif now_s - entry.checked_s > AGE_S_MAX:
                 old.append(entry)
-        return [*in_turns(changed, _turn_of, lambda each: each.size), *old[:1]]
+        return [*in_turns(changed, _turn_of, lambda entry: entry.size), *old[:1]]
 
 
 async def _try_refresh(refresh: Refresh, entry: Entry) -> None:

@@ -88,6 +88,7 @@ class Replay:
             while entries := self._next_round():
                 await self._send_round(entries)
                 await asyncio.sleep(0)
+
             try:
                 await self._journal.save()
             except OSError as error:
@@ -103,6 +104,7 @@ class Replay:
             token = entry.request.token
             if token in skipped:
                 continue
+
             account = self._accounts.of(entry.request)
             await self._accounts.confirm(entry.request, _LOOKUP_S)
             if account != self._accounts.of(entry.request):
@@ -121,11 +123,13 @@ class Replay:
                 return 0  # The next listing has a check that was just registered.
             journal.drop(entry)
             return None
+
         default_hash = sha256_of(self._default_token())
         try:
             response = await self._send(entry.request, BACKGROUND)
         except Unavailable:
             return 0
+
         status = response.status_code
         if status == 200 or (status == 404 and entry.is_removal):
             journal.confirm(entry, has_effect=status == 200)
@@ -135,6 +139,7 @@ class Replay:
         if has_expired_token(response) and not entry.request.token:
             entry.expired_hash = default_hash  # The journal skips it until the token is replaced.
             return None
+
         entry.attempts += 1
         if status >= 500 and entry.attempts < ATTEMPTS_MAX:
             return RETRY_S

@@ -106,6 +106,7 @@ class AgentSession:
         self._why_missing = ""
         self._logged_missing = set[str]()
         self._next_search_s = 0.0
+
         self.namespace = namespace
         self.name = name
         self.address = self._advertise = advertise
@@ -121,6 +122,7 @@ class AgentSession:
         self.default_token = default_token
         self.is_leaving = False
         self.has_left = asyncio.Event()
+
         self._key = key
         self._run = secrets.token_hex(8)
         self._accepted_by = ""
@@ -129,12 +131,14 @@ class AgentSession:
         """The number of forwarded writes in progress."""
         self._why = "The agent has not reached the registry yet."
         self._lost_s = time.monotonic()
+
         self._registry = registry
         self._journal = journal
         self._channel = Channel(ConnectOptions(addresses=registry.addresses, registry=registry))
         self._links: list[Link] = []
         self._are_results_due = asyncio.Event()
         self._checks = LocalChecks(dialer, self._are_results_due.set)
+
         self._state: agent_wire.AgentState | None = None
         """The response to the latest report on this connection."""
         self._state_mark = 0
@@ -147,10 +151,12 @@ class AgentSession:
         self._failing_s: dict[int, float] = {}
         """The time since which each kind of request about checks has been failing."""
         self._has_listing = False
+
         self._is_report_due = asyncio.Event()
         self._changed = asyncio.Event()
         self._reconciled_s: float | None = None
         """The time of the first comparison of the journal since the session was last lost."""
+
         self._link = self.new_link()
         """The connection for results and accounts, whose requests and responses are small."""
         self.accounts = Accounts(self._account_of, default_token)
@@ -211,6 +217,7 @@ class AgentSession:
         is_write = request.method != "GET"
         if is_write and self.is_leaving:
             raise NotSent(_LEAVING)
+
         self._writes += is_write
         try:
             token = request.token or self.default_token()
@@ -280,10 +287,12 @@ class AgentSession:
         self._is_open = False
         self.refusal = None
         self._returns_s = time.monotonic() + RETURN_S
+
         connection.lease_ms = SESSION_TTL_MS
         self.address = self._advertise or connection.local_host
         if is_loopback(self.address) and not self._advertise:
             self.address = connection.welcome.public_host or self.address
+
         self._open_tunnels(connection)
         self.report_soon()
 
@@ -326,6 +335,7 @@ class AgentSession:
         self._channel.open(self)
         loops = self._keep_reporting(), self._keep_sending_results(), self._keep_reconciling()
         tasks = list(map(asyncio.create_task, (*loops, self.replay.run())))
+
         try:
             await asyncio.gather(*tasks)
         finally:
@@ -352,6 +362,7 @@ class AgentSession:
             elif logged:
                 log.info("The session of %s is open.", self.name)
             logged = why
+
             await asyncio.sleep(BATCH_S)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(next_s - time.monotonic()):
@@ -365,6 +376,7 @@ class AgentSession:
             if self._channel.refusal is not None:
                 return self._channel.refusal.message
             return self._channel.why_unreachable or self._why
+
         why = ""
         try:
             async with asyncio.timeout(REPORT_TIMEOUT_S):
@@ -376,6 +388,7 @@ class AgentSession:
             self.refusal, why = _unless_expired(error), error.message
         except WaypostError as error:
             why = error.message
+
         if connection is self._channel.connection:
             # Requests must not wait for a node that hangs, even before the channel has left it.
             if why and connection.is_silent:
@@ -395,6 +408,7 @@ class AgentSession:
         failing_s = now_s - min(self._failing_s.values(), default=now_s)
         if failing_s > LOST_CHECKS_S / 3:
             self._channel.leave()
+
         report = structs.replace(
             self._sender(),
             is_first=self._state is None,
@@ -406,6 +420,7 @@ class AgentSession:
             # An agent that has never received a listing probes nothing.
             failed = self._checks.unsent_failures() if self._has_listing else None
             report = structs.replace(report, has_lost_checks=True, failed_checks=failed)
+
         body = await connection.request(wire.AGENT_REPORT, wire.encode(report))
         if report.is_leaving:
             log.info("The machine %s has left.", self.name)
@@ -413,11 +428,13 @@ class AgentSession:
             return
         if connection is not self._channel.connection:
             return  # The old node may not have the writes that were sent to the new one.
+
         self._state = agent_wire.decode_agent_state(body)
         self._state_mark = mark
         self.refusal = None
         self.changes, self._is_open = self._state.changes, not self.is_leaving
         self._accepted_by = connection.welcome.cluster
+
         self.namespace.learn(self._state.namespace)
         if (registry := connection.registry) and (registry.token or registry.jwt_file):
             self.namespace.warn_if_foreign(self._state.namespace)
@@ -426,7 +443,7 @@ class AgentSession:
 
     def _check_apis(self, connection: NodeConnection, apis: tuple[str, ...]) -> None:
         message = ""
-        if missing := tuple(each for each in self._needed_apis if each not in apis):
+        if missing := tuple(api for api in self._needed_apis if api not in apis):
             message = (
                 f"The node at {connection.address} does not serve {' and '.join(missing)}, which "
                 f"the agent needs. Start the nodes with '--with {','.join((*apis, *missing))}'."
@@ -439,6 +456,7 @@ class AgentSession:
                 self._channel.leave()
         else:
             self._logged_missing.clear()
+
         self.missing_apis = missing
         self._why_missing = message
 
@@ -449,6 +467,7 @@ class AgentSession:
         began_s = time.monotonic()
         is_failing = kind in self._failing_s
         self._failing_s.setdefault(kind, began_s)
+
         try:
             body = await link.request(kind, wire.encode(request))
         except WaypostError as error:
@@ -456,6 +475,7 @@ class AgentSession:
                 self._why = f"The agent cannot update its checks. {error.message}"
                 log.warning("%s", self._why)
             return None
+
         self._failing_s.pop(kind, None)
         return body
 
@@ -482,12 +502,14 @@ class AgentSession:
         while True:
             await self._is_state_new.wait()
             self._is_state_new.clear()
+
             state = self._state
             mark = self._state_mark
             connection = self.connection
             body = None
             if state is None:
                 continue
+
             if state.version != version:
                 body = await self._about_checks(link, wire.AGENT_ENTRIES, self.name)
                 if body is None or connection is not self.connection:
@@ -499,13 +521,16 @@ class AgentSession:
                 self._checks.update(listed.probed)
                 self._has_listing = True
                 self._are_results_due.set()  # A restored registry can have outdated results.
+
             if self._journal.reconcile(state.session, listed, mark) and self._has_pending():
                 self._lose_sync(_CATCHING_UP)
             if self._is_open and self._reconciled_s is None:
                 self._reconciled_s = time.monotonic()
                 self._why = _CATCHING_UP
+
             self.replay.resume(listed, mark)
             self._update_sync()
+
             listing_s = len(body or b"") / LISTED_BYTES_PER_S
             await asyncio.sleep(listing_s + len(self._journal) / RECONCILED_PER_S)
 

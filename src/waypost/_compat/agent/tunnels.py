@@ -120,6 +120,7 @@ class Tunnels:
         if tunnel is None:
             async with self._opening.hold(account):
                 tunnel = self._take_idle() or await self._open()
+
         self._busy[tunnel] = request.method != "GET"
         tunnel.account = account
         try:
@@ -135,6 +136,7 @@ class Tunnels:
         finally:
             del self._busy[tunnel]
             tunnel.release()
+
         if tunnel.is_open and not self._is_closed and len(self._idle) < IDLE_MAX:
             self._idle.append(tunnel)
         else:
@@ -224,6 +226,7 @@ class _Tunnel(asyncio.Protocol):
             headers.append((b"x-consul-token", token.encode()))
         if request.body or method != b"GET":
             headers.append((b"content-length", b"%d" % len(request.body)))
+
         head = RequestHead(headers, index_of(headers), method, request.target, b"localhost")
         self._reader.expect(method)
         return await self.exchange(encode_request(head, "length") + request.body)
@@ -310,6 +313,7 @@ class _Tunnel(asyncio.Protocol):
         account = self.account
         if self._response is None or self._response.done():
             return
+
         # One response may have any size, as it may on a node.
         is_alone = received.held_by_tenant(tenant_of(account)) == self._counted
         if is_alone or len(body) <= received.room(account):
@@ -332,6 +336,7 @@ class _Tunnel(asyncio.Protocol):
         else:
             headers = [(name.lower(), value) for name, value in without(head.headers, _OWN_HEADERS)]
             self._finish(BufferedResponse(head.status, headers, b"".join(self._body)))
+
         self._head = None
         self._body = []
         if not head.keeps_alive:

@@ -93,9 +93,10 @@ class XdsProxy:
         self._front = front = Front(self._tracker, inner_port)
         self._at_stop.push_async_callback(front.close)
         self._at_stop.push_async_callback(server.stop, STOP_S)
+
         loop = asyncio.get_running_loop()
-        for each in (outer, *listen_on_loopback(self._host, port)):
-            listener = await loop.create_server(front.make_protocol, sock=each, backlog=BACKLOG)
+        for sock in (outer, *listen_on_loopback(self._host, port)):
+            listener = await loop.create_server(front.make_protocol, sock=sock, backlog=BACKLOG)
             self._at_stop.callback(listener.close)
         return self._host, port
 
@@ -127,9 +128,11 @@ class XdsProxy:
         is_exposed = client.client_info.is_exposed
         token = self._clients.token_of_stream(metadata_of(context), address, is_exposed)
         request = Request("", b"", token, sender=account_at(self._tracker.network_of(address)))
+
         if self._session.tunnels is not None:
             await self._session.accounts.confirm(request, ACCOUNT_S)
         ACCOUNT.set(account := self._session.accounts.of(request))
+
         client_info = self._tracker.enter("xds", address, is_exposed=is_exposed)
         with client.carrying_stream():
             try:
@@ -197,6 +200,7 @@ class _Relay:
                     if not self._method.startswith(SERVICE):
                         # The client's buffered reports are outdated by then, so let it drop them.
                         return await self._wait_for_node()
+
             await session.wait_for_change(forwarding.RETRY_S if may_hold else POLL_S)
             await pause(Priority.INPUT)  # A failover wakes all streams together.
 
@@ -214,6 +218,7 @@ class _Relay:
                 raise NotSent("The node did not accept the stream in time. Reconnect.") from None
             except Unavailable as error:
                 raise NotSent(error.message) from None
+
             if refusal is None:
                 try:
                     return await self._relay(tunnel, is_cut_off)
@@ -221,6 +226,7 @@ class _Relay:
                     if _has_left(error) and not is_cut_off():
                         await tunnel.leave()
                     raise
+
         self._cache.honor_refusal(self._request.token, refusal)
         if refusal.code == "UNAUTHENTICATED" and await self._has_cached_response():
             return await self._serve_cached(lambda: asyncio.sleep(forwarding.HOLD_S, refusal))
@@ -245,6 +251,7 @@ class _Relay:
             if not isinstance(received := cast("object", await self._context.read()), bytes):
                 return None
             self._client_info.hold(UNFINISHED, len(data := received))
+
         await pause(Priority.INPUT)
         if self._selected is None and self._is_cacheable:
             self._selected = decode_sotw(data)[0].namespace
@@ -257,6 +264,7 @@ class _Relay:
         if not self._is_cacheable or self._first is not None:
             return False
         self._first = await self._read()
+
         request = decode_sotw(self._first or b"")[0]
         # A client that has resources keeps them, and they may be newer.
         names = () if request.version else request.names
@@ -278,8 +286,9 @@ class _Relay:
             request = decode_sotw(data)[0]
             if request.version and request.kind not in sent:
                 continue
+
             response, version = await self._find(request.kind, request.names)
-            names = {each.name for each in response.resources}
+            names = {resource.name for resource in response.resources}
             # A response that lacked an earlier listener or cluster would delete it.
             if names > sent.get(request.kind, set()).intersection(request.names):
                 sent[request.kind] = names
@@ -301,6 +310,7 @@ class _Relay:
                     task.cancel()
         finally:
             self._cache.unfollow(self._followed)
+
         self._cache.honor_refusal(self._request.token, status)
         return status
 

@@ -62,15 +62,18 @@ class XdsCache:
         bodies: Iterable[bytes] = message.resources
         account = self._session.accounts.of(request)
         is_default = not request.token
+
         async for body in cooperatively(bodies):
             name = _unpack(body).cluster_name if kind == EDS else _unpack(body).name
             key = _key_of(owner, namespace, name)
             resources = self._resources_of(key)
             if not resources and kind != LDS:
                 continue  # Only a gRPC client requests a listener, and it does so first.
+
             resources.pop((kind, name), None)
             resources[kind, name] = body
             self._store(key, resources, version, account, is_default=is_default)
+
             if self._lookups.cache.use(key) is None:
                 continue
             if not is_default:
@@ -91,6 +94,7 @@ class XdsCache:
         owner = self._lookups.owner_of(token)
         resources = list[Resource]()
         version = ""
+
         self._lookups.honor_revocation()
         async for name in cooperatively(names):
             entry = self._lookups.cache.use(_key_of(owner, namespace, name))
@@ -109,7 +113,7 @@ class XdsCache:
         elif status.code == "UNAUTHENTICATED" and session.has_current_node:
             # A restored backup can predate the token, so keep the entries of another registry.
             entries = stored.owned_by(owner)
-            if any(each.cluster == session.cluster for each in entries):
+            if any(entry.cluster == session.cluster for entry in entries):
                 stored.revoke(entries)
 
     async def refresh(self, entry: Entry) -> None:
@@ -119,17 +123,20 @@ class XdsCache:
         stamp = stamp_of(session.changes, entry.counters)
         is_default = entry.uses_default_token
         token = "" if is_default else stored.tokens.get(entry.owner)
+
         if entry.key in self._followed and time.monotonic() - entry.fetched_s < PUSHED_S:
             entry.stamp = stamp  # Otherwise, each change would cost every agent a handshake.
             return
         if token is None or session.tunnels is None:
             return
+
         async with session.tunnels.xds_stream(BACKGROUND) as stream:
             tunnel = Tunnel(stream)
             method = f"{SERVICE}/DeltaAggregatedResources"
             status = await tunnel.open(Opening(method, sent_token(session, token)))
             node = _node_of(session.name, _parts_of(entry.subject)[0])
             result = status or await _fetch(tunnel, _decode(entry.body), node)
+
         if isinstance(result, Status):
             self.honor_refusal(token, result)
             if result.code == "UNAUTHENTICATED":
@@ -157,6 +164,7 @@ class XdsCache:
         if not resources:
             self._lookups.cache.drop(key)
             return
+
         cluster, _, revision = version.rpartition(".")
         entry = Entry(
             owner=key[0],
@@ -173,7 +181,8 @@ class XdsCache:
             counters=(counter_of(_parts_of(key[1])[1]),),
             stamp=stamp,
         )
-        self._lookups.store(entry, lambda each: each.is_disposable)
+
+        self._lookups.store(entry, lambda stored: stored.is_disposable)
 
 
 def sent_token(session: AgentSession, own: str) -> str:
@@ -208,9 +217,11 @@ async def _fetch(
     names = defaultdict[Kind, list[str]](list)
     for kind, name in cached:
         names[kind].append(name)
+
     for kind, subscribed in names.items():
         request = {"node": node, "type_url": kind, "resource_names_subscribe": subscribed}
         await tunnel.write(frames.MESSAGE, encode(DELTA_REQUEST, request))
+
     resources = dict(cached)
     pending = set(cached)
     version = ""
@@ -221,14 +232,16 @@ async def _fetch(
         if frame == frames.STATUS:
             status = await tunnel.read_status(size)
             return status if pending else (resources, version)
+
         response = parse(DELTA_RESPONSE, await tunnel.read_body(size))
         kind = response.type_url
         version = response.system_version_info
-        for each in response.resources:
-            resources[kind, each.name] = each.resource
-            pending.discard((kind, each.name))
+        for resource in response.resources:
+            resources[kind, resource.name] = resource.resource
+            pending.discard((kind, resource.name))
         for removed in response.removed_resources:
             resources.pop((kind, removed), None)
             pending.discard((kind, removed))
+
         ack = {"type_url": kind, "response_nonce": response.nonce}
         await tunnel.write(frames.MESSAGE, encode(DELTA_REQUEST, ack))

@@ -45,6 +45,7 @@ async def login_response(features: Features, request: Request) -> BufferedRespon
     """Exchange the JWT in a request for a token of its own, or for a shared one at a limit."""
     if features.logins.mode == "open":
         raise why_absent("acl/login")
+
     text = decode(await read_body(request, _BODY_BYTES_MAX), _Login).bearertoken
     issued = await features.workload_logins.log_in(text, request.client.info, is_shared=False)
     return _token_response(issued.identity, issued.token)

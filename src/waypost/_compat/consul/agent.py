@@ -156,6 +156,7 @@ class Agent:
         hosts = self._server_hosts
         if call.agent is not None:
             return call.agent.address
+
         return (
             known_address(call.reads.catalog, hosts, self.node)
             or (hosts.get(self._this_server) if call.is_local else call.client_address)
@@ -164,8 +165,8 @@ class Agent:
 
     async def records(self) -> Iterable[Record]:
         """Return the services on the node, in order of precedence."""
-        found = await self._call.state.named_on(self.node)
-        return await sorted_cooperatively(found, self._precedence)
+        records = await self._call.state.named_on(self.node)
+        return await sorted_cooperatively(records, self._precedence)
 
     def _precedence(self, record: Record) -> tuple[int, ...]:
         catalog = self._call.reads.catalog
@@ -174,8 +175,8 @@ class Agent:
 
     def find(self, service_id: str) -> Record | None:
         """Return the instance with this Consul service id on the node, or None."""
-        found = services_on(self._call.reads.catalog, self.node, service_id)
-        return min(found, key=self._precedence, default=None)
+        records = services_on(self._call.reads.catalog, self.node, service_id)
+        return min(records, key=self._precedence, default=None)
 
     async def find_latest(self, service_id: str) -> Record | None:
         """Return the instance with this Consul service id that the client wants to change, or None.
@@ -214,11 +215,21 @@ class Agent:
         catalog = self._call.reads.catalog
         service = service_of(name, self.namespace)
         records = (catalog.service(service) if catalog.shows(service) else None) or {}
+
         keys = list(islice(catalog.nodes.each_on(self.node), len(records) + 1))
         if len(keys) > len(records):
-            keys = [key for each in records for key in catalog.nodes.with_id(self.node, each)]
-        found = [records[each] for of_service, each in sorted(keys) if of_service == service]
-        return sorted(found, key=lambda record: service_id_of(record.instance))
+            keys = [
+                key
+                for instance_id in records
+                for key in catalog.nodes.with_id(self.node, instance_id)
+            ]
+
+        instances = [
+            records[instance_id]
+            for of_service, instance_id in sorted(keys)
+            if of_service == service
+        ]
+        return sorted(instances, key=lambda record: service_id_of(record.instance))
 
     def instance_id(self, service: str, service_id: str) -> str:
         """Return the Waypost instance id for a Consul service id on this node.
@@ -245,10 +256,11 @@ def instance_id(
     qualified = qualified_id(service_id, node)
     if qualified in records or not is_plain_id(service_id):
         return qualified
-    held = records.get(service_id)
-    if held is None:
+
+    existing = records.get(service_id)
+    if existing is None:
         return service_id if is_alone else qualified
-    return service_id if _is_same_service(held.instance, service_id, node) else qualified
+    return service_id if _is_same_service(existing.instance, service_id, node) else qualified
 
 
 def displaced(catalog: CatalogReader, node: str, want: WantedService) -> list[Command]:
@@ -256,7 +268,7 @@ def displaced(catalog: CatalogReader, node: str, want: WantedService) -> list[Co
     others = services_on(catalog, node, want.service_id, other_than=want.service)
     if not others:
         return []
-    return [Deregister(*key_of(each)) for each in others if may_change(catalog, each)]
+    return [Deregister(*key_of(record)) for record in others if may_change(catalog, record)]
 
 
 def _is_same_service(instance: Instance, service_id: str, node: str) -> bool:
@@ -292,6 +304,7 @@ async def self_(call: Call) -> BufferedResponse:
     state = call.state
     shown = agent.nodes.shown(agent.node, agent.address)
     leader = dict(state.servers()).get(call.reads.leader, "")
+
     config = {
         "Datacenter": state.datacenter,
         "PrimaryDatacenter": state.datacenter,
@@ -310,6 +323,7 @@ async def self_(call: Call) -> BufferedResponse:
         "leader_addr": leader,
         "server": str(agent.is_server).lower(),
     }
+
     return call.plain(
         {
             "Config": config,
@@ -343,9 +357,9 @@ async def members(call: Call) -> Response:
         member = _member(entry.name, join_host_port(entry.address, 0), datacenter, role="node")
         return member | {"Status": status}
 
-    found = (_member(*server, datacenter) for server in servers.items())
+    of_servers = (_member(*server, datacenter) for server in servers.items())
     agents = map(of_agent, list(catalog.nodes.entries.values()))
-    return response_of(call.formatted(await encode_array(chain(found, agents))), JSON, [])
+    return response_of(call.formatted(await encode_array(chain(of_servers, agents))), JSON, [])
 
 
 async def version(call: Call) -> BufferedResponse:
@@ -357,8 +371,8 @@ async def services(call: Call) -> Response:
     """Return the services on the node, ordered by service id."""
     _require_own_node(call)
     test = call.filter(SERVICE_FIELDS)
-    found = map(call.view().agent_service, await Agent(call).records())
-    return await _keyed_by(call, "ID", ([each] for each in found), test)
+    entries = map(call.view().agent_service, await Agent(call).records())
+    return await _keyed_by(call, "ID", ([entry] for entry in entries), test)
 
 
 async def checks(call: Call) -> Response:
@@ -377,13 +391,15 @@ async def checks(call: Call) -> Response:
                 originals[check_id] = original_check(call, agent.node, check_id)
             if (first := originals[check_id]) and (first.service, first.id) != key_of(record):
                 copied.add(check_id)
-        return [each for each in view.own_checks(record) if each["CheckID"] not in copied]
+        return [check for check in view.own_checks(record) if check["CheckID"] not in copied]
 
     own = map(for_nomad if agent.is_nomad else view.own_checks, await agent.records())
-    of_node = [[each for each in view.stored_node_checks(agent.node) if each["CheckID"] != ALIVE]]
+    of_node = [
+        [check for check in view.stored_node_checks(agent.node) if check["CheckID"] != ALIVE]
+    ]
     is_node_first = catalog.shows_checks("") and not agent.is_nomad
-    found = chain(of_node, own) if is_node_first else chain(own, of_node)
-    return await _keyed_by(call, "CheckID", found, test)
+    groups = chain(of_node, own) if is_node_first else chain(own, of_node)
+    return await _keyed_by(call, "CheckID", groups, test)
 
 
 async def service(call: Call) -> BufferedResponse:
@@ -403,6 +419,7 @@ async def service(call: Call) -> BufferedResponse:
     known = call.query.one("hash")
     left_s = remaining(call.query.wait_s)
     shown = _hashed(call, record)
+
     while known == shown["ContentHash"] and (seconds := left_s()) > 0:
         name = record.instance.service
         await call.hold(call.state.topic(name), call.reads.revision, seconds)
@@ -410,6 +427,7 @@ async def service(call: Call) -> BufferedResponse:
             break
         record = find()
         shown = _hashed(call, record)
+
     headers = [(b"x-consul-contenthash", shown["ContentHash"].encode())]
     return call.plain(shown, headers=headers)
 
@@ -420,6 +438,7 @@ async def health_by_id(call: Call) -> BufferedResponse:
     if record is None:
         not_found = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
         return _health_response(call, 404, f"ServiceId {call.rest[:200]} not found", not_found)
+
     shown = _aggregated(call, record)
     status = shown["AggregatedStatus"]
     return _health_response(call, _CODES[status], status, shown)
@@ -430,8 +449,9 @@ async def health_by_name(call: Call) -> BufferedResponse:
     records = Agent(call).named(call.rest)
     if not records:
         return _health_response(call, 404, f"ServiceName {call.rest[:200]} Not Found", [])
+
     shown = [_aggregated(call, record) for record in records]
-    worst = max((each["AggregatedStatus"] for each in shown), key=list(_CODES).index)
+    worst = max((entry["AggregatedStatus"] for entry in shown), key=list(_CODES).index)
     return _health_response(call, _CODES[worst], worst, shown)
 
 
@@ -474,15 +494,16 @@ def _hashed(call: Call, record: Record) -> dict[str, Any]:
 
 def _aggregated(call: Call, record: Record) -> dict[str, Any]:
     view = call.view()
-    found = view.checks(record)
-    if any(each["CheckID"].startswith(MAINTENANCES) for each in found):
+    shown_checks = view.checks(record)
+    if any(check["CheckID"].startswith(MAINTENANCES) for check in shown_checks):
         status = "maintenance"
     else:
-        status = max((each["Status"] for each in found), key=list(_CODES).index)
+        status = max((check["Status"] for check in shown_checks), key=list(_CODES).index)
+
     return {
         "AggregatedStatus": status,
         "Service": view.agent_service(record),
-        "Checks": found,
+        "Checks": shown_checks,
     }
 
 
@@ -523,6 +544,7 @@ async def _register_service(call: Call, agent: Agent, want: WantedService) -> No
     instance_id = agent.instance_id(want.service, want.service_id)
     instance = want.instance(instance_id, agent.node, address)
     forms = inline_checks(want.service_id, want.form)
+
     own = catalog.checks.own((want.service, instance_id))
     known = {state.check.id: state for state in own} if own else {}
     if call.is_remote and not (_named_node(call) or want.form.address or forms or known):
@@ -531,27 +553,31 @@ async def _register_service(call: Call, agent: Agent, want: WantedService) -> No
             "This service has neither an address nor a check, so only an agent can know where it "
             f"runs and whether it is alive. {USE_AGENT}, or set Address or Check.",
         )
+
     commands = [*_node_commands(agent, address), register := Register(instance)]
-    given: set[str] = set()
+    sent_ids: set[str] = set()
     for check_id, form in forms:
         name = form.name or f"Service '{want.form.service_name}' check"
         check = _probed_check(call, agent, form, check_id, name)
-        held = known.get(check.id)
+        existing = known.get(check.id)
         # A check id that the client chose may already belong to another service on the node, so
         # search the whole node for an existing check.
-        if held is None and (form.checkid or form.id):
-            held = agent.find_own_check(check.id)
-        commands += put_check(held, (want.service, instance_id, ""), check, form)
-        given.add(check.id)
+        if existing is None and (form.checkid or form.id):
+            existing = agent.find_own_check(check.id)
+        commands += put_check(existing, (want.service, instance_id, ""), check, form)
+        sent_ids.add(check.id)
+
     if call.query.is_set("replace-existing-checks"):
         commands += [
             DropCheck(want.service, instance_id, "", check_id)
-            for check_id in sorted(known.keys() - given)
+            for check_id in sorted(known.keys() - sent_ids)
         ]
     commands += displaced(catalog, agent.node, want)
+
     if not agent.is_nomad:
         await call.write(commands, may_be_gone=True, validated=register)
         return
+
     if not catalog.shows_checks(want.service):
         await call.make_certain()  # Another node may have accepted the removal.
     with restoring(call, agent.node, instance):
@@ -566,9 +592,10 @@ async def deregister_service(call: Call) -> BufferedResponse:
     if is_of_job(record) and agent.is_nomad:
         # Another job may have copied the id, and must not be removed in place of the original.
         records = services_on(call.reads.catalog, agent.node, call.rest)
-    for each in records:
-        commands: list[Command] = [Deregister(each.instance.service, each.instance.id)]
-        with cleaning_up(call.reads.catalog, agent.node, each):
+
+    for removed in records:
+        commands: list[Command] = [Deregister(removed.instance.service, removed.instance.id)]
+        with cleaning_up(call.reads.catalog, agent.node, removed):
             if is_last(call.reads.catalog, agent.node, 1) and is_allowed(DropNode(agent.node)):
                 commands.append(DropNode(agent.node))
             await call.write(commands, may_be_gone=True)
@@ -584,26 +611,30 @@ async def service_maintenance(call: Call) -> BufferedResponse:
     check_id = f"{MAINTENANCE}{service_id_of(instance)}"
     key = (instance.service, instance.id)
     overrides = call.features.overrides
+
     # A provider can only call the agent of its own machine.
     own_addresses = instance.host, call.view().nodes.known_address(node_of(instance))
     is_own_machine = "node" not in call.query or call.client_address in own_addresses
     if is_on and overrides.is_from_operator(key, looks_like_provider=is_own_machine):
         await overrides.begin_maintenance(key, reason)
         return _EMPTY
+
     if is_on:
         check = Check(id=check_id, name="Service Maintenance Mode", kind="manual", notes=reason)
         await call.write([PutCheck(instance.service, instance.id, "", check, "critical")])
         return _EMPTY
+
     await overrides.end_maintenance(key)
     record = call.reads.record(*key)
     commands: list[Command] = []
-    held = call.reads.catalog.checks.own(key)
-    if any(state.check.id == check_id for state in held):
+    states = call.reads.catalog.checks.own(key)
+    if any(state.check.id == check_id for state in states):
         commands.append(DropCheck(instance.service, instance.id, "", check_id))
     # A draining instance is reported to Consul clients as being in maintenance mode. Disabling
     # maintenance mode must therefore also end the drain.
     if record.health == "draining" and not is_maintenance(record.cause):
         commands.append(SetHealth(instance.service, instance.id, "passing"))
+
     await call.write(commands)
     return _EMPTY
 
@@ -612,6 +643,7 @@ async def node_maintenance(call: Call) -> BufferedResponse:
     """Enable or disable maintenance mode for the node and all of its services."""
     is_on, reason = _enable(call, "node")
     agent = Agent(call)
+
     if is_on:
         check = Check(
             id=NODE_MAINTENANCE, name="Node Maintenance Mode", kind="manual", notes=reason
@@ -664,6 +696,7 @@ def alias_target(agent: Agent, form: CheckForm) -> str:
     service_id = form.aliasservice
     if not service_id:
         return ""
+
     record = agent.find(service_id)
     if record is None:
         name = full_name(service_id, agent.namespace)
@@ -685,6 +718,7 @@ def put_check(
     # The registry never probes a manual check, so the status in the request must replace the
     # previous status.
     is_known = held is not None and check.kind != "manual"
+
     if held is None or (held.service, held.id, held.node) == owner:
         return [PutCheck(*owner, check, "" if is_known else status, form.output)]
     return [
@@ -717,6 +751,7 @@ def _probed_check(call: Call, agent: Agent, form: CheckForm, check_id: str, name
             "Invalid check: An agent never runs a script that arrives through the API. Use a TTL "
             "check, and let the script report its result.",
         )
+
     check = read_check(form, check_id, name, alias_target(agent, form), call.scripts_on)
     if call.agent is not None and check.kind in DIALLED_KINDS:
         call.agent.require_grant()
@@ -724,6 +759,7 @@ def _probed_check(call: Call, agent: Agent, form: CheckForm, check_id: str, name
         if origin != ANYWHERE:
             origin = str(read_address(origin) or "")
         return msgspec.structs.replace(check, registered_from=by_agent(call.agent.name, origin))
+
     (check,) = call.features.checks.checks_from(call.sender, (check,))
     return check
 
@@ -750,6 +786,7 @@ async def register_check(call: Call) -> BufferedResponse:
     if not form.name:
         raise ConsulError(400, "Missing check name")
     agent = Agent(call)
+
     service = ""
     instance_id = ""
     node = agent.node
@@ -761,12 +798,14 @@ async def register_check(call: Call) -> BufferedResponse:
         service = record.instance.service
         instance_id = record.instance.id
         node = ""
+
     check_id = form.check_id
     check = _probed_check(call, agent, form, check_id, form.name)
     commands: list[Command] = []
     if node and not (agent.is_server or agent.is_registered):
         commands.append(PutNode(NodeEntry(node, agent.address)))
     commands += put_check(agent.find_own_check(check_id), (service, instance_id, node), check, form)
+
     with restoring(call, agent.node, record.instance) if record else nullcontext():
         await call.write(commands)
     return _EMPTY
@@ -813,6 +852,7 @@ async def _require_check(call: Call, agent: Agent) -> CheckState:
     if (state := find()) is None:
         await call.make_certain()
         state = find()
+
     if state is None:
         raise ConsulError(
             404,
@@ -826,10 +866,12 @@ async def _report(call: Call, status: CheckStatus, output: str) -> BufferedRespo
     # Fail early if this server has no quorum. Its catalog may be missing a recently added check,
     # and the client would get a misleading 404.
     await call.registry.node.freshness.require_majority()
+
     agent = Agent(call)
     state = await _require_check(call, agent)
     if state.check.kind != "ttl":
         raise ConsulError(500, f'CheckID "{call.rest[:200]}" does not have associated TTL')
+
     with agent.changing(state):
         await call.features.checks.report(
             state.service, state.id, state.check.id, status, output, node=state.node

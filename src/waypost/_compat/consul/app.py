@@ -74,10 +74,10 @@ class ConsulApi(HttpApi[Route[Handler]]):
 
     def filtered_for(self, reads: ReadView) -> "ConsulApi":
         """Return a copy of the API that only exposes the data visible through ``reads``."""
-        seen = copy.copy(self)
-        seen.reads = reads
-        seen.state = self.state.filtered_for(reads)
-        return seen
+        filtered = copy.copy(self)
+        filtered.reads = reads
+        filtered.state = self.state.filtered_for(reads)
+        return filtered
 
     def at_once(self, request: Request) -> BufferedResponse | None:
         """Respond to an unfiltered health query synchronously, without starting a task.
@@ -91,6 +91,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
             or (is_passing := _PLAIN.get(request.query_string)) is None
         ):
             return None
+
         reads = self.reads
         name = path[len(_HEALTH_PREFIX) :]
         if request.namespace:
@@ -99,9 +100,11 @@ class ConsulApi(HttpApi[Route[Handler]]):
             return None
         if reads.catalog.service(name) is None or reads.restore.is_recent:
             return None
+
         body = cached_entries(self.state, name, request.namespace, is_passing=is_passing)
         if body is None:
             return None
+
         headers = read_headers(reads, service_index(reads.catalog, name))
         return BufferedResponse(200, [*headers, (b"content-type", JSON)], body)
 
@@ -117,6 +120,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
         clean = canonical_path(path)
         if clean == path:
             return request.path.removeprefix(PREFIX)
+
         # A redirect would have to repeat the token, and clients and proxies log redirects.
         if not query_token(query) and len(clean) + len(query) < ECHOED_BYTES_MAX:
             raise Moved(clean.encode() + (b"?" + query if query else b""))
@@ -131,6 +135,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
         token = query_token(request.query_string)
         if token and self._allows_query_token and request.client.scheme == "https":
             return token
+
         if token and is_enforced:
             raise Unauthenticated(
                 "The token was sent in the URL, where proxies and logs can record it. Replace the "
@@ -149,9 +154,11 @@ class ConsulApi(HttpApi[Route[Handler]]):
         """
         if request.method == "GET" and error.message == MISSING_TOKEN:
             return self._anonymous_response(request)
+
         is_login = (request.method, request.path) == ("POST", f"{PREFIX}acl/login")
         if not is_login or not isinstance(error, Unauthenticated | Overloaded):
             return None
+
         PROTOCOL.set(self.name)
         try:
             return await login_response(self._features, request)
@@ -164,6 +171,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
         if request.path == f"{PREFIX}status/leader":
             leader = dict(self.state.servers()).get(self.reads.leader, "")
             return BufferedResponse.of(encode_json(leader), 200, JSON)
+
         # A watcher keeps its routes after an error, but would delete them after an empty list.
         if request.path != f"{PREFIX}catalog/services" or _BLOCKS.search(request.query_string):
             return None
@@ -189,12 +197,14 @@ class ConsulApi(HttpApi[Route[Handler]]):
         is_ours = route.path.startswith(("agent/", "status/", "catalog/datacenters"))
         if is_ours or datacenter not in self.state.sites:
             return self.state
+
         if route.method != "GET" or not route.path.startswith(("catalog/", "health/")):
             raise ConsulError(
                 500,
                 "No path to datacenter: This node only has a read-only copy of the services in "
                 f"{datacenter}. Send the request to a node in that datacenter.",
             )
+
         self.state.sites[datacenter].reads.require_fresh()
         return self.state.sites[datacenter]
 

@@ -131,6 +131,7 @@ class Waits:
         is_known_revision = _is_timed(topic, since) or await self._reads.has_reached(since, wait_s)
         if not is_known_revision:
             wait_s = min(wait_s, AHEAD_S)
+
         if since > 0 and not (request.is_repeated or self._is_over(topic, since)):
             await self._wait(topic, since, wait_s, request)
         return max(topic.index(), since if is_known_revision else 1, 1)
@@ -147,6 +148,7 @@ class Waits:
             wait_s = min(wait_s, CROWDED_WAIT_S)
         else:
             wait_s += random() * wait_s / JITTER
+
         slices = scheduler()
         is_time_up = False
         wakeup = Wakeup(slices)
@@ -167,6 +169,7 @@ class Waits:
         gone = request.disconnected()
         gone.add_done_callback(wake)
         timer = loop.call_later(wait_s, time_up)
+
         try:
             while True:
                 await wakeup
@@ -351,8 +354,8 @@ class KeyTopic:
 
     def index(self) -> Revision:
         """Return the key's revision, or the key store's revision if the key does not exist."""
-        found = self._reads.catalog.keys.find(self._key)
-        return self._reads.catalog.keys.revision if found is None else found.revision
+        pair = self._reads.catalog.keys.find(self._key)
+        return self._reads.catalog.keys.revision if pair is None else pair.revision
 
     def has_changed(self, since: Revision) -> bool:
         """Return True if the key was set or deleted after ``since``.
@@ -440,7 +443,7 @@ class EventsTopic:
         """Return the revision of the last matching event, or of the last event if none matches."""
         events = self._reads.catalog.events.latest
         latest = events[-1].revision if events else 0
-        return next((each.revision for each in reversed(events) if self.matches(each)), latest)
+        return next((event.revision for event in reversed(events) if self.matches(event)), latest)
 
     def has_changed(self, since: Revision) -> bool:
         """Return True if a matching event may have been fired after ``since``.
@@ -451,7 +454,7 @@ class EventsTopic:
         events = self._reads.catalog.events.latest
         if len(events) == events.maxlen and events[0].revision > since:
             return True
-        return any(each.revision > since and self.matches(each) for each in events)
+        return any(event.revision > since and self.matches(event) for event in events)
 
     def watch(self, wake: Wake) -> Callable[[], None]:
         return self._reads.key_waits.on_events(wake)
@@ -575,15 +578,18 @@ class DigestTable(Table):
         needed = self._reads.catalog.history.revision
         if self._seen >= needed:
             return
+
         async with self._refreshing:
             if self._seen >= needed:
                 return
             catalog = self._reads.catalog
             began = catalog.revision
+
             # The first refresh has no earlier digests to compare with, so it cannot detect removed
             # services. Assume that the table changed at the current revision.
             if self._seen < 0:
                 self._changed = began
+
             async for name in cooperatively({*catalog.service_names(), *self.rows}):
                 await self._refresh_one(catalog, name)
             self._seen = began
@@ -600,10 +606,12 @@ class DigestTable(Table):
         if revision is None:
             self._forget(name)
             return
+
         digest = await self._digest(catalog, name)
         if self._reads.catalog.service(name) is None:
             self._forget(name)
             return
+
         self._revisions[name] = revision
         if self.rows.get(name) != digest:
             self.rows[name] = digest
@@ -627,5 +635,7 @@ async def nodes_digest(catalog: CatalogReader, name: ServiceName) -> Hashable:
     The hosts are included because a node without a registered address uses its instance's host.
     """
     instances = (record.instance for record in catalog.records(name))
-    hashes = {hash((node_of(each), each.host)) async for each in cooperatively(instances)}
+    hashes = {
+        hash((node_of(instance), instance.host)) async for instance in cooperatively(instances)
+    }
     return hash(frozenset(hashes))

@@ -102,10 +102,12 @@ def decode(content: bytes, form: type[_T], prefix: str = "Request decode failed"
     if not content.strip():
         raise ConsulError(400, f"{prefix}: EOF")
     validate_json_size(content)
+
     try:
         raw = msgspec.json.decode(content)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ConsulError(400, f"{prefix}: {error}") from None
+
     try:
         return msgspec.convert(_folder_of(cast("Any", form))(raw), form)
     except msgspec.ValidationError as error:
@@ -126,7 +128,8 @@ def _folder_of(form: Any) -> _Fold:
         return partial(_folded_list, _folder_of(get_args(form)[0]))
     if get_origin(form) is dict:
         return partial(_folded_dict, _folder_of(get_args(form)[1]))
-    struct: Any = next((each for each in (form, *get_args(form)) if _is_struct(each)), None)
+
+    struct: Any = next((member for member in (form, *get_args(form)) if _is_struct(member)), None)
     if struct is None:
         return _identity
     return _StructFolder(struct).fold
@@ -161,7 +164,7 @@ def _identity(raw: Any) -> Any:
 def _folded_list(fold: _Fold, raw: Any) -> Any:
     if raw.__class__ is not list or (fold is _identity and None not in raw):
         return raw
-    return [fold(each) for each in raw if each is not None]
+    return [fold(item) for item in raw if item is not None]
 
 
 def _folded_dict(fold: _Fold, raw: Any) -> Any:
@@ -174,7 +177,7 @@ class _StructFolder:
     """Folds the field names of the JSON objects for one form."""
 
     def __init__(self, struct: Any) -> None:
-        self._folders = {each.name: _folder_of_field(each) for each in structs.fields(struct)}
+        self._folders = {field.name: _folder_of_field(field) for field in structs.fields(struct)}
         self._fields = {name: name for name in self._folders}
         self._fields |= {alias: name for alias, name in ALIASES.items() if name in self._folders}
         self._layouts: dict[tuple[str, ...], _Layout] = {}
@@ -184,11 +187,12 @@ class _StructFolder:
             return raw
         if None in raw.values():
             raw = {name: value for name, value in raw.items() if value is not None}
+
         names, nested = self._layouts.get(tuple(raw)) or self._layout(tuple(raw))
-        found = dict(zip(names, raw.values(), strict=False))
+        folded = dict(zip(names, raw.values(), strict=False))
         for name, fold in nested:
-            found[name] = fold(found[name])
-        return found
+            folded[name] = fold(folded[name])
+        return folded
 
     def _layout(self, written: tuple[str, ...]) -> _Layout:
         """Build a layout, and cache it if it is small. Unknown names set the unused field ""."""
@@ -199,6 +203,7 @@ class _StructFolder:
             for name, fold in self._folders.items()
             if fold is not _identity and name in used
         ]
+
         if len(repr(written)) <= _LAYOUT_CHARS_MAX:
             if len(self._layouts) >= _LAYOUTS_MAX:
                 self._layouts.clear()
@@ -300,10 +305,12 @@ def read_check(
         if interval_ms > 0 and ttl_ms > 0:
             raise ConsulError(400, "Invalid check: Interval and TTL cannot both be specified")
         kind, target = _kind_and_target(form, alias, is_ttl=ttl_ms > 0)
+
         if kind in _PROBED_KINDS and interval_ms <= 0:
             raise ConsulError(
                 400, "Invalid check: Interval must be > 0 for Script, HTTP, TCP and GRPC checks"
             )
+
         check = Check(
             id=check_id,
             name=name,
@@ -336,11 +343,13 @@ def read_check(
         )
     except ValueError as error:
         raise ConsulError(400, f"Invalid check: {error}") from None
+
     try:
         validate_check(check, scripts_on)
     except Invalid as error:
         if error.field != "check.target":
             raise ConsulError(400, f"Invalid check: {error.message}") from None
+
         # As in Consul, a bad target does not fail the registration. The check becomes critical and
         # shows the error as its output.
         form.status, form.output, form.type = "critical", error.message, kind
@@ -363,6 +372,7 @@ def reported_check(form: CheckForm, check_id: str) -> Check:
         "Definition": _normalized_definition(form.definition),
     }
     fields = {name: value for name, value in fields.items() if value}
+
     return Check(
         id=check_id,
         name=form.name or check_id,
@@ -375,14 +385,15 @@ def reported_check(form: CheckForm, check_id: str) -> Check:
 def _normalized_definition(definition: dict[str, Any]) -> dict[str, Any]:
     """Normalize a check definition's field names and durations to Consul's spelling."""
     names = {name.lower(): name for name in _DEFINED}
-    found = {names.get(name.lower(), name): value for name, value in definition.items()}
+    normalized = {names.get(name.lower(), name): value for name, value in definition.items()}
+
     for name in _SPANS:
-        if isinstance(found.get(name), Span):
+        if isinstance(normalized.get(name), Span):
             try:
-                found[name] = format_duration(read_ns(found[name]))
+                normalized[name] = format_duration(read_ns(normalized[name]))
             except ValueError as error:
                 raise ConsulError(400, f"Request decode failed: {error}") from None
-    return found
+    return normalized
 
 
 def external_of(check: Check) -> dict[str, Any]:
@@ -393,10 +404,12 @@ def external_of(check: Check) -> dict[str, Any]:
     """
     if not check.external:
         return {}
+
     try:
         fields = _well_typed(msgspec.json.decode(check.external, type=dict[str, Any]), _EXTERNAL)
     except (msgspec.DecodeError, RecursionError):
         return {}
+
     if "Definition" in fields:
         fields["Definition"] = _well_typed(fields["Definition"], _DEFINED)
     return fields
@@ -415,21 +428,23 @@ def _well_typed(fields: dict[str, Any], types: dict[str, Any]) -> dict[str, Any]
 
 
 def _kind_and_target(form: CheckForm, alias: str, *, is_ttl: bool) -> tuple[CheckKind, str]:
-    for name, given in (
+    for name, value in (
         ("UDP", form.udp),
         ("H2PING", form.h2ping),
         ("OSService", form.osservice),
         ("DockerContainerID", form.dockercontainerid),
         ("Script", form.script),
     ):
-        if given:
+        if value:
             raise ConsulError(
                 400, f"Invalid check: {name} is not supported. Use TTL, HTTP, TCP, GRPC or Args."
             )
+
     if form.aliasnode and not form.aliasservice:
         raise ConsulError(
             400, "Invalid check: AliasNode is not supported on its own. Set AliasService."
         )
+
     if is_ttl:
         return "ttl", ""
     if form.scriptargs:
@@ -511,6 +526,7 @@ def definition_of(check: Check) -> dict[str, Any]:
             definition["TTL"] = _shown(check.ttl_ms)
         case "manual" | "script":
             pass  # Consul's Definition object has no field for a script's command.
+
     if check.tls_skip_verify:
         definition["TLSSkipVerify"] = True
     if check.kind in _PROBED_KINDS:
@@ -619,7 +635,7 @@ class WantedService(msgspec.Struct, frozen=True):
     @property
     def port(self) -> int:
         """The service's port, or its default port if it has several."""
-        return next((each.port for each in self.form.ports if each.default), self.form.port)
+        return next((port.port for port in self.form.ports if port.default), self.form.port)
 
     def instance(self, instance_id: str, node: str, node_address: str) -> Instance:
         """Build the instance to register, or raise ``ConsulError`` if a field is invalid."""
@@ -628,13 +644,18 @@ class WantedService(msgspec.Struct, frozen=True):
         weights = form.weights
         locality = form.locality or _NO_LOCALITY
         is_derived = instance_id in (self.service_id, f"{self.service_id}@{node}")
-        ports = {each.name: each.port for each in form.ports} if form.ports else {}
+        ports = {named.name: named.port for named in form.ports} if form.ports else {}
+
         tagged: dict[str, ServiceAddress] = {}
         if form.taggedaddresses:
-            sent = {name: (each.address, each.port) for name, each in form.taggedaddresses.items()}
+            sent = {
+                name: (sent_address.address, sent_address.port)
+                for name, sent_address in form.taggedaddresses.items()
+            }
             own, url_ports = from_addresses(sent, form.meta)
-            tagged = {name: ServiceAddress(*each) for name, each in own.items()}
+            tagged = {name: ServiceAddress(*pair) for name, pair in own.items()}
             ports = url_ports | ports
+
         extras = Extras(
             id="" if is_derived else self.service_id,
             address=form.address if form.address == node_address else "",
@@ -646,6 +667,7 @@ class WantedService(msgspec.Struct, frozen=True):
             region=locality.region,
             socket_path=form.socketpath,
         )
+
         instance = Instance(
             service=self.name,
             id=instance_id,
@@ -658,6 +680,7 @@ class WantedService(msgspec.Struct, frozen=True):
             ports=ports,
             node=node,
         )
+
         try:
             return validate_instance(with_facts(instance))
         except Invalid as error:
@@ -705,6 +728,7 @@ def wanted(form: ServiceForm, namespace: str = "") -> WantedService:
             "Invalid service: Waypost has no service mesh. Proxies, gateways and "
             "sidecars cannot be registered.",
         )
+
     if not _are_weights(form):
         raise ConsulError(
             400, "Invalid Weights: Passing must be at least 1, and Warning must be at least 0."
@@ -713,6 +737,7 @@ def wanted(form: ServiceForm, namespace: str = "") -> WantedService:
         raise ConsulError(400, f"Invalid service: Port {form.port} is not between 0 and 65535.")
     if form.ports:
         _check_ports(form)
+
     try:
         service = validate_service(name := full_name(name, namespace))
     except Invalid as error:
@@ -738,8 +763,8 @@ def _has_value(value: object) -> bool:
 
 
 def _check_ports(form: ServiceForm) -> None:
-    names = {each.name for each in form.ports if each.name.strip() and each.port > 0}
-    defaults = sum(each.default for each in form.ports)
+    names = {port.name for port in form.ports if port.name.strip() and port.port > 0}
+    defaults = sum(port.default for port in form.ports)
     if len(names) < len(form.ports) or defaults > 1 or not (defaults or form.port):
         raise ConsulError(
             400,
@@ -752,6 +777,7 @@ def inline_checks(service_id: str, service: ServiceForm) -> list[tuple[str, Chec
     """Return the id and the definition of each check in a service's registration."""
     if not (service.check or service.checks):
         return []
+
     forms = [form for form in (service.check, *service.checks) if form and not form.is_empty]
     suffixes = [f":{n}" if len(forms) > 1 else "" for n in range(1, len(forms) + 1)]
     return [

@@ -149,12 +149,14 @@ class Call(msgspec.Struct):
         since = query.index
         wait_s = query.wait_s
         await self._make_fresh()
+
         if self.reads.revision == 0:
             # Nothing has been written yet, but clients reject an index of 0. Reporting 1 instead
             # would make them miss the first write, which gets revision 1. Commit a harmless log
             # entry to advance the revision.
             with contextlib.suppress(Unavailable):
                 await self.registry.write([Sweep()])
+
         index = await self.hold(topic, since, wait_s)
         # The data may have become stale while the query was blocked, so check again.
         if since and query.consistency != "default":
@@ -172,8 +174,10 @@ class Call(msgspec.Struct):
         if name != OWN_SERVICE and reads.awaits_providers(name):
             # Consul's clients recognize the first words as a temporary error, and keep their lists.
             raise ConsulError(500, f"No cluster leader: {RECENT}")
+
         if query.datacenter or not reads.catalog.shows(name) or reads.catalog.service(name):
             return await self._read_service(name)
+
         consumers = self.features.registry.node.observers.consumers
         account = identity_name(PRINCIPAL.get())
         consumers.note_lookup(name, account)
@@ -191,20 +195,23 @@ class Call(msgspec.Struct):
         query = self.query
         if not self.reads.site_names or query.datacenter or name == OWN_SERVICE:
             return await self.read(state.topic_at_site(name, query.index)), name, [state]
+
         across = self.reads.across_sites()
         topic = state.topic_across_sites(name, query.index)
         if query.consistency == "consistent":
             await across.catch_up(name)
         index = await self.read(topic)
+
         self._age_ms = across.age_ms_of(
             name, query.max_stale_ms if query.consistency == "stale" else -1
         )
-        found = across.locate(name)
-        if query.is_set("passing") or not found.instances:
+        location = across.locate(name)
+        if query.is_set("passing") or not location.instances:
             across.require_sites(name)
-        states = [state] if found.includes_here else []
-        states += [state.sites[site.name] for site in found.sites]
-        return index, found.service, states if found.instances else []
+
+        states = [state] if location.includes_here else []
+        states += [state.sites[site.name] for site in location.sites]
+        return index, location.service, states if location.instances else []
 
     async def read_digests(self, table: DigestTable) -> Revision:
         """Run a blocking query on ``table`` and return the index for the response.
@@ -254,14 +261,17 @@ class Call(msgspec.Struct):
         """
         if not commands:
             return self.reads.revision
+
         for command in commands:
             if command is not validated and isinstance(command, CheckCommand):
                 validate_check_command(command, self.scripts_on)
+
         done = await self.registry.submit(commands, validated)
         for outcome in done.outcomes:
             if type(outcome) is not int:
                 with contextlib.suppress(*(_GONE if may_be_gone else ())):
                     unwrap(outcome)
+
         if done.revision > self.reads.revision:
             await self.written(done.revision)
         return done.revision
@@ -286,8 +296,8 @@ class Call(msgspec.Struct):
 
     def check_datacenter(self, name: str = "") -> None:
         """Raise an error if ``name`` or the query string refers to another datacenter."""
-        for each in (name, self.query.datacenter):
-            if each and each.lower() != self.state.datacenter.lower():
+        for datacenter in (name, self.query.datacenter):
+            if datacenter and datacenter.lower() != self.state.datacenter.lower():
                 raise ConsulError(500, "No path to datacenter")
 
     def view(self) -> CatalogView:
@@ -395,7 +405,7 @@ async def encode_array(
     See ``json_array`` for ``start`` and ``end``.
     """
     return await json_array(
-        (b"" if each is None else encode_json(each) for each in values), start, end
+        (b"" if value is None else encode_json(value) for value in values), start, end
     )
 
 
@@ -420,12 +430,14 @@ def read_headers(
     is_leader = reads.source == "leader" and age_ms <= LEADER_AGE_MS_MAX
     effective = b"leader" if is_leader else b"stale"
     headers: Headers = []
+
     if query is not None:
         consistency = query.consistency
         if consistency != "default":
             effective = consistency.encode()
         if query.is_cached:
             headers = [(b"x-cache", b"HIT"), (b"age", b"%d" % min(age_ms // 1000, AGE_S_MAX))]
+
     is_known = is_leader or bool(reads.leader)
     if effective == b"consistent":
         age_ms = 0

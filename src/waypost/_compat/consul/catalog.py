@@ -75,6 +75,7 @@ async def services(call: Call) -> Response:
         index = await call.read(call.state.checks)
         build = partial(_matching_services, call, flat_test(call.query, test))
         return await call.reply_shared(index, build, call.state.checks)
+
     index = await call.read_digests(call.state.tags)
     return await call.reply_shared(index, partial(_all_services, call), call.state.tags)
 
@@ -95,14 +96,16 @@ async def _matching_services(call: Call, test: Test) -> list[bytes]:
     rows = cast("dict[str, tuple[str, object]]", call.state.tags.rows)
     view = call.view()
     catalog = call.reads.catalog
+
     listed: dict[str, list[str]] = {}
     async for name in cooperatively((OWN_SERVICE, *catalog.service_names())):
         if name != OWN_SERVICE and not call.lists(name):
             continue
         entries = cooperatively(await view.entries(name, CatalogView.catalog_entry))
-        if tags := {tuple(each["ServiceTags"]) async for each in entries if test(each)}:
+        if tags := {tuple(entry["ServiceTags"]) async for entry in entries if test(entry)}:
             shown = rows[name][0] if name in rows and catalog.shows(name) else dotted_name(name)
             listed[_respelled(call, name, shown)] = sorted(set[str]().union(*tags))
+
     return await encode_sorted(listed)
 
 
@@ -146,10 +149,11 @@ async def node(call: Call) -> Response:
         shown, services = await _on_node(call, test)
         if shown is None:
             return [b"null"]
+
         start = b'{"Node":%b,"Services":{' % encode_json(shown)
         by_id: dict[str, msgspec.Raw] = {}
-        async for key, each in cooperatively(services):
-            put_by_id(by_id, key, each)
+        async for key, entry in cooperatively(services):
+            put_by_id(by_id, key, entry)
         return await encode_object(by_id.items(), start, b"}}")
 
     return await call.reply_shared(index, build, call.state.checks)
@@ -163,7 +167,7 @@ async def node_services(call: Call) -> Response:
     async def build() -> list[bytes]:
         shown, services = await _on_node(call, test)
         start = b'{"Node":%b,"Services":[' % encode_json(shown)
-        return await encode_array((each for _, each in services), start, b"]}")
+        return await encode_array((entry for _, entry in services), start, b"]}")
 
     return await call.reply_shared(index, build, call.state.checks)
 
@@ -178,15 +182,17 @@ async def _on_node(
     records = await call.state.on_node(name)
     if not records and not call.state.has_node(name):
         return None, ()
-    own = [each["Service"] for each in view.server_entries() if each["Node"]["Node"] == name]
-    found = [
-        (each["ID"], msgspec.Raw(encode_json(each)))
-        async for each in cooperatively(chain(own, map(view.service, records)))
-        if test(each)
+
+    own = [entry["Service"] for entry in view.server_entries() if entry["Node"]["Node"] == name]
+    by_id = [
+        (entry["ID"], msgspec.Raw(encode_json(entry)))
+        async for entry in cooperatively(chain(own, map(view.service, records)))
+        if test(entry)
     ]
+
     owner = min(records, key=partial(rank_of, call.reads.catalog), default=None)
     node = view.nodes.shown(name, "" if owner is None else owner.instance.host)
-    return node, await sorted_cooperatively(found, itemgetter(0))
+    return node, await sorted_cooperatively(by_id, itemgetter(0))
 
 
 class RegisterForm(msgspec.Struct):
@@ -233,6 +239,7 @@ async def register(call: Call) -> BufferedResponse:
     if not form.address and not form.skipnodeupdate:
         raise ConsulError(400, "Must provide address if SkipNodeUpdate is not set")
     validate_node_id(form.id)
+
     if form.service is None:
         await _register(call, form)
     else:
@@ -249,17 +256,19 @@ async def _register(call: Call, form: RegisterForm) -> None:
         # entry is optional, because each instance stores its own address.
         if form.service is None or is_allowed(PutNode(entry)):
             commands.append(PutNode(entry))
+
     placed = dict[str, tuple[str, str]]()
     later = [] if form.service is None else _service_commands(call, form, form.service, placed)
-    for each in filter(None, (form.check, *form.checks)):
-        if each.is_empty:
+    for check in filter(None, (form.check, *form.checks)):
+        if check.is_empty:
             continue
-        of_check = await _check_commands(call, form.node, each, placed)
-        if each.serviceid or each.status == "passing":
+        of_check = await _check_commands(call, form.node, check, placed)
+        if check.serviceid or check.status == "passing":
             later += of_check
         else:
             # A node's failing check comes first, so that watchers never see the service as passing.
             commands += of_check
+
     await call.write(commands + later, may_be_gone=True)
 
 
@@ -272,20 +281,24 @@ async def deregister(call: Call) -> BufferedResponse:
     form = await call.body(DeregisterForm)
     call.check_datacenter(form.datacenter)
     require_node(form.node)
+
     await call.make_certain()
     catalog = call.reads.catalog
     commands: list[Command] = []
     if form.checkid and not form.serviceid:
-        held = nearest_check(catalog, form.node, form.checkid)
-        if held is not None:
-            commands.append(DropCheck(held.service, held.id, held.node, form.checkid))
+        state = nearest_check(catalog, form.node, form.checkid)
+        if state is not None:
+            commands.append(DropCheck(state.service, state.id, state.node, form.checkid))
     else:
         records = await call.state.on_node(form.node, form.serviceid)
-        own = [each for each in records if may_change(catalog, each)]
-        commands = [Deregister(each.instance.service, each.instance.id) for each in own or records]
+        own = [record for record in records if may_change(catalog, record)]
+        commands = [
+            Deregister(record.instance.service, record.instance.id) for record in own or records
+        ]
         is_known = form.node in catalog.nodes.entries or catalog.checks.of_node(form.node)
         if not form.serviceid and is_known and (not own or is_allowed(DropNode(form.node))):
             commands.append(DropNode(form.node))
+
     await call.write(commands, may_be_gone=True)
     return call.plain(True)
 
@@ -313,19 +326,21 @@ async def _check_commands(
     check_id = form.check_id
     if not check_id:
         raise ConsulError(400, "The check needs a CheckID or a Name.")
+
     service = ""
     instance = ""
     of_node = node
     if form.serviceid:
         if form.serviceid not in placed:
-            held = await call.state.on_node(node, form.serviceid)
-            if not held:
+            records = await call.state.on_node(node, form.serviceid)
+            if not records:
                 raise ConsulError(
                     500, f'ServiceID "{form.serviceid[:200]}" is not registered on the node.'
                 )
-            placed[form.serviceid] = held[0].instance.service, held[0].instance.id
+            placed[form.serviceid] = records[0].instance.service, records[0].instance.id
         service, instance = placed[form.serviceid]
         of_node = ""
+
     form.status = read_status(form.status, "critical")
     before = own_check(call.reads.catalog, node, check_id)
     return put_check(before, (service, instance, of_node), reported_check(form, check_id), form)

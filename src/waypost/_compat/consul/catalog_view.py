@@ -108,13 +108,13 @@ class NodesView:
     def shown(self, name: str, otherwise: str = "") -> dict[str, Any]:
         """Render the named node. ``otherwise`` is the address to use if the node has none."""
         key = name, otherwise
-        found = self._known.get(key)
-        if found is None:
+        node = self._known.get(key)
+        if node is None:
             entry = self._catalog.nodes.entries.get(name) or NodeEntry(name)
-            found = self.entry(entry, otherwise)
+            node = self.entry(entry, otherwise)
             if len(self._known) < _KNOWN_MAX:
-                self._known[key] = found
-        return found
+                self._known[key] = node
+        return node
 
     def entry(self, entry: NodeEntry, otherwise: str = "") -> dict[str, Any]:
         """Render a node from ``entry``, which may differ from the node's entry in the catalog."""
@@ -134,16 +134,18 @@ class NodesView:
     async def all(self) -> Iterable[tuple[str, str]]:
         """Return a sorted (name, fallback address) pair for every node."""
         catalog = self._catalog
-        found = dict.fromkeys((*self.servers, *catalog.nodes.entries), "")
-        ranks = dict.fromkeys(found, -1)
+        addresses = dict.fromkeys((*self.servers, *catalog.nodes.entries), "")
+        ranks = dict.fromkeys(addresses, -1)
+
         records = chain.from_iterable(map(catalog.records, catalog.service_names()))
         async for record in cooperatively(records):
             name = node_of(record.instance)
             rank = rank_of(catalog, record)
             if name not in ranks or rank < ranks[name]:
-                found[name] = record.instance.host
+                addresses[name] = record.instance.host
                 ranks[name] = rank
-        return await sorted_cooperatively(found.items())
+
+        return await sorted_cooperatively(addresses.items())
 
 
 def has_meta(catalog: CatalogReader, name: NodeName, wanted: Mapping[str, str]) -> bool:
@@ -191,14 +193,14 @@ def services_on(
     The instances of the service ``other_than`` are omitted.
     """
     nodes = catalog.nodes
-    found: list[Record] = []
+    records: list[Record] = []
     for instance_id in (qualified_id(service_id, node), service_id):
         for service, _ in nodes.with_id(node, instance_id):
             if service != other_than:
                 record = (catalog.service(service) or {})[instance_id]
                 if service_id_of(record.instance) == service_id:
-                    found.append(record)
-    return sorted(found, key=partial(precedence, catalog)) if len(found) > 1 else found
+                    records.append(record)
+    return sorted(records, key=partial(precedence, catalog)) if len(records) > 1 else records
 
 
 def tagged(address: str) -> dict[str, str]:
@@ -263,6 +265,7 @@ class CatalogView:
             record = unpack(row)
             has_suspect |= record.suspect
             places.append((node_of(record.instance), service_id_of(record.instance), row))
+
         if has_suspect:
             self.offers[service] = await in_slices(offers_of(rule, rows))
         return (unpack(row) for *_, row in await sorted_cooperatively(places))
@@ -272,6 +275,7 @@ class CatalogView:
         service = record.instance.service
         if not record.suspect:
             return False
+
         if service not in self.offers:
             rule = self._catalog.routing(service)
             records = self._catalog.records(service)
@@ -286,7 +290,7 @@ class CatalogView:
             return (render(self, record, None) for record in await self.records(service))
         if render is CatalogView.health_entry:
             return self.server_entries()
-        return [flat(each["Node"], each["Service"]) for each in self.server_entries()]
+        return [flat(entry["Node"], entry["Service"]) for entry in self.server_entries()]
 
     def health_entry(self, record: Record, weight: float | None) -> dict[str, Any]:
         """Render an instance for ``health/service``, with its node and its checks."""
@@ -308,7 +312,7 @@ class CatalogView:
         An instance without checks produces an empty dict, so that the caller can pause.
         """
         records = await self.records(service)
-        return (each for record in records for each in self.own_checks(record) or [{}])
+        return (shown for record in records for shown in self.own_checks(record) or [{}])
 
     def service(
         self, record: Record, weight: float | None = None, *, is_lookup: bool = False
@@ -341,23 +345,26 @@ class CatalogView:
             "Weights": {"Passing": whole_weight(instance.weight), "Warning": extras.warning},
             "EnableTagOverride": extras.enable_tag_override,
         }
+
         if extras.kind:
             shown["Kind"] = extras.kind
         if instance.ports:
-            default = next((name for name, each in instance.ports.items() if each == port), "")
+            default = next((name for name, number in instance.ports.items() if number == port), "")
             shown["Ports"] = [
-                {"Name": name, "Port": each, "Default": name == default}
-                for name, each in instance.ports.items()
+                {"Name": name, "Port": number, "Default": name == default}
+                for name, number in instance.ports.items()
             ]
+
         is_own = _is_from_consul(record)
         zone_in_meta = instance.meta.get("zone") if is_own else ""
         if instance.zone not in ("", zone_in_meta) or extras.region:
             shown["Locality"] = {"Region": extras.region, "Zone": instance.zone}
         if extras.socket_path:
             shown["SocketPath"] = extras.socket_path
+
         tagged = {
-            name: {"Address": each.address, "Port": each.port}
-            for name, each in extras.tagged.items()
+            name: {"Address": tagged_address.address, "Port": tagged_address.port}
+            for name, tagged_address in extras.tagged.items()
         }
         if is_lookup or not is_own:
             meta, tags, urls = to_consul(instance, tagged, is_own=is_own)
@@ -365,6 +372,7 @@ class CatalogView:
                 shown["Meta"], shown["Tags"] = shown["Meta"] | meta, instance.tags + tags
             for name, (url, number) in urls.items():
                 tagged[name] = {"Address": url, "Port": number}
+
         if kind := family(address):
             of_service = {"Address": address, "Port": port}
             tagged = {f"lan_{kind}": of_service, f"wan_{kind}": of_service} | tagged
@@ -412,7 +420,7 @@ class CatalogView:
     def node_checks(self, node: str, *, is_called: bool = False) -> list[dict[str, Any]]:
         """Render a node's checks, adding ``serfHealth`` if it was not registered."""
         shown = self.stored_node_checks(node, is_called=is_called)
-        if any(each["CheckID"] == ALIVE for each in shown):
+        if any(entry["CheckID"] == ALIVE for entry in shown):
             return shown
         alive = "Agent alive and reachable"
         return [*shown, _synthetic_check(node, ALIVE, "Serf Health Status", "passing", "", alive)]
@@ -431,19 +439,26 @@ class CatalogView:
         states = self.stored(record)
         is_called = self.is_fallback(record)
         is_doubted = record.suspect
-        shown = [check(each, node, record, self.namespace, is_called=is_called) for each in states]
+        shown = [
+            check(state, node, record, self.namespace, is_called=is_called) for state in states
+        ]
+
         if record.suspect or record.health == "critical":
-            if any(each.is_silent for each in states):
+            if any(state.is_silent for state in states):
                 is_doubted = False
-            elif any(each.is_silent for each in self._catalog.checks.of_node(record.instance.node)):
+            elif any(
+                state.is_silent for state in self._catalog.checks.of_node(record.instance.node)
+            ):
                 is_doubted = without_node
+
         # Fabio routes only to instances that have a passing service check.
         shows_passing = not shown and not _is_from_consul(record)
         own = self._health_check(record, is_doubted=is_doubted, shows_passing=shows_passing)
         if own is None:
             return shown
+
         # A tool may have written the synthetic check back.
-        return [*(each for each in shown if each["CheckID"] != own["CheckID"]), own]
+        return [*(entry for entry in shown if entry["CheckID"] != own["CheckID"]), own]
 
     def stored(self, record: Record) -> tuple[CheckState, ...]:
         """Return the checks that were registered for an instance."""
@@ -460,12 +475,14 @@ class CatalogView:
             why = reason_of(record) or "The instance's weight is 0."
         if status == "passing" and not shows_passing:
             return None
+
         service_id = service_id_of(instance)
         is_drained = record.health == "draining" and status != "passing"
         if is_drained and any(
-            each.check.id.startswith(MAINTENANCE) for each in self.stored(record)
+            state.check.id.startswith(MAINTENANCE) for state in self.stored(record)
         ):
             return None
+
         notes = why.removeprefix(f"{WHY_OPERATOR}: ") if is_maintenance(record.cause) else why
         return _synthetic_check(
             node_of(instance),
@@ -579,6 +596,7 @@ def flat(node: dict[str, Any], service: dict[str, Any]) -> dict[str, Any]:
         "CreateIndex": service["CreateIndex"],
         "ModifyIndex": service["ModifyIndex"],
     }
+
     for name in ("Ports", "TaggedAddresses"):
         if name in service:
             shown[f"Service{name}"] = service[name]

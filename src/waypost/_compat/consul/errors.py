@@ -114,17 +114,20 @@ def error_response(error: Exception, *, has_leader: bool = True) -> BufferedResp
     """Build the plain-text response for an error."""
     if isinstance(error, Moved):
         return BufferedResponse.of(status_code=301, headers=[(b"location", error.location)])
+
     if isinstance(error, ConsulError):
         headers = (
             [(b"allow", error.allowed.encode())] if isinstance(error, MethodNotAllowed) else []
         )
         return BufferedResponse.of(error.message.encode(), error.status, PLAIN, headers)
+
     if isinstance(error, WaypostError):
         status = code_of(error, _STATUSES)
         headers = headers_of(error)
         phrase = _phrase_of(error, has_leader=has_leader)
         text = f"{phrase}: {error.message}" if phrase else error.message
         return BufferedResponse.of(text.encode(), status, PLAIN, headers)
+
     return BufferedResponse.of(
         b"Internal server error. See this node's log for details.", 500, PLAIN
     )

@@ -37,6 +37,7 @@ async def fire(call: Call) -> BufferedResponse:
     """Fire an event."""
     call.check_datacenter()
     call.require_rest("name")
+
     query = call.query
     event = FireEvent(
         str(uuid.uuid4()),
@@ -46,6 +47,7 @@ async def fire(call: Call) -> BufferedResponse:
         query.one("service"),
         query.one("tag"),
     )
+
     await call.written(await call.features.keys.fire(event))
     return call.plain(_view(event, 0))
 
@@ -55,7 +57,9 @@ async def listing(call: Call) -> Response:
     topic = EventsTopic(call.reads, call.full_key(call.query.one("name")))
     index = await call.read(topic)
     events = list(filter(topic.matches, call.reads.catalog.events.latest))
-    return await call.reply_shared(index, lambda: encode_array(_view(e, e.number) for e in events))
+    return await call.reply_shared(
+        index, lambda: encode_array(_view(event, event.number) for event in events)
+    )
 
 
 def _view(event: UserEvent | FireEvent, number: int) -> EventView:

@@ -149,6 +149,7 @@ def parse(expression: str, fields: Mapping[str, Any]) -> Test:
         raise _filter_error(
             f"The filter has {len(expression)} characters, but the limit is {CHARS_MAX}."
         )
+
     parser = _Parser(_tokens(expression), fields)
     test = parser.either(0)
     parser.expect_end()
@@ -164,7 +165,7 @@ class _Token:
 
 
 def _tokens(expression: str) -> list[_Token]:
-    found: list[_Token] = []
+    tokens: list[_Token] = []
     position = 0
     expression = expression.rstrip()
     while position < len(expression):
@@ -175,9 +176,9 @@ def _tokens(expression: str) -> list[_Token]:
             )
         kind = match.lastgroup
         assert kind is not None
-        found.append(_Token(kind, match[kind]))
+        tokens.append(_Token(kind, match[kind]))
         position = match.end()
-    return found
+    return tokens
 
 
 class _Parser:
@@ -213,6 +214,7 @@ class _Parser:
     def _one(self, depth: int) -> Test:
         if depth > DEPTH_MAX:
             raise _filter_error(f"The filter is nested more than {DEPTH_MAX} levels deep.")
+
         if self._take_word("not"):
             return _negated(self._one(depth + 1))
         if self._take_mark("("):
@@ -220,6 +222,7 @@ class _Parser:
             if not self._take_mark(")"):
                 raise _filter_error("A closing ')' is missing.")
             return test
+
         self._terms += 1
         if self._terms > TERMS_MAX:
             raise _filter_error(f"The filter has more than {TERMS_MAX} terms.")
@@ -230,6 +233,7 @@ class _Parser:
         is_negated = self._take_word("not")
         if self._take_word("in"):
             return _any_at(self._selector(self._next()), _has(_value(first)), is_negated)
+
         path = self._selector(first)
         if self._take_word("contains"):
             return _any_at(path, _has(_value(self._next())), is_negated)
@@ -237,6 +241,7 @@ class _Parser:
             return _any_at(path, _matches(self._pattern()), is_negated)
         if is_negated:
             raise _filter_error("Expected 'in', 'contains' or 'matches' after 'not'.")
+
         if (is_negated := self._take_mark("!=")) or self._take_mark("=="):
             return _any_at(path, partial(_is, wanted=_value(self._next())), is_negated)
         if self._take_word("is"):
@@ -261,6 +266,7 @@ class _Parser:
             _unescaped(quoted) if quoted else plain
             for quoted, plain in _SEGMENT.findall(token.text)
         )
+
         fields: Any = self._fields
         for segment in path:
             if fields is ANY:
@@ -316,8 +322,8 @@ def _values_at(datum: Any, path: tuple[str, ...]) -> list[Any]:
         for value in values:
             members: Sequence[Any] = value if type(value) in (list, tuple) else (value,)
             reached += [
-                each[segment] if isinstance(each, Mapping) and segment in each else None
-                for each in members
+                member[segment] if isinstance(member, Mapping) and segment in member else None
+                for member in members
             ]
         values = reached
     return values
@@ -366,6 +372,7 @@ def _matches(pattern: str) -> _ValueTest:
             "The 'matches' operator requires RE2 on the server. Run 'pip install google-re2' "
             "there, or use '==', 'in' or 'contains'.",
         ) from None
+
     options = re2.Options()
     options.log_errors = False
     options.max_mem = 1 << 18  # This also limits the time that compiling takes.
@@ -387,12 +394,12 @@ def match_all(_: Datum) -> bool:
 
 def entry_test(query: ConsulQuery, test: Test) -> Test:
     """Return a test of a ``health/service`` entry for the tags, node metadata and filter."""
-    return _narrowed(query, test, lambda e: (e["Service"]["Tags"], e["Node"]["Meta"]))
+    return _narrowed(query, test, lambda entry: (entry["Service"]["Tags"], entry["Node"]["Meta"]))
 
 
 def flat_test(query: ConsulQuery, test: Test) -> Test:
     """Return a test of a ``catalog/service`` entry for the tags, node metadata and filter."""
-    return _narrowed(query, test, lambda e: (e["ServiceTags"], e["NodeMeta"]))
+    return _narrowed(query, test, lambda entry: (entry["ServiceTags"], entry["NodeMeta"]))
 
 
 def _narrowed(
@@ -403,6 +410,7 @@ def _narrowed(
     # Waypost does not support cluster peering, so a query for a peer cluster returns no instances.
     if query.one("peer"):
         return lambda _: False
+
     tags = {tag.lower() for tag in query.all("tag") if tag}
     meta = wanted_meta(query)
 
@@ -419,7 +427,7 @@ def _narrowed(
 
 def wanted_meta(query: ConsulQuery) -> dict[str, str]:
     """Parse the ``node-meta`` parameters into the pairs that a node must have."""
-    pairs = (each.partition(":") for each in query.all("node-meta"))
+    pairs = (pair.partition(":") for pair in query.all("node-meta"))
     return {key: value for key, _, value in pairs}
 
 

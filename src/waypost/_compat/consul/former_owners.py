@@ -53,14 +53,16 @@ class FormerOwners:
         record = catalog.find(command.service, command.id)
         if record is None or (place := (record.instance.node, command.check.id)) in self._checks:
             return
+
         # After a restart of this node, several instances may have the id, and any may be a copy.
         if list(islice(catalog.checks.owners(*place), 2)) == [key]:
             self._checks[place] = key
+
         if len(self._checks) > CHECKS_MAX:
             # Reviewing two ids for each new one keeps the table in proportion to the catalog.
             for oldest in list(islice(self._checks, 2)):
                 first = self._checks.pop(oldest)
-                if any(each.check.id == oldest[1] for each in catalog.checks.own(first)):
+                if any(state.check.id == oldest[1] for state in catalog.checks.own(first)):
                     self._checks[oldest] = first
 
     def _applied(self, _: Revision, applied: Applied) -> None:
@@ -68,6 +70,7 @@ class FormerOwners:
             for command in commands:
                 if isinstance(command, PutCheck) and _NOMAD_CHECK.fullmatch(command.check.id):
                     self._note_check(command)
+
         for key, owner in applied.removed_by_nomad:
             self._owners.pop(key, None)
             self._owners[key] = owner, self._node.clock() + RETAINED_S * 1_000_000_000

@@ -37,6 +37,7 @@ async def service(call: Call) -> Response:
     name = _name(call)
     test = entry_test(call.query, call.filter(ENTRY_FIELDS))
     only_passing = call.query.is_set("passing")
+
     index, name, sites = await call.read_service(name)
     lookup = Lookup(call, name, sites, CatalogView.health_entry)
     build = partial(lookup.encode, test, only_passing=only_passing)
@@ -63,6 +64,7 @@ async def node(call: Call) -> Response:
         records = await call.state.on_node(name)
         if not records and not call.state.has_node(name):
             return [b"[]"]
+
         own: list[_Encoded] = []
         async for record in cooperatively(records):
             own += _encoded(view.own_checks(record), test)
@@ -79,7 +81,9 @@ async def checks(call: Call) -> Response:
 
     async def build() -> list[bytes]:
         by_site = [await site.view(call.namespace).service_checks(name) for site in sites]
-        return await encode_array(each if each and test(each) else None for each in chain(*by_site))
+        return await encode_array(
+            shown if shown and test(shown) else None for shown in chain(*by_site)
+        )
 
     return await call.reply_entries(index, name, sites, "checks", build)
 
@@ -94,7 +98,7 @@ async def state(call: Call) -> Response:
         return call.reply([], index)
 
     def encoded(checks: Iterable[Datum]) -> list[_Encoded]:
-        return _encoded((each for each in checks if wanted in ("any", each["Status"])), test)
+        return _encoded((shown for shown in checks if wanted in ("any", shown["Status"])), test)
 
     async def build() -> list[bytes]:
         view = call.view()
@@ -142,7 +146,7 @@ def _check_test(call: Call) -> Test:
 
 
 def _encoded(checks: Iterable[Datum], test: Test) -> list[_Encoded]:
-    return [(*by_check(each), encode_json(each)) for each in checks if test(each)]
+    return [(*by_check(shown), encode_json(shown)) for shown in checks if test(shown)]
 
 
 async def _array(first: list[_Encoded], others: list[_Encoded]) -> list[bytes]:

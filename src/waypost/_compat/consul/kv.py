@@ -59,16 +59,19 @@ async def get(call: Call) -> Response:
     query = call.query
     prefix = call.full_key(call.rest)
     call.features.keys.note_read(prefix)
+
     if "keys" in query or "recurse" in query:
         index = await call.read(PrefixTopic(call.reads, prefix))
         build = partial(_names if "keys" in query else _pairs, call)
         may_be_missing = bool(call.rest) or "keys" not in query
         return await call.reply_shared(index, build, may_be_missing=may_be_missing)
+
     key = _key_of(call)
     index = await call.read(KeyTopic(call.reads, key))
     pair = call.reads.catalog.keys.find(key)
     if pair is None:
         return _missing(call, index)
+
     if "raw" in query:
         safe = [(b"x-content-type-options", b"nosniff"), (b"content-security-policy", b"sandbox")]
         return BufferedResponse.of(pair.value, 200, b"text/plain", [*call.headers(index), *safe])
@@ -88,17 +91,20 @@ async def put(call: Call) -> BufferedResponse:
     for name in ("acquire", "release"):
         if name in query and not query.one(name):
             raise ConsulError(400, "missing session")
+
     value = await call.content()
     if len(value) > VALUE_BYTES_MAX:
         raise ConsulError(
             413,
             f"Request body({len(value)} bytes) too large, max size: {VALUE_BYTES_MAX} bytes",
         )
+
     holder = query.one("acquire")
     former = query.one("release")
     acquire = holder and call.full_key(holder)
     release = former and call.full_key(former)
     command = PutKey(key, value, flags, cas, acquire, release)
+
     try:
         revision, done = await call.features.keys.put(command)
     except UnknownLockSession:
@@ -113,6 +119,7 @@ async def delete(call: Call) -> BufferedResponse:
     call.check_datacenter()
     _check_conflict(query, "recurse", "cas")
     is_prefix = "recurse" in query
+
     key = call.full_key(call.rest) if is_prefix else _key_of(call)
     command = DropKey(key, is_prefix, _number(query, "cas", -1))
     revision, done = await call.features.keys.drop(command)
@@ -161,9 +168,9 @@ def _under(call: Call) -> Iterator[Pair | None]:
 
 
 def _check_conflict(query: ConsulQuery, *names: str) -> None:
-    given = [name for name in names if name in query]
-    if len(given) > 1:
-        shown = urlencode({name: query.one(name) for name in sorted(given)})
+    present = [name for name in names if name in query]
+    if len(present) > 1:
+        shown = urlencode({name: query.one(name) for name in sorted(present)})
         raise ConsulError(400, f"Conflicting flags: {shown}\n")
 
 

@@ -68,12 +68,14 @@ class Lookup(msgspec.Struct, frozen=True):
 
         if name == OWN_SERVICE:
             return await json_array(map(encoded, await call.view().entries(name, self.render)))
+
         rule = sites[0].reads.catalog.routing(name) if sites else None
         weights: Mapping[tuple[str, InstanceId], int] = {}
         if len(sites) > 1:
             location = call.reads.across_sites().locate(name)
             rule = location.rule
             weights = location.weights
+
         views = [site.view(call.namespace) for site in sites]
         selected = list[_Selected]()
         candidates = list[Candidate]()
@@ -86,6 +88,7 @@ class Lookup(msgspec.Struct, frozen=True):
                     weighted = replace(record, instance=replace(record.instance, weight=weight))
                 candidates.append(candidate_of(weighted))
                 selected.append(_Selected(view, pack(record), json, record.suspect, weight))
+
         offers = await in_slices(offers_for(rule, candidates))
         for view in views:
             view.offers[name] = offers
@@ -96,6 +99,7 @@ class Lookup(msgspec.Struct, frozen=True):
             weight = (offer.scaled_weight or each.weight) if offer.weight is None else offer.weight
             if weight is None and not each.is_suspect and not offer.must_state_weight:
                 return each.json
+
             entry = self.render(each.view, unpack(each.row), weight)
             if offer.must_state_weight and (service := entry.get("Service")):
                 service["Meta"] = service["Meta"] | default_weight(service["Meta"])
@@ -111,7 +115,9 @@ class Lookup(msgspec.Struct, frozen=True):
         rows = site.reads.catalog.rows(self.name)
 
         async def rendered() -> Iterable[tuple[Record, Datum]]:
-            return ((each, self.render(view, each, None)) for each in await view.records(name))
+            return (
+                (record, self.render(view, record, None)) for record in await view.records(name)
+            )
 
         async def build() -> tuple[list[tuple[Record, Datum]], int]:
             entries = await list_cooperatively(await rendered())
@@ -130,4 +136,4 @@ def _lacks_only_health(entry: Datum, test: Test) -> bool:
     """
     if "Checks" not in entry or is_passing(entry):
         return False
-    return test({**entry, "Checks": [each | {"Status": "passing"} for each in entry["Checks"]]})
+    return test({**entry, "Checks": [check | {"Status": "passing"} for check in entry["Checks"]]})

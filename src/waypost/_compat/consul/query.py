@@ -107,21 +107,22 @@ class ConsulQuery:
     @property
     def index(self) -> int:
         """The last index that the client has seen, or 0 if the query does not block."""
-        given = self.one("index")
-        if not given:
+        text = self.one("index")
+        if not text:
             return 0
-        if not _INDEX.fullmatch(given) or int(given) > INDEX_MAX:
+        if not _INDEX.fullmatch(text) or int(text) > INDEX_MAX:
             raise ConsulError(400, "Invalid index")
-        return int(given)
+        return int(text)
 
     @property
     def wait_s(self) -> float:
         """The maximum time to block, in seconds."""
-        given = self.one("wait")
-        if not given:
+        text = self.one("wait")
+        if not text:
             return WAIT_S_DEFAULT
+
         try:
-            seconds = parse_go_duration(given) / 1e9
+            seconds = parse_go_duration(text) / 1e9
         except ValueError:
             raise ConsulError(400, "Invalid wait time") from None
         if seconds <= 0:
@@ -131,13 +132,13 @@ class ConsulQuery:
     @property
     def max_stale_ms(self) -> int:
         """The maximum age of a stale response in milliseconds, or -1 for no limit."""
-        given = self.one("max_stale")
-        if not given:
+        text = self.one("max_stale")
+        if not text:
             return -1
         try:
-            return parse_go_duration(given) // 1_000_000
+            return parse_go_duration(text) // 1_000_000
         except ValueError:
-            raise ConsulError(400, f'Invalid max_stale value "{given[:80]}"') from None
+            raise ConsulError(400, f'Invalid max_stale value "{text[:80]}"') from None
 
     @property
     def is_cached(self) -> bool:
@@ -161,6 +162,7 @@ class ConsulQuery:
                     400, "Cannot specify ?cached with ?consistent, conflicting semantics."
                 )
             return "consistent"
+
         return "stale" if is_stale or "max_stale" in self._values else "default"
 
     def check_enterprise(self) -> None:

@@ -98,12 +98,14 @@ def canonical_path(raw_path: str) -> str:
     """
     if "//" not in raw_path and "/." not in raw_path:
         return raw_path
+
     clean = _normalized(raw_path)
-    found = _WITH_REST.fullmatch(raw_path)
-    if found is None or clean in _PLAIN_PATHS:
+    match = _WITH_REST.fullmatch(raw_path)
+    if match is None or clean in _PLAIN_PATHS:
         return clean
-    start = _normalized(found[1])
-    rest = found[2]
+
+    start = _normalized(match[1])
+    rest = match[2]
     return f"{start}/{rest if start.startswith('/v1/agent/') else rest.lstrip('/')}"
 
 

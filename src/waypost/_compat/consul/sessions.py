@@ -76,7 +76,7 @@ class SessionView(msgspec.Struct, rename="pascal", frozen=True):
 
 
 def session_view(lock_session: LockSession) -> SessionView:
-    checks = [ServiceCheckView(split_check(each)[1]) for each in lock_session.service_checks]
+    checks = [ServiceCheckView(split_check(check)[1]) for check in lock_session.service_checks]
     return SessionView(
         short_key(lock_session.id),
         lock_session.name,
@@ -84,7 +84,7 @@ def session_view(lock_session: LockSession) -> SessionView:
         lock_session.lock_delay_ms * 1_000_000,
         lock_session.behavior,
         format_duration(lock_session.ttl_ms * 1_000_000) if lock_session.ttl_ms else "",
-        [split_check(each)[1] for each in lock_session.node_checks],
+        [split_check(check)[1] for check in lock_session.node_checks],
         checks or None,
         lock_session.created,
         lock_session.created,
@@ -96,15 +96,18 @@ async def create(call: Call) -> BufferedResponse:
     call.check_datacenter()
     content = await call.content()
     body = decode(content, _Create) if content.strip() else _Create()
+
     if body.behavior not in ("", "release", "delete"):
         raise ConsulError(400, f"Invalid Behavior setting '{body.behavior[:80]}'")
     behavior: Literal["release", "delete"]
     behavior = "delete" if body.behavior == "delete" else "release"
+
     node_checks = body.nodechecks if body.checks is None else body.checks
     node_checks = [ALIVE] if node_checks is None else node_checks
     service_checks = [check.id for check in body.servicechecks]
     if body.node and not call.state.has_node(body.node):
         raise ConsulError(500, "Missing node registration")
+
     opened = OpenLockSession(
         "",
         body.name,
@@ -115,6 +118,7 @@ async def create(call: Call) -> BufferedResponse:
         tuple(node_checks),
         tuple(service_checks),
     )
+
     is_watched = opened.ttl_ms or service_checks or node_checks != [ALIVE]
     has_agent = agent_session(call.reads.catalog.checks.of_node(opened.node)) is not None
     if call.is_remote and not (is_watched or has_agent):
@@ -123,6 +127,7 @@ async def create(call: Call) -> BufferedResponse:
             "This session has no TTL and its machine has no agent, so its locks would never be "
             f"released if the machine died. {USE_AGENT}, or set a TTL.",
         )
+
     try:
         revision, lock_session_id = await call.features.keys.open(opened, call.namespace)
     except Invalid as error:
@@ -170,9 +175,9 @@ async def listing(call: Call, node: str | None = None) -> Response:
     async def build() -> list[bytes]:
         lock_sessions = call.reads.catalog.lock_sessions.all()
         chosen = [
-            each
-            for each in lock_sessions
-            if node in (None, each.node) and namespace_of(each.id) == call.namespace
+            lock_session
+            for lock_session in lock_sessions
+            if node in (None, lock_session.node) and namespace_of(lock_session.id) == call.namespace
         ]
         by_id = await sorted_cooperatively(chosen, attrgetter("id"))
         return await encode_array(map(session_view, by_id))
@@ -188,10 +193,12 @@ def _id_of(call: Call) -> str:
 def _ttl_ms(text: str) -> int:
     if not text:
         return 0
+
     try:
         ttl_ns = parse_go_duration(text)
     except ValueError as error:
         raise ConsulError(400, f"Session TTL '{text[:80]}' invalid: {error}") from None
+
     if ttl_ns and not _TTL_NS_MIN <= ttl_ns <= _TTL_NS_MAX:
         limits = f"[{format_duration(_TTL_NS_MIN)}={format_duration(_TTL_NS_MAX)}]"
         # Patroni recognizes this error only by the status 500 together with the first words.

@@ -62,16 +62,17 @@ class SpillTopic:
         self._since = since
 
     def _is_timed(self) -> bool:
-        found = self._reads.locate(self._name)
-        return self._since >= TIMED or not found.is_plain or self._name in self._timed_indexes
+        location = self._reads.locate(self._name)
+        return self._since >= TIMED or not location.is_plain or self._name in self._timed_indexes
 
     def index(self) -> Revision:
         if not self._is_timed():
             return self._here.index()
-        found = self._reads.locate(self._name)
+
+        location = self._reads.locate(self._name)
         cached = self._timed_indexes
-        checks = self._reads.catalog.checks.revision_of(found.service)
-        state = (found.version, checks) if found.instances else None
+        checks = self._reads.catalog.checks.revision_of(location.service)
+        state = (location.version, checks) if location.instances else None
         before, index, _ = cached.get(self._name, (None, TIMED, 0.0))
         if state != before:
             checksum = checks + self._reads.checksum(self._name)
@@ -79,6 +80,7 @@ class SpillTopic:
                 index = _next_with(checksum, max(index + 1, int(time.time()) * _CHECKSUMS))
         if index > TIMED:
             self._remember(state, index)
+
         if self._since >= TIMED and (index - self._since) % _CHECKSUMS == 0:
             # The checksums match, so the client is up to date. The client's index may still contain
             # a different timestamp, assigned by another node, so return that index unchanged.

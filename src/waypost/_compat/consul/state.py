@@ -44,6 +44,7 @@ class ConsulState:
         self.responses = SharedResponses()
         self.audience = object()
         """The part of a cache key that identifies this state's principal and its permissions."""
+
         self.tags = DigestTable(reads, tags_digest, lambda: 0)
         """The topic for the list of services and their tags."""
         self.nodes = DigestTable(reads, nodes_digest, lambda: reads.catalog.nodes.revision)
@@ -57,12 +58,14 @@ class ConsulState:
             ),
         )
         """The topic for any change to services, nodes, checks or splits."""
+
         self._hosts = InstanceIndex(reads, _host_without_node)
         self.by_failing = InstanceIndex(reads, _failing_of)
         """An index of the instances that may have a failing check.
 
         Look them up with ``find(True)``.
         """
+
         others = reads.site_names[1:]
         self._is_elsewhere = datacenter in others
         self.sites: dict[str, ConsulState] = {
@@ -79,13 +82,13 @@ class ConsulState:
         The copy shares the topics and the response cache with the original, but has its own
         ``audience``.
         """
-        seen = copy.copy(self)
-        seen.reads = reads
-        seen.sites = {
+        filtered = copy.copy(self)
+        filtered.reads = reads
+        filtered.sites = {
             name: site.filtered_for(reads.at_site(name)) for name, site in self.sites.items()
         }
-        seen.audience = object()
-        return seen
+        filtered.audience = object()
+        return filtered
 
     def servers(self) -> list[tuple[str, str]]:
         """Return the name and native address of each registry server, sorted by name."""
@@ -103,26 +106,30 @@ class ConsulState:
         An instance without a node name belongs to the node that is named after its host. The
         result is in order of precedence.
         """
-        found = services_on(self.reads.catalog, name, service_id) if service_id else []
-        if found and may_change(self.reads.catalog, found[0]):
-            return found
+        records = services_on(self.reads.catalog, name, service_id) if service_id else []
+        if records and may_change(self.reads.catalog, records[0]):
+            return records
+
         nameless = await self._hosts.find(name)
         catalog = self.reads.catalog
         nameless = [
-            each async for each in cooperatively(nameless) if catalog.shows(each.instance.service)
+            record
+            async for record in cooperatively(nameless)
+            if catalog.shows(record.instance.service)
         ]
+
         if service_id:
-            found += [each for each in nameless if each.instance.id == service_id]
+            records += [record for record in nameless if record.instance.id == service_id]
         else:
-            found = [*await self.named_on(name), *nameless]
-        ordered = await sorted_cooperatively(found, partial(precedence, catalog))
+            records = [*await self.named_on(name), *nameless]
+        ordered = await sorted_cooperatively(records, partial(precedence, catalog))
         return await list_cooperatively(ordered)
 
     async def named_on(self, name: NodeName) -> list[Record]:
         """Return the instances that name a node, sorted by service and id."""
         catalog = self.reads.catalog
         keys = await sorted_cooperatively(list(catalog.nodes.each_on(name)))
-        records = (catalog.find(service, each) for service, each in keys)
+        records = (catalog.find(service, instance_id) for service, instance_id in keys)
         return [record async for record in cooperatively(records) if record is not None]
 
     def has_node(self, name: NodeName) -> bool:

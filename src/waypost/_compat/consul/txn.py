@@ -164,6 +164,7 @@ def _on_node(step: NodeStep, places: NodeAddresses) -> OnNode:
     form = step.node
     verb, cas = _verb(step.verb, "Node", form.modifyindex)
     require_node(form.node)
+
     entry = NodeEntry(form.node)
     validate_node_name(form.node)
     if verb == "set":
@@ -171,6 +172,7 @@ def _on_node(step: NodeStep, places: NodeAddresses) -> OnNode:
         entry = NodeEntry(form.node, form.address, form.id, form.taggedaddresses, form.meta)
         validate_node(entry)
         places.put(entry)
+
     return OnNode(verb, entry, cas, form.node in places.servers)
 
 
@@ -180,6 +182,7 @@ def _on_service(step: ServiceStep, places: NodeAddresses, namespace: str) -> OnS
     verb, cas = _verb(step.verb, "Service", form.modifyindex)
     require_node(node)
     validate_node_name(node)
+
     service_id = form.service_id
     instance = None
     if verb == "set":
@@ -189,6 +192,7 @@ def _on_service(step: ServiceStep, places: NodeAddresses, namespace: str) -> OnS
         )
     elif not service_id:
         raise Invalid("Must provide service ID (Service.ID)")
+
     return OnService(verb, node, _ids(service_id, node), instance, cas, node in places.servers)
 
 
@@ -202,6 +206,7 @@ def _on_check(step: CheckStep, places: NodeAddresses) -> OnCheck:
         raise Invalid("The check needs a CheckID or a Name.")
     validate_node_name(node)
     validate_check_id(check_id)
+
     what = reported_check(form, check_id)
     if verb == "set":
         validate_check(what)
@@ -314,21 +319,24 @@ class _TxnResponse(msgspec.Struct, rename="pascal", frozen=True):
 
 async def transact(call: Call) -> BufferedResponse:
     call.check_datacenter()
-    given = _decode_steps(await call.content())
-    steps: list[_Step] = [each.kv or each.node or each.service or each.check for each in given]
+    forms = _decode_steps(await call.content())
+    steps: list[_Step] = [form.kv or form.node or form.service or form.check for form in forms]
     if any(_needs_address(step) for step in steps):
         await call.make_certain()
+
     nodes = call.view().nodes
     places = NodeAddresses(lambda name: nodes.address(name, "127.0.0.1"), nodes.servers)
-    made = [_part(step, places, call.namespace) for step in steps]
-    operations = [each for each in made if not isinstance(each, str)]
-    if len(operations) < len(made):
-        errors = [_Error(at, each) for at, each in enumerate(made) if isinstance(each, str)]
+    parts = [_part(step, places, call.namespace) for step in steps]
+    operations = [part for part in parts if not isinstance(part, str)]
+    if len(operations) < len(parts):
+        errors = [_Error(at, part) for at, part in enumerate(parts) if isinstance(part, str)]
         return _conflict(call, errors)
-    is_reading = all(is_read(each) for each in operations)
+
+    is_reading = all(is_read(operation) for operation in operations)
     index = await call.read(CONSTANT) if is_reading else 0
     revision, done = await call.features.keys.transact(operations)
     await call.written(revision)
+
     if done.missed:
         return _conflict(call, _errors(steps, done))
     response = _TxnResponse(_results(call, done), None)
@@ -336,13 +344,13 @@ async def transact(call: Call) -> BufferedResponse:
 
 
 def _decode_steps(content: bytes) -> list[_StepForm]:
-    given = decode(content, list[_StepForm], "Failed to parse body")
-    if len(given) > OPERATIONS_MAX:
+    forms = decode(content, list[_StepForm], "Failed to parse body")
+    if len(forms) > OPERATIONS_MAX:
         raise ConsulError(
             413,
-            f"Transaction contains too many operations ({len(given)} > {OPERATIONS_MAX})",
+            f"Transaction contains too many operations ({len(forms)} > {OPERATIONS_MAX})",
         )
-    return given
+    return forms
 
 
 def _part(step: _Step, places: NodeAddresses, namespace: str) -> Part | str:
@@ -376,10 +384,12 @@ def _key_operation(step: _Kv, namespace: str) -> KeyOperation | str:
     key = full_key(step.key, namespace)
     index = step.index
     session = step.session and full_key(step.session, namespace)
+
     if not step.key and step.verb not in ("delete-tree", "get-tree"):
         return "Must provide key"
     if not (0 <= index <= UINT64_MAX and 0 <= step.flags <= UINT64_MAX):
         return "Index and Flags must be unsigned 64-bit integers."
+
     match step.verb:
         case "set":
             return PutKey(key, _value(step), step.flags)
@@ -418,6 +428,7 @@ def _value(step: _Kv) -> bytes:
         value = base64.b64decode(step.value, validate=True)
     except (binascii.Error, ValueError) as error:
         raise ConsulError(400, f"Failed to parse body: failed to decode value: {error}") from None
+
     if len(value) > VALUE_BYTES_MAX:
         raise ConsulError(
             413,

@@ -87,22 +87,23 @@ class EurekaApi(HttpApi[Route[Handler]]):
     def __init__(
         self, features: Features, reads: ReadView, view: CatalogView | None = None
     ) -> None:
-        one = "apps/{app}/{instance}"
+        instance = "apps/{app}/{instance}"
         routes: list[Route[Handler]] = [
             Route("GET", "apps", partial(self._applications_response, "all")),
             Route("GET", "apps/delta", partial(self._applications_response, "delta")),
             Route("GET", "apps/{app}", self._application),
             Route("POST", "apps/{app}", self._register),
-            Route("GET", one, self._instance),
-            Route("PUT", one, self._renew),
-            Route("DELETE", one, self._cancel),
-            Route("PUT", f"{one}/status", self._override),
-            Route("DELETE", f"{one}/status", self._end_override),
-            Route("PUT", f"{one}/metadata", self._merge_metadata),
+            Route("GET", instance, self._instance),
+            Route("PUT", instance, self._renew),
+            Route("DELETE", instance, self._cancel),
+            Route("PUT", f"{instance}/status", self._override),
+            Route("DELETE", f"{instance}/status", self._end_override),
+            Route("PUT", f"{instance}/metadata", self._merge_metadata),
             Route("GET", "instances/{instance}", self._anywhere),
             Route("GET", "vips/{address}", partial(self._with_address, "vipAddress")),
             Route("GET", "svips/{address}", partial(self._with_address, "secureVipAddress")),
         ]
+
         super().__init__(Router(with_heads(routes), _MAY_BE_EMPTY), reads)
         self.features = features
         self.registry = features.registry
@@ -122,8 +123,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
         The path stays percent-encoded, in a normalized form, because an instance id may contain a
         slash.
         """
-        given = request.head.raw_path.decode("ascii")
-        segments = [quote(unquote(part), safe="") for part in given.split("/")[2:]]
+        raw_path = request.head.raw_path.decode("ascii")
+        segments = [quote(unquote(part), safe="") for part in raw_path.split("/")[2:]]
         if segments[:1] == ["v2"]:
             del segments[0]
         if segments and not segments[-1]:
@@ -182,18 +183,18 @@ class EurekaApi(HttpApi[Route[Handler]]):
         return ChunkedResponse(body, _MEDIA[form], [_GZIPPED] if gzip else [])
 
     async def _application(self, request: Request, app: str) -> Response:
-        found = await self._view_for(request).application(_service_of(request, app), _form(request))
-        return await _found(request, found, f"Application {app!r} has no instances.")
+        body = await self._view_for(request).application(_service_of(request, app), _form(request))
+        return await _found(request, body, f"Application {app!r} has no instances.")
 
     async def _instance(self, request: Request, app: str, instance: str) -> Response:
-        found = self._local_view(request).instance(
+        body = self._local_view(request).instance(
             _service_of(request, app), id_of(instance), _form(request)
         )
-        return await _found(request, found, f"Application {app!r} has no instance {instance!r}.")
+        return await _found(request, body, f"Application {app!r} has no instance {instance!r}.")
 
     async def _anywhere(self, request: Request, instance: str) -> Response:
-        found = await self._local_view(request).anywhere(id_of(instance), _form(request))
-        return await _found(request, found, f"Instance {instance!r} does not exist.")
+        body = await self._local_view(request).anywhere(id_of(instance), _form(request))
+        return await _found(request, body, f"Instance {instance!r} does not exist.")
 
     async def _with_address(self, field: str, request: Request, address: str) -> Response:
         return await _sent(
@@ -208,9 +209,11 @@ class EurekaApi(HttpApi[Route[Handler]]):
             raise Invalid(
                 f"Mismatched appName, expecting {app.upper()!r} but was {info.app!r}", field="app"
             )
+
         instance = msgspec.structs.replace(instance_of(info), service=_service_of(request, app))
         instance = with_addresses(instance, full_address, request.namespace)
         await self.reads.make_fresh(_LATEST)
+
         # The lock does not order registrations at different nodes. If the older one wins there, the
         # client's next heartbeat has a newer timestamp, and makes the client register again.
         sender = sender_of(request.client.address, request.headers)
@@ -221,21 +224,27 @@ class EurekaApi(HttpApi[Route[Handler]]):
     async def _store_unless_older(
         self, instance: Instance, info: InstanceInfo, sender: str
     ) -> None:
-        held = self.reads.catalog.find(instance.service, instance.id)
-        if held is not None and 0 < info.dirty_ms < dirty_ms_of(held):
+        existing = self.reads.catalog.find(instance.service, instance.id)
+        if existing is not None and 0 < info.dirty_ms < dirty_ms_of(existing):
             # The request was delayed or retried. As in Eureka, it only renews the newer lease.
             with contextlib.suppress(UnknownService, UnknownInstance, UnknownSession):
                 await self.registry.renew(instance.service, instance.id, sender=sender)
                 return
+
         # The catalog applies maintenance itself. A copy in the registration would outlive it.
-        override = "UNKNOWN" if held is None or is_maintenance(held.cause) else override_of(held)
+        override = (
+            "UNKNOWN"
+            if existing is None or is_maintenance(existing.cause)
+            else override_of(existing)
+        )
         health, why, cause = overridden(
             info.status, info.overridden if override == "UNKNOWN" else override
         )
-        if held is not None and held.cause == "eureka_disabled" and health != "draining":
+        if existing is not None and existing.cause == "eureka_disabled" and health != "draining":
             # The instance started this drain by reporting OUT_OF_SERVICE. Unlike a drain started by
             # an operator, this drain ends when the instance registers with another status.
             await self.registry.set_health(instance.service, instance.id, health, why, cause=cause)
+
         await self.registry.register(
             instance, ttl_ms=ttl_ms_of(info), health=health, why=why, cause=cause, sender=sender
         )
@@ -259,8 +268,10 @@ class EurekaApi(HttpApi[Route[Handler]]):
             # A native client has taken over this instance id. Report success anyway, because a 404
             # would make the Eureka client register again and replace the native client's instance.
             return
+
         sender = sender_of(request.client.address, request.headers)
         await self.registry.renew(service, own_id, sender=sender)
+
         record = self.reads.record(service, own_id)
         dirty = _query(request).get("lastDirtyTimestamp", "")
         if record.cause == "eureka_unknown":
@@ -277,6 +288,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         service = _service_of(request, app)
         own_id = id_of(instance)
         require(Deregister(service, own_id))
+
         if not self.registry.is_connected(service, own_id):
             await self.registry.deregister(service, own_id)
         return BufferedResponse.of()
@@ -286,6 +298,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         query = _query(request)
         status = read_status(query.get("value", ""), "value")
         overrides = self.features.overrides
+
         require(SetHealth(*key, "passing"))
         await self.reads.make_fresh(_LATEST)
         record = self.reads.catalog.find(*key)
@@ -293,12 +306,14 @@ class EurekaApi(HttpApi[Route[Handler]]):
         is_own = "lastDirtyTimestamp" in query or (
             record is not None and record.instance.host == request.client.address
         )
+
         disables = status in ("OUT_OF_SERVICE", "DOWN")
         if disables and overrides.is_from_operator(key, looks_like_provider=is_own):
             await overrides.begin_maintenance(
                 key, f"Eureka status {status}", is_down=status == "DOWN"
             )
             return BufferedResponse.of()
+
         health, why, cause = overridden(status, status)
         await self.registry.set_health(*key, health, why, cause=cause)
         if not disables:
@@ -310,8 +325,10 @@ class EurekaApi(HttpApi[Route[Handler]]):
         value = _query(request).get("value", "UNKNOWN")
         health, why, cause = health_of(read_status(value, "value"))
         require(SetHealth(*key, health, why))
+
         await self.reads.make_fresh(_LATEST)
         record = self.reads.record(*key)
+
         # Only a Eureka client would register again to replace the status UNKNOWN.
         keeps_health = is_maintenance(record.cause) and not dirty_ms_of(record)
         if override_of(record) != "UNKNOWN" and not keeps_health:
@@ -363,17 +380,20 @@ async def _body(request: Request) -> bytes:
     encoding = request.headers.get("content-encoding", "identity").lower()
     if encoding == "identity":
         return body
+
     if encoding != "gzip":
         raise Invalid(
             f"Content-Encoding {encoding[:40]!r} is not supported. Use gzip or send the body "
             "uncompressed.",
             field="content-encoding",
         )
+
     unpacker = zlib.decompressobj(GZIP)
     try:
         body = unpacker.decompress(body, EUREKA_BODY_BYTES_MAX)
     except zlib.error as error:
         raise Invalid(f"The body is not valid gzip: {error}", field="body") from None
+
     if unpacker.unconsumed_tail:
         raise BodyTooLarge(
             f"The decompressed body exceeds the limit of {EUREKA_BODY_BYTES_MAX} bytes.",
@@ -387,11 +407,13 @@ async def _body(request: Request) -> bytes:
 def _posted_info(request: Request, body: bytes) -> InstanceInfo:
     if not body.strip():
         raise Invalid("The body is empty. Send an instance as JSON or XML.", field="body")
+
     if "xml" in request.headers.get("content-type", "").lower() or body.lstrip()[:1] == b"<":
         root, fields = parse(body)
         if root != "instance":
             raise Invalid(f"The root element must be <instance>, not <{root[:80]}>.", field="body")
         return read_info(fields)
+
     try:
         return read_info(msgspec.json.decode(body, type=_Posted).instance)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -192,6 +192,7 @@ def fields_of(info: InstanceInfo) -> Fields:
     # The Java client needs this field in every Amazon data center, even if the field is empty.
     if info.data_center.metadata or info.data_center.name == AMAZON:
         data_center["metadata"] = info.data_center.metadata
+
     fields: Fields = {
         "instanceId": info.instance_id,
         "hostName": info.host_name,
@@ -213,6 +214,7 @@ def fields_of(info: InstanceInfo) -> Fields:
         },
         "metadata": info.metadata or {CLASS: EMPTY_MAP},
     }
+
     fields.update(info.texts)
     fields["isCoordinatingDiscoveryServer"] = _flag_text(info.is_coordinating)
     fields["lastUpdatedTimestamp"] = str(info.updated_ms)
@@ -240,15 +242,18 @@ def read_info(fields: Fields) -> InstanceInfo:
         or (data_center.metadata.get("instance-id", "") if data_center.name == AMAZON else "")
         or host_name
     )
+
     lease = _nested(fields, "leaseInfo")
     duration_s = _number(lease, "durationInSecs", DURATION_S)
     renewal_s = _number(lease, "renewalIntervalInSecs", RENEWAL_S)
     overridden = _text(fields, "overriddenstatus") or _text(fields, "overriddenStatus")
     texts = {name: _text(fields, name) for name in TEXTS}
+
     status = read_status(_text(fields, "status") or "UP", "status")
     metadata = _pairs(fields, "metadata")
     if metadata.pop(SPARE_KEY, "") and status == "UNKNOWN":  # The instance was copied from a list.
         status = "UP"
+
     return InstanceInfo(
         app=_required(_text(fields, "app"), "app", "appName").upper(),
         instance_id=_required(instance_id, "instanceId", "instanceId"),
@@ -294,9 +299,10 @@ def _data_center(fields: Fields) -> DataCenter:
             'Missing dataCenterInfo. Most clients should send {"name": "MyOwn"}.',
             field="dataCenterInfo",
         )
-    given = _nested(fields, "dataCenterInfo")
-    name = _required(_text(given, "name"), "dataCenterInfo.name", "dataCenterInfo Name")
-    return DataCenter(name, _text(given, CLASS) or class_of(name), _pairs(given, "metadata"))
+
+    center = _nested(fields, "dataCenterInfo")
+    name = _required(_text(center, "name"), "dataCenterInfo.name", "dataCenterInfo Name")
+    return DataCenter(name, _text(center, CLASS) or class_of(name), _pairs(center, "metadata"))
 
 
 def _nested(fields: Fields, name: str) -> Fields:
@@ -309,12 +315,12 @@ def _nested(fields: Fields, name: str) -> Fields:
 
 
 def _pairs(fields: Fields, name: str) -> dict[str, str]:
-    given = _nested(fields, name)
+    pairs = _nested(fields, name)
     # Skip the class attribute that Java serializers use to mark an empty map.
     return {
-        key: _text(given, key, name)
-        for key in given
-        if not (key in (CLASS, "class") and given[key] == EMPTY_MAP)
+        key: _text(pairs, key, name)
+        for key in pairs
+        if not (key in (CLASS, "class") and pairs[key] == EMPTY_MAP)
     }
 
 
@@ -357,10 +363,10 @@ def _flag(fields: Fields, name: str, default: bool) -> bool:
 def _port(fields: Fields, name: str, default: Port) -> Port:
     """Parse a port given as ``8080``, ``"8080"`` or ``{"$": 8080, "@enabled": "true"}``."""
     value = fields.get(name)
-    given: Fields = _nested(fields, name) if isinstance(value, dict) else {"$": value}
+    port_fields: Fields = _nested(fields, name) if isinstance(value, dict) else {"$": value}
     try:
-        number = _number(given, "$", default.number)
-        enabled = _flag(given, "@enabled", default.enabled)
+        number = _number(port_fields, "$", default.number)
+        enabled = _flag(port_fields, "@enabled", default.enabled)
     except Invalid as error:
         raise Invalid(f"Invalid {name}. {error.message}", field=name) from None
     if not 0 <= number <= _PORT_MAX:
@@ -421,6 +427,7 @@ def instance_of(info: InstanceInfo) -> Instance:
     zone = info.metadata.get("zone", "")
     if not zone and info.data_center.name == AMAZON:
         zone = info.data_center.metadata.get(_AVAILABILITY_ZONE, "")
+
     instance = Instance(
         service_of(info.app),
         id_of(info.instance_id),
@@ -445,6 +452,7 @@ def _ports_in(info: InstanceInfo) -> tuple[int, dict[str, int]]:
 def _meta_in(info: InstanceInfo) -> dict[str, str]:
     center = info.data_center
     stored = {_HOST: info.host_name, **{PREFIX + name: text for name, text in info.texts.items()}}
+
     if not info.port.enabled:
         stored[_PORT] = str(info.port.number)
     if not info.secure_port.enabled and info.secure_port.number != SECURE_PORT.number:
@@ -452,6 +460,7 @@ def _meta_in(info: InstanceInfo) -> dict[str, str]:
     missing = [name for name, port in _by_name(info) if port.enabled and not port.number]
     if missing:
         stored[_NO_PORT] = ",".join(missing)
+
     if info.country_id != 1:
         stored[_COUNTRY] = str(info.country_id)
     if info.renewal_s != RENEWAL_S:
@@ -462,6 +471,7 @@ def _meta_in(info: InstanceInfo) -> dict[str, str]:
         stored[_COORDINATING] = "true"
     if info.dirty_ms:
         stored[_DIRTY] = str(info.dirty_ms)
+
     if center.name != DATA_CENTER:
         stored[_CENTER_NAME] = center.name
     if center.class_name != class_of(center.name):
@@ -510,10 +520,12 @@ def info_of_record(
     duration_s = min(-(-ttl_ms // 1000), _INT_MAX)  # Round up to whole seconds.
     if _HOST not in instance.meta:
         return _info_of_foreign_record(record, status, override, duration_s)
+
     meta = instance.meta
     if instance.weight is not None:  # An operator may have changed this fact.
         meta = meta | missing_facts(instance, {"weight": facts_of(instance)["weight"]})
     port, secure_port = _ports_out(instance)
+
     return InstanceInfo(
         app=app_of(instance.service),
         instance_id=instance_id_of(instance.id),
@@ -581,15 +593,18 @@ def _info_of_foreign_record(
     app = app_of(instance.service)
     # Clients split a VIP address at commas, and each part could name another service.
     address = app.lower().replace(",", "%2c")
+
     has_tls = declares_tls(instance)
     scheme = "https" if has_tls else "http"
     secure = instance.port if has_tls else instance.ports.get(SECURE) or instance.ports.get("https")
+
     metadata = {key: value for key, value in instance.meta.items() if not key.startswith(PREFIX)}
     metadata |= missing_facts(instance, facts_of(instance))
     if instance.tags:
         metadata.setdefault("tags", ",".join(instance.tags))
     if instance.node:
         metadata.setdefault("node", instance.node)
+
     return InstanceInfo(
         app=app,
         instance_id=instance_id_of(instance.id),

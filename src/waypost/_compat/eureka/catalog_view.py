@@ -193,6 +193,7 @@ async def applications(
     if form == "xml":
         head = b"<versions__delta>%d</versions__delta><apps__hashcode>%b</apps__hashcode>"
         return [b"<applications>", head % (revision, code), *chain(*parts), b"</applications>"]
+
     head = b'"versions__delta":"%d","apps__hashcode":"%b"' % (revision, code)
     body = [b'{"applications":{%b,"application":[' % head]
     async for number, part in cooperatively(enumerate(parts)):
@@ -240,11 +241,12 @@ class CatalogView:
         """
         sites = [reads, *map(reads.at_site, reads.site_names[1:])]
         self._by_id: list[InstanceIndex[str]] = (
-            whole._by_id if whole else [InstanceIndex(each, _id_of) for each in sites]
+            whole._by_id if whole else [InstanceIndex(site, _id_of) for site in sites]
         )
         self._by_address: list[InstanceIndex[str]] = (
-            whole._by_address if whole else [InstanceIndex(each, addresses_of) for each in sites]
+            whole._by_address if whole else [InstanceIndex(site, addresses_of) for site in sites]
         )
+
         self._reads = reads.across_sites(regions)
         self._variants: dict[tuple[frozenset[str], str], CatalogView] = {(regions, namespace): self}
         self._cache: _Cache = whole._cache if whole else _Cache(reads)
@@ -311,6 +313,7 @@ class CatalogView:
         async for service, view in self._each():
             everything[service] = view
             counts.update(view.counts)
+
         catalog = self._reads.catalog
         changes = catalog.history.at_or_after(catalog.now_ms - WINDOW_MS)
         by_app: dict[str, list[bytes]] = {}
@@ -318,6 +321,7 @@ class CatalogView:
             changed: Iterable[_Change] = _as_added(everything)
         else:
             changed = await _latest(changes, everything, catalog.now_ms)
+
         async for service, instance_id, action, last in cooperatively(changed):
             if not is_listed(service, self._listed):
                 continue
@@ -325,14 +329,15 @@ class CatalogView:
             # so that the delta agrees with the hash code.
             shown = everything.get(service)
             if shown is not None and instance_id in shown.infos:
-                one = shown.one(instance_id, form)
-                one = with_action(one, "MODIFIED" if action == "DELETED" else action, form)
+                encoded = shown.one(instance_id, form)
+                encoded = with_action(encoded, "MODIFIED" if action == "DELETED" else action, form)
             else:
                 assert last is not None, "An instance without a view must be in the history."
-                one = with_action(
+                encoded = with_action(
                     encode(self._info(unpack(last), is_resolvable=True), form), "DELETED", form
                 )
-            by_app.setdefault(app_of(short_name(service, self._namespace)), []).append(one)
+            by_app.setdefault(app_of(short_name(service, self._namespace)), []).append(encoded)
+
         parts = [
             await application(app, by_app.pop(app), form)
             async for app in cooperatively(list(by_app))
@@ -346,6 +351,7 @@ class CatalogView:
         if shown is None:
             self._reads.require_sites(service)
             return None
+
         encoded = await shown.application(form)
         return encoded if form == "xml" else [b'{"application":', *encoded, b"}"]
 
@@ -354,6 +360,7 @@ class CatalogView:
         record = self._reads.catalog.find(service, instance_id)
         if record is None:
             return None
+
         # A spare sees itself as UP, so the other instances matter only to a suspect one.
         catalog = self._reads.catalog
         others = catalog.records(service) if record.suspect else ()
@@ -384,9 +391,11 @@ class CatalogView:
         revision = self._reads.catalog.revision
         counts = Counter[Status]()
         parts = list[list[bytes]]()
+
         names = set(await _services(self._by_address, full_address(address, self._namespace)))
         # Instances registered through other APIs use their service name as the VIP address.
-        names |= {full_name(each, self._namespace) for each in (written_name(address), address)}
+        names |= {full_name(name, self._namespace) for name in (written_name(address), address)}
+
         async for _, shown in self._each(sorted(filter(self._reads.catalog.shows, names))):
             instances = list[bytes]()
             app = ""
@@ -397,6 +406,7 @@ class CatalogView:
                     instances.append(shown.one(key, form))
             if instances:
                 parts.append(await application(app, instances, form))
+
         if not parts:
             self._reads.require_sites(*filter(self._reads.catalog.shows, sorted(names)))
         return await applications(revision, counts, parts, form)
@@ -428,6 +438,7 @@ class CatalogView:
             return None
         if before is not None and before.revision >= revision:
             return before
+
         records = dict[InstanceId, Record]()
         candidates = list[Candidate]()
         rule = catalog.routing(service)
@@ -438,6 +449,7 @@ class CatalogView:
             records[record.instance.id] = record
             candidates.append(candidate_of(record))
         offers = await in_slices(offers_for(rule, candidates))
+
         view = ApplicationView(revision)
         if before is not None:
             view.whole_until_ms = min(before.whole_until_ms, catalog.now_ms + WINDOW_MS)
@@ -460,6 +472,7 @@ class CatalogView:
                     meta = info.metadata | {SPARE_KEY: "true"}
                     info = replace(info, status=status, metadata=meta)
                 view.add(record, info, None)
+
         latest = shown.get(service)
         is_gone = self._reads.catalog.service(service) is None
         if not is_gone and (latest is None or latest.revision < revision):
@@ -506,6 +519,7 @@ async def _latest(
     encoded: list[_Change] = [
         (*key, _ACTIONS[kind], row) async for key, (kind, row) in cooperatively(last.items())
     ]
+
     changed = {service for service, _ in last}
     async for service, shown in cooperatively(everything.items()):
         if (is_whole := now_ms < shown.whole_until_ms) or service in changed:

@@ -49,7 +49,7 @@ def app_of(service: ServiceName) -> str:
     """
     name = dotted_name(service)
     if name.upper().lower() != name:
-        name = "".join(each if each.upper().lower() == each else quote(each) for each in name)
+        name = "".join(char if char.upper().lower() == char else quote(char) for char in name)
     return name.upper()
 
 
@@ -57,6 +57,7 @@ def id_of(instance_id: str) -> InstanceId:
     """Convert a Eureka instance id to a Waypost instance id."""
     if _is_plain(instance_id):
         return instance_id
+
     escaped = _escaped(instance_id)
     if len(escaped) > ID_CHARS_MAX:
         raise Invalid(
@@ -71,8 +72,8 @@ def id_of(instance_id: str) -> InstanceId:
 
 def instance_id_of(own_id: InstanceId) -> str:
     """Convert a Waypost instance id to a Eureka instance id."""
-    found = _unescaped(own_id)
-    return own_id if found is None else found
+    original = _unescaped(own_id)
+    return own_id if original is None else original
 
 
 def _is_plain(instance_id: str) -> bool:
@@ -82,16 +83,17 @@ def _is_plain(instance_id: str) -> bool:
 
 def _escaped(instance_id: str) -> str:
     raw = instance_id.encode("utf-8", "surrogatepass")
-    return _ESCAPED + _OUTSIDE.sub(lambda found: b"@%02X" % found[0][0], raw).decode()
+    return _ESCAPED + _OUTSIDE.sub(lambda match: b"@%02X" % match[0][0], raw).decode()
 
 
 def _unescaped(own_id: InstanceId) -> str | None:
     """Return the original Eureka id, or None if ``own_id`` is not an escaped id."""
     if not own_id.startswith(_ESCAPED):
         return None
+
     raw = own_id.removeprefix(_ESCAPED).encode()
     try:
-        found = _ESCAPE.sub(lambda code: bytes((int(code[1], 16),)), raw).decode()
+        original = _ESCAPE.sub(lambda code: bytes((int(code[1], 16),)), raw).decode()
     except UnicodeDecodeError:
         return None
-    return found if _escaped(found) == own_id and not _is_plain(found) else None
+    return original if _escaped(original) == own_id and not _is_plain(original) else None

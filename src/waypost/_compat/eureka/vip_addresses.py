@@ -41,6 +41,7 @@ def with_addresses(
     """Return an instance whose addresses have been converted, if there is a namespace."""
     if not namespace:
         return instance
+
     converted = {
         key: ",".join(convert(address, namespace) for address in instance.meta[key].split(","))
         for key in _KEYS

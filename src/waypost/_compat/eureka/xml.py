@@ -54,9 +54,11 @@ def element(name: str, value: object) -> str:
         return "".join(element(name, item) for item in items)
     if not isinstance(value, dict):
         return f"<{name}>{_escaped(str(value), _IN_TEXT)}</{name}>"
+
     fields: Fields = value  # pyright: ignore[reportUnknownVariableType]
     if name == METADATA:
         return _metadata(fields)
+
     attributes = ""
     content = ""
     for key, inner in fields.items():
@@ -79,7 +81,7 @@ def _metadata(pairs: Fields) -> str:
 
 def _escaped(text: str, codes: dict[str, str]) -> str:
     text = _NOT_IN_XML.sub("\ufffd", text)
-    return _SPECIAL.sub(lambda found: codes.get(found[0], found[0]), text)
+    return _SPECIAL.sub(lambda match: codes.get(match[0], match[0]), text)
 
 
 def encode_name(key: str) -> str:
@@ -137,6 +139,7 @@ class _Reader:
                 f"nested at most {DEPTH_MAX} levels deep.",
                 field="body",
             )
+
         retained: Fields = {}
         if self._open and self._open[-1].name == METADATA:
             name = decode_name(name)
@@ -152,6 +155,7 @@ class _Reader:
         value: object = {**done.attributes, **done.fields}
         if not done.fields:
             value = {**done.attributes, "$": done.text} if done.attributes else done.text
+
         if self._open:
             self._open[-1].fields[done.name] = value
         else:
@@ -169,6 +173,7 @@ def parse(body: bytes) -> tuple[str, Fields]:
     parser.StartDoctypeDeclHandler = _refuse
     parser.EntityDeclHandler = _refuse
     parser.ExternalEntityRefHandler = _refuse
+
     try:
         parser.Parse(body, True)
     except expat.ExpatError as error:
