@@ -55,7 +55,8 @@ class Accounts:
 
     def remember(self, token_hash: bytes, account: str) -> None:
         """Record a token's identity. If there are too many, forget the oldest."""
-        if not token_hash or not account or is_address(account) or token_hash in self._known:
+        is_identity = bool(account) and not is_address(account)
+        if not token_hash or not is_identity or token_hash in self._known:
             return
         self._known[token_hash] = account
         if len(self._known) > TOKENS_MAX:
@@ -79,10 +80,9 @@ class Accounts:
                     await asyncio.wait([self._lookups[token_hash]])
 
     def _is_new(self, token_hash: bytes) -> bool:
-        is_settled = (
-            token_hash in self._known or self._unknown.get(token_hash, 0) > time.monotonic()
-        )
-        return bool(token_hash) and not is_settled
+        if not token_hash or token_hash in self._known:
+            return False
+        return self._unknown.get(token_hash, 0) <= time.monotonic()
 
     async def _learn(self, token_hash: bytes, sender: str) -> None:
         try:

@@ -89,9 +89,12 @@ class Agent:
         cache = Cache(config.data_dir)
 
         namespace = config.namespace or config.registry.namespace or of_default
-        namespace = namespace and validate_namespace(namespace)
+        if namespace:
+            namespace = validate_namespace(namespace)
+
         own_names = names_of_this_machine()
-        allowed = AllowedAddresses(list(map(str, config.check_allow)) or None, own_host=config.name)
+        networks = [str(network) for network in config.check_allow]
+        allowed = AllowedAddresses(networks or None, own_host=config.name)
         self.session = AgentSession(
             config.registry,
             config.name,
@@ -104,7 +107,8 @@ class Agent:
             ("consul",) if config.xds_port is None else ("consul", "xds"),
         )
 
-        self._lookups = lookups = Lookups(cache, self.session)
+        lookups = Lookups(cache, self.session)
+        self._lookups = lookups
         accounts = self.session.accounts
         for cached in lookups.cache:
             if cached.owner != DNS_OWNER:
@@ -161,8 +165,14 @@ class Agent:
         if self._xds is not None:
             self.addresses["xds"] = join_host_port(*await self._xds.start(config.xds_port or 0))
 
-        caching = self._lookups.keep_current(self._refresh_entry), self._lookups.keep_saved()
-        self._tasks = list(map(asyncio.create_task, (session.run(), self._refresh(), *caching)))
+        loops = (
+            session.run(),
+            self._refresh(),
+            self._lookups.keep_current(self._refresh_entry),
+            self._lookups.keep_saved(),
+        )
+        self._tasks = [asyncio.create_task(loop) for loop in loops]
+
         while not (session.is_in_sync or session.refusal) and session.outage_s < HOLD_S:
             await session.wait_for_change(HOLD_S - session.outage_s)
 
@@ -182,9 +192,9 @@ class Agent:
                 await session.wait_for_change(until_s - time.monotonic())
 
         refusal = session.refusal
-        if isinstance(refusal, Denied | Invalid) or (
-            isinstance(refusal, Unauthenticated) and refusal.cluster
-        ):
+        if isinstance(refusal, Denied | Invalid):
+            raise refusal
+        if isinstance(refusal, Unauthenticated) and refusal.cluster:
             raise refusal
 
     async def run_until(self, stopping: asyncio.Event) -> None:
@@ -254,7 +264,11 @@ def _read_token(file: Path | None) -> tuple[str, str]:
     if file is None:
         return "", ""
     text = file.read_text(errors="replace").strip()
-    parsed = parse_connection_string(text) if "@" in text else None
-    token, namespace = (parsed.token, parsed.namespace) if parsed else (text, "")
+    token = text
+    namespace = ""
+    if "@" in text:
+        parsed = parse_connection_string(text)
+        token = parsed.token
+        namespace = parsed.namespace
     validate_token(token)
     return token, namespace

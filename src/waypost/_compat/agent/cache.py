@@ -45,7 +45,11 @@ _ENTRY_BYTES: Final = 1_024
 _FREED_SHARE: Final = 64
 """An eviction frees 1/64 of the space, so that few insertions have to scan all entries."""
 _CHECKSUM_BYTES: Final = 4
-_RANKS: Final = range(4)
+_DISPOSABLE: Final = 0
+_MINOR: Final = 1
+_LOOKUP: Final = 2
+_DNS_LOOKUP: Final = 3
+_RANKS: Final = (_DISPOSABLE, _MINOR, _LOOKUP, _DNS_LOOKUP)
 """The values of ``Entry.rank``, in the order of eviction."""
 _WITHOUT_TOKEN: Final = tenant_of(account_at(""))
 
@@ -91,7 +95,11 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
     @property
     def rank(self) -> int:
         """The position in the order of eviction. DNS is last, as its clients have no tokens."""
-        return 0 if self.is_disposable else 1 if self.is_minor else 2 + (self.owner == DNS_OWNER)
+        if self.is_disposable:
+            return _DISPOSABLE
+        if self.is_minor:
+            return _MINOR
+        return _DNS_LOOKUP if self.owner == DNS_OWNER else _LOOKUP
 
     @property
     def group(self) -> tuple[str, int]:
@@ -145,13 +153,16 @@ class Cache:
 
         self._next_save_s = 0.0
         self._saving: asyncio.Future[None] | None = None
-        self._has_failed = self._has_changed = self._has_revoked = False
+        self._has_failed = False
+        self._has_changed = False
+        self._has_revoked = False
 
         saved = None if self._file is None else _load(self._file)
         self.origin = None if saved is None else saved.origin
         """The origin of the entries, or None if it is not known yet."""
-        for entry in () if saved is None else saved.entries:
-            self.put(entry)
+        if saved is not None:
+            for entry in saved.entries:
+                self.put(entry)
         self._has_changed = False
 
     def __iter__(self) -> Iterator[Entry]:
@@ -161,8 +172,9 @@ class Cache:
         return len(self._entries)
 
     def owned_by(self, owner: bytes) -> list[Entry]:
-        entries = self._entries.values() if owner in self._owners else ()
-        return [entry for entry in entries if entry.owner == owner]
+        if owner not in self._owners:
+            return []
+        return [entry for entry in self._entries.values() if entry.owner == owner]
 
     def can_refresh(self, entry: Entry) -> bool:
         """Return True if the entry has a request, and the token for that request is known."""
@@ -175,7 +187,8 @@ class Cache:
     def use(self, key: Key) -> Entry | None:
         """Return an entry, and record that a client has requested it."""
         if (entry := self._entries.pop(key, None)) is not None:
-            self._entries[key], entry.used_s = entry, time.monotonic()
+            self._entries[key] = entry
+            entry.used_s = time.monotonic()
             self._groups[entry.group].move_to_end(key)
         return entry
 
@@ -195,11 +208,8 @@ class Cache:
             if before.group != entry.group:
                 self._ungroup(before)
 
-        if entry.is_saved:
-            is_new = before is None or not before.is_saved or before.cluster != entry.cluster
-            # Replies from upstream DNS servers differ every time, so they alone cause no write.
-            is_different = before is not None and entry.request and before.body != entry.body
-            self._has_changed |= bool(is_new or is_different)
+        if entry.is_saved and _needs_saving(entry, before):
+            self._has_changed = True
 
         if self._sizes.total() > BYTES_MAX:
             keys = self._least_valuable()
@@ -213,35 +223,41 @@ class Cache:
         unused = takewhile(lambda entry: entry.used_s < abandoned_s, entries)
         yield from [entry.key for entry in unused if not self.can_refresh(entry)]
 
-        while keys := self._groups.get((_WITHOUT_TOKEN, 0)):
+        while keys := self._groups.get((_WITHOUT_TOKEN, _DISPOSABLE)):
             yield next(iter(keys))
 
         while True:
-            tenant = max(self._sizes, key=self._sizes.__getitem__)
-            keys = next(filter(None, (self._groups.get((tenant, rank)) for rank in _RANKS)))
+            largest_tenant = max(self._sizes, key=lambda tenant: self._sizes[tenant])
+            ranks = [rank for rank in _RANKS if (largest_tenant, rank) in self._groups]
+            keys = self._groups[largest_tenant, min(ranks)]
             yield next(iter(keys))
 
     def drop(self, key: Key) -> None:
         if (entry := self._entries.pop(key, None)) is not None:
             self._count(entry, -1)
             self._ungroup(entry)
-            self._has_changed |= entry.is_saved
+            if entry.is_saved:
+                self._has_changed = True
 
     def revoke(self, entries: Iterable[Entry]) -> None:
         """Drop entries, and remove them from the file at the next call of ``save``."""
         for entry in entries:
             self.drop(entry.key)
-            self._has_revoked |= entry.is_saved
+            if entry.is_saved:
+                self._has_revoked = True
 
     def set_origin(self, origin: Origin) -> None:
         """Record the origin of the entries from now on, and drop those of another namespace."""
         if self.origin is not None and self.origin.namespace != origin.namespace:
             self.revoke(self)
-        self._has_changed |= bool(self._entries) and self.origin != origin
+        if self._entries and self.origin != origin:
+            self._has_changed = True
         self.origin = origin
 
     def _count(self, entry: Entry, sign: int) -> None:
-        self._sizes[tenant := tenant_of(entry.account)] += sign * entry.size
+        """Add an entry to the totals if ``sign`` is 1, or subtract it if ``sign`` is -1."""
+        tenant = tenant_of(entry.account)
+        self._sizes[tenant] += sign * entry.size
         if not self._sizes[tenant]:
             del self._sizes[tenant]
 
@@ -268,7 +284,8 @@ class Cache:
 
         entries = [entry for entry in self._entries.values() if entry.is_saved]
         content = msgspec.msgpack.encode(_Saved(time.time(), now_s, entries, self.origin))
-        self._has_changed, self._next_save_s = False, now_s + len(content) / WRITE_BYTES_PER_S
+        self._has_changed = False
+        self._next_save_s = now_s + len(content) / WRITE_BYTES_PER_S
 
         has_revoked = self._has_revoked
         self._has_revoked = False
@@ -291,6 +308,14 @@ class Cache:
             self._has_failed = False
 
 
+def _needs_saving(entry: Entry, before: Entry | None) -> bool:
+    """Return True if an entry differs enough from the one that it replaces to cause a write."""
+    if before is None or not before.is_saved or before.cluster != entry.cluster:
+        return True
+    # Replies from upstream DNS servers differ every time, so they alone cause no write.
+    return bool(entry.request) and before.body != entry.body
+
+
 def _load(file: Path) -> _Saved | None:
     """Read the saved entries, and convert their times to this process's clock."""
     with contextlib.suppress(OSError):
@@ -299,7 +324,8 @@ def _load(file: Path) -> _Saved | None:
 
     try:
         with open_cache_file(file) as stream:
-            checksum, content = stream.read(_CHECKSUM_BYTES), stream.read(2 * BYTES_MAX)
+            checksum = stream.read(_CHECKSUM_BYTES)
+            content = stream.read(2 * BYTES_MAX)
         if crc32(content).to_bytes(_CHECKSUM_BYTES) != checksum:
             raise msgspec.DecodeError("wrong checksum")
         saved = msgspec.msgpack.decode(content, type=_Saved)

@@ -77,16 +77,17 @@ class LocalChecks:
         """Run exactly these checks of these accounts, and note the catalog's results for them."""
         before = self._running
         self._running = {}
-        for account, state in ((a, each) for a, states in by_account.items() for each in states):
-            key = state.service, state.id, state.node, state.check.id
-            old = before.get(key)
-            if old is not None and (old.account, old.stored.check) == (account, state.check):
-                self._running[key] = before.pop(key)
-                old.stored = state
-            else:
-                self._running[key] = _RunningCheck(
-                    account, state, self._probes, self._slots, self._on_change
-                )
+        for account, states in by_account.items():
+            for state in states:
+                key = state.service, state.id, state.node, state.check.id
+                old = before.get(key)
+                if old is not None and old.account == account and old.stored.check == state.check:
+                    self._running[key] = before.pop(key)
+                    old.stored = state
+                else:
+                    self._running[key] = _RunningCheck(
+                        account, state, self._probes, self._slots, self._on_change
+                    )
 
         for removed in before.values():
             removed.task.cancel()
@@ -95,9 +96,8 @@ class LocalChecks:
     def has_unsent_failures(self) -> bool:
         """Whether a check has failed, and the catalog has another status."""
         return any(
-            each.result[0] != "passing" and each.may_differ
-            for each in self._running.values()
-            if each.result is not None
+            running.has_unsent_status and running.status != "passing"
+            for running in self._running.values()
         )
 
     def unsent_failures(self) -> list[bytes]:
@@ -106,37 +106,42 @@ class LocalChecks:
         The choice is random, so that repeated calls name all of them.
         """
         failed = [
-            each
-            for each in self._running.values()
-            if each.result is not None and each.result[0] == "critical" and each.may_differ
+            running
+            for running in self._running.values()
+            if running.has_unsent_status and running.status == "critical"
         ]
-        failed = in_turns(sorted(failed, key=lambda _: random()), lambda each: each.account)
-        return [check_hash(each.stored) for each in failed[:FAILED_MAX]]
+        shuffled = sorted(failed, key=lambda _: random())
+        chosen = in_turns(shuffled, lambda running: running.account)[:FAILED_MAX]
+        return [check_hash(running.stored) for running in chosen]
 
     def results(self) -> list[ReportCheck]:
         """Return one batch of the results that the catalog may lack, for the caller to send."""
-        unsent = [
-            (
-                each.account,
-                ReportCheck(
+        unsent = list[ReportCheck]()
+        for key, running in self._running.items():
+            if running.result is None:
+                continue
+            is_listed = running.listed == (running.stored.status, running.stored.output)
+            if running.may_differ or not is_listed:
+                result = ReportCheck(
                     *key,
-                    *each.result,
-                    has_timed_out=each.has_timed_out,
-                    is_answered=each.is_answered,
-                ),
-            )
-            for key, each in self._running.items()
-            if each.result is not None
-            and (each.may_differ or each.listed != (each.stored.status, each.stored.output))
-        ]
+                    *running.result,
+                    has_timed_out=running.has_timed_out,
+                    is_answered=running.is_answered,
+                )
+                unsent.append(result)
+
         batch = list[ReportCheck]()
         size = 0
-        for _, result in in_turns(unsent, lambda each: each[0], lambda each: _size_of(each[1])):
+        for result in in_turns(unsent, self._account_of, _size_of):
             batch.append(result)
             self._running[_key_of(result)].is_unsure = True
-            if (size := size + _size_of(result)) >= BATCH_BYTES:
+            size += _size_of(result)
+            if size >= BATCH_BYTES:
                 break
         return batch
+
+    def _account_of(self, result: ReportCheck) -> str:
+        return self._running[_key_of(result)].account
 
     def confirm(self, results: Iterable[ReportCheck]) -> None:
         """Record that the registry has stored some results."""
@@ -156,8 +161,9 @@ def _key_of(result: ReportCheck) -> CheckKey:
     return result.service, result.id, result.node, result.check_id
 
 
-def _output_of(found: ProbeResult) -> str:
-    return cut_output(found.output + _RUNS_ON_AGENT * found.is_forbidden)
+def _output_of(result: ProbeResult) -> str:
+    hint = _RUNS_ON_AGENT if result.is_forbidden else ""
+    return cut_output(result.output + hint)
 
 
 def _size_of(result: ReportCheck) -> int:
@@ -194,7 +200,15 @@ class _RunningCheck:
 
     @property
     def status(self) -> CheckStatus:
-        return self.stored.status if self.result is None else self.result[0]
+        if self.result is None:
+            return self.stored.status
+        status, _ = self.result
+        return status
+
+    @property
+    def has_unsent_status(self) -> bool:
+        """Whether a probe has produced a status that the catalog may lack."""
+        return self.result is not None and self.may_differ
 
     @property
     def may_differ(self) -> bool:
@@ -210,7 +224,7 @@ class _RunningCheck:
         appears_by_s = clock() + (0 if self.stored.output else check.interval_ms / 1000)
         is_first = True
         streak = 0
-        skipped_s = math.inf
+        skipped_since_s = math.inf
 
         await asyncio.sleep(random() * SOON_S)
         while True:
@@ -218,13 +232,16 @@ class _RunningCheck:
             delay_s = next_s(check, random())
             result = await self._probe()
             status = self.status
-            skipped_s = min(skipped_s, began_s) if result.is_busy else math.inf
+            skipped_since_s = min(skipped_since_s, began_s) if result.is_busy else math.inf
+
             if result.is_busy:
+                # The probe was skipped. Retry soon, and report it only if that goes on for long.
                 delay_s = min(delay_s, COUNTED_S + random())
-                if clock() - skipped_s >= SKIPPED_S:
+                if clock() - skipped_since_s >= SKIPPED_S:
                     self._publish(result)
                     is_first = True
             elif is_first and result.status == "critical" and clock() < appears_by_s:
+                # A failure in the grace period only explains a status that is critical anyway.
                 if status == "critical" and self.result is None:
                     self._publish(result)
                 delay_s = appears_in_s(check, appears_by_s - clock())
@@ -234,7 +251,7 @@ class _RunningCheck:
                     is_first = False
                     streak = 0
                     self._publish(result)
-                elif abs(streak) == 1:
+                elif abs(streak) == 1:  # The first deviating result is confirmed early.
                     delay_s = second_s(check)
 
             await asyncio.sleep(began_s + delay_s - clock())
@@ -263,14 +280,20 @@ class _RunningCheck:
         finally:
             loop.call_at(until_s, self._slots.release, self.account)
 
-    def _has_new_cause(self, found: ProbeResult) -> bool:
-        if self.result is None or not self.status == found.status == "critical":
+    def _has_new_cause(self, result: ProbeResult) -> bool:
+        """Return True if a critical check now fails for another reason."""
+        is_still_critical = self.status == "critical" and result.status == "critical"
+        if self.result is None or not is_still_critical:
             return False
-        return is_other_failure(self.stored.check, self.result[1], _output_of(found))
+        _, last_output = self.result
+        return is_other_failure(self.stored.check, last_output, _output_of(result))
 
-    def _publish(self, found: ProbeResult) -> None:
-        self.has_timed_out = found.is_slow and (self.has_timed_out or self.status != "critical")
-        self.is_answered = found.is_answered
-        self.result = found.status, _output_of(found)
-        self.listed = found.status, abbreviated(self.result[1])
+    def _publish(self, result: ProbeResult) -> None:
+        had_other_failure = self.status == "critical" and not self.has_timed_out
+        self.has_timed_out = result.is_slow and not had_other_failure
+        self.is_answered = result.is_answered
+
+        output = _output_of(result)
+        self.result = result.status, output
+        self.listed = result.status, abbreviated(output)
         self._on_change()

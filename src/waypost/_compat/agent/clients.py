@@ -61,8 +61,10 @@ class ClientPolicy:
         if token not in ("", NO_TOKEN) or path == "/v1/acl/login":
             self._require_private_network(http.client.address, http.client.is_exposed)
 
-        if token or path.startswith(_NEEDS_OWN_TOKEN):
-            return token or NO_TOKEN
+        if token:
+            return token
+        if path.startswith(_NEEDS_OWN_TOKEN):
+            return NO_TOKEN
         if not self._may_borrow(http.client.address, http.headers):
             return NO_TOKEN
 

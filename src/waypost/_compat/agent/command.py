@@ -180,16 +180,23 @@ def _ready_line(running: Agent) -> str:
     session = running.session
     addresses = running.addresses
     if not sys.stdout.isatty():
-        state = {"name": session.name, "address": session.address, "problem": session.problem}
-        state |= {"namespace": session.namespace.name}
-        return json.dumps({"event": "ready"} | addresses | state)
+        ready = {
+            "event": "ready",
+            **addresses,
+            "name": session.name,
+            "address": session.address,
+            "problem": session.problem,
+            "namespace": session.namespace.name,
+        }
+        return json.dumps(ready)
 
     namespace = session.namespace.name
     xds = f", {addresses['xds']} (xDS)" if "xds" in addresses else ""
+    state = session.problem or f"Services without an address get {session.address}."
+    about_namespace = f"The default namespace is {namespace}. " if namespace else ""
     return (
         f"The agent of {session.name} is listening: http://{addresses['http']} (Consul API), "
         f"{addresses['dns']} (DNS){xds}\n"
-        f"{session.problem or f'Services without an address get {session.address}.'}\n"
-        f"{namespace and f'The default namespace is {namespace}. '}"
-        "Press Ctrl-C to stop."
+        f"{state}\n"
+        f"{about_namespace}Press Ctrl-C to stop."
     )

@@ -125,13 +125,9 @@ class ConsulProxy:
         # The node removes segments such as "..", so all rules must apply to the resulting path.
         raw_path = canonical_path(http.head.raw_path.decode("latin-1")).encode("latin-1")
         path = path_of(raw_path)
-        headers = http.headers
 
         if path in ("/healthz", "/readyz"):
-            problem = self._session.problem if path == "/readyz" else ""
-            return BufferedResponse.of(
-                f"{problem or 'ok'}\n".encode(), 503 if problem else 200, PLAIN
-            )
+            return self._health_response(path)
         if not path.startswith(("/v1/", READY_PREFIX)) and path not in forwarding.GATEWAY_PATHS:
             raise ConsulError(
                 404,
@@ -139,39 +135,55 @@ class ConsulProxy:
                 f"{' and '.join(forwarding.GATEWAY_PATHS)}. Send the request to a node.",
             )
 
-        query = ConsulQuery(http.query_string, headers)
+        query = ConsulQuery(http.query_string, http.headers)
+        request = self._request_without_body(http, raw_path, path)
+        await self._count_connection(http, request)
+        request = msgspec.structs.replace(request, body=await read_body(http))
+
+        is_blocking = request.method == "GET" and is_blocking_query(query)
+        limit = self._blocking if is_blocking else self._requests
+        with http.held_back():
+            request = await self._identified(path, request, limit)
+
+        account = self._admit(request, limit)
+        ACCOUNT.set(account)
+        try:
+            return await self._handle(http, request, query)
+        finally:
+            limit.add(account, -1)
+
+    def _health_response(self, path: str) -> BufferedResponse:
+        if path == "/readyz" and (problem := self._session.problem):
+            return BufferedResponse.of(f"{problem}\n".encode(), 503, PLAIN)
+        return BufferedResponse.of(b"ok\n", 200, PLAIN)
+
+    def _request_without_body(self, http: HttpRequest, raw_path: bytes, path: str) -> Request:
+        """Build the request to forward, with the token that the client may use."""
+        headers = http.headers
         method = "GET" if http.method == "HEAD" else http.method
         forwarded = {name: headers[name] for name in _FORWARDED_HEADERS if name in headers}
         if method != "GET":
             check_origin(headers)
             forwarded[ORIGIN_HEADER] = check_origin_of(http)
 
-        request = Request(
-            method,
-            without_parameters(raw_path + b"?" + http.query_string, (b"token",)),
-            self._clients.token_of(http, path),
-            b"",
-            encode_headers(forwarded),
-            account_at(self.connection_tracker.network_of(http.client.address)),
+        return Request(
+            method=method,
+            target=without_parameters(raw_path + b"?" + http.query_string, (b"token",)),
+            token=self._clients.token_of(http, path),
+            headers=encode_headers(forwarded),
+            sender=account_at(self.connection_tracker.network_of(http.client.address)),
         )
 
+    async def _count_connection(self, http: HttpRequest, request: Request) -> None:
+        """Count the client's connection toward the identity of its token, if that is known soon."""
         accounts = self._session.accounts
         if self._session.tunnels is not None:
             with http.held_back():  # No share limits the requests whose account is still unknown.
                 await accounts.confirm(request, ACCOUNT_S)
-        if not is_address(account := accounts.of(request)):
+
+        account = accounts.of(request)
+        if not is_address(account):
             http.client.info.count_toward_account(account)
-        request = msgspec.structs.replace(request, body=await read_body(http))
-
-        limit = self._blocking if method == "GET" and is_blocking_query(query) else self._requests
-        with http.held_back():
-            request = await self._identified(path, request, limit)
-        ACCOUNT.set(account := self._admit(request, limit))
-
-        try:
-            return await self._handle(http, request, query)
-        finally:
-            limit.add(account, -1)
 
     async def _identified(self, path: str, request: Request, limit: SharedLimit) -> Request:
         """Find the identity of a new token or a JWT, if other clients keep its address busy."""
@@ -192,7 +204,8 @@ class ConsulProxy:
 
     def _admit(self, request: Request, limit: SharedLimit) -> str:
         """Count a request toward its account and return that, or raise ``Overloaded``."""
-        if not limit.room(account := self._session.accounts.of(request)):
+        account = self._session.accounts.of(request)
+        if not limit.room(account):
             raise Overloaded(
                 f"This agent has too many requests of {describe(account)} in progress. Retry "
                 "later, or send fewer at a time."
@@ -208,11 +221,8 @@ class ConsulProxy:
             response = await self._write(path, request)
             if path == "/v1/acl/logout" and response.body.strip() == b"true":
                 self._reads.logged_out(request)
-            if (
-                path == "/v1/agent/leave"
-                and response.status_code == 200
-                and request.method == "PUT"
-            ):
+            is_leave = request.method == "PUT" and path == "/v1/agent/leave"
+            if is_leave and response.status_code == 200:
                 await self._leave()
             return response
 
@@ -269,19 +279,25 @@ class ConsulProxy:
             await session.wait_for_change(forwarding.RETRY_S)
             await pause(Priority.INPUT)
 
-        lacks_api = "consul" in session.missing_apis
-        if lacks_api or not session.is_in_sync:
+        if "consul" in session.missing_apis or not session.is_in_sync:
             failure = session.problem
-        # A refusal that is no revocation may come from a node that lags or from an old backup.
-        is_refused = session.is_revoked or isinstance(session.refusal, Invalid | Rejected)
-        is_refused |= lacks_api
-        if entry is None or is_refused or session.is_leaving or session.replay.would_drop(entry):
+        if entry is None or not self._may_defer(entry):
             raise unreachable(failure)
 
         validate_checks(entry)
         self._journal.require_room(entry)
         await self._record(entry, is_applied=False)
         return BufferedResponse.of()
+
+    def _may_defer(self, entry: Entry) -> bool:
+        """Return True if the registry can be expected to accept an entry later."""
+        session = self._session
+        if "consul" in session.missing_apis or session.is_leaving:
+            return False
+        # A refusal that is no revocation may come from a node that lags or from an old backup.
+        if session.is_revoked or isinstance(session.refusal, Invalid | Rejected):
+            return False
+        return not session.replay.would_drop(entry)
 
     def _has_overtaken(self, entry: Entry, response: BufferedResponse) -> bool:
         """Return True if a removal failed because another token's registration is still pending."""

@@ -78,11 +78,11 @@ class _Queue:
     """The queries that share one connection to the node."""
 
     def __init__(self, link: Link, priority: Priority, *, has_tenants: bool = False) -> None:
-        self.waiting, sent = (
-            SharedLimit(limit) if has_tenants else SharedLimit(per_tenant=limit)
-            for limit in (AT_ONCE_MAX, SENT_MAX)
-        )
-        self._slots = Slots(sent)
+        def limit_of(count: int) -> SharedLimit:
+            return SharedLimit(count) if has_tenants else SharedLimit(per_tenant=count)
+
+        self.waiting = limit_of(AT_ONCE_MAX)
+        self._slots = Slots(limit_of(SENT_MAX))
         self.priority = priority
         self._link = link
 
@@ -123,7 +123,7 @@ class _Place:
         self.leave()
         self.queue = queue
         self.account = account
-        return not was_counted or self.take()
+        return self.take() if was_counted else True
 
     def leave(self) -> None:
         if self._is_counted:
@@ -198,12 +198,13 @@ class DnsProxy:
         over_tcp: bool = False,
     ) -> None:
         assert isinstance(question, Question)
-        if not may_forward_for(client[0]):
+        host = client[0]
+        if not may_forward_for(host):
             # The node sees only the agent's address, so it would resolve any name for anybody.
-            data = data[:2] + (int.from_bytes(data[2:4]) & ~RD).to_bytes(2) + data[4:]
+            data = _without_recursion(data)
             question = structs.replace(question, flags=question.flags & ~RD)
 
-        account = account_at(self._connection_tracker.network_of(client[0]))
+        account = account_at(self._connection_tracker.network_of(host))
         place = _Place(self._internal, account)
         if len(data) > QUERY_BYTES_MAX or not place.take():
             send(self._cached_reply(data, question, over_tcp))
@@ -262,68 +263,84 @@ class DnsProxy:
         """Return the node's reply and cache its answer, or return None to use the cache."""
         session = self._session
         lookups = self._lookups
-        if (connection := session.connection) is None:
+        connection = session.connection
+        if connection is None:
             return None
+
+        # The session may change while the query is in flight.
         changes = session.changes
-        digest = dict(cached.headers if cached else ()).get(_DIGEST, b"")
         cluster = connection.welcome.cluster
-        is_current = session.has_current_node
-        query = partial(
-            agent_wire.AgentQuery,
-            session.name,
-            data,
-            over_tcp,
-            digest,
-            namespace=session.namespace.name,
-        )
-        response = await self._internal.send(account, query(may_forward=False))
-        if response.needs_upstream:
-            queue = self._host_names if response.owner else self._external
-            if not place.move(queue, response.owner or account):
-                return None
-            response = await queue.send(place.account, query(may_forward=True))
-        code = response.reply[3] & 0xF
+        is_node_current = session.has_current_node
+
+        digest = b"" if cached is None else dict(cached.headers).get(_DIGEST, b"")
+        response = await self._ask_node(data, digest, account, place, over_tcp)
+        if response is None:
+            return None
+        code = _code_of(response.reply)
         if code == SERVFAIL:
             return None
-        of_copy, of_reply = _keys(question, over_tcp)
-        if code == REFUSED and (old := lookups.cache.get(of_copy)) is not None:
+
+        copy_key, reply_key = _keys(question, over_tcp)
+        if code == REFUSED and (old := lookups.cache.get(copy_key)) is not None:
             # A node that lags, or a restored backup, may lack the grant for the service.
-            if not is_current or old.cluster != cluster:
+            if not is_node_current or old.cluster != cluster:
                 old.stamp = stamp_of(changes, old.counters)
                 return None
             lookups.cache.revoke([old])
+        if not response.digest:
+            lookups.cache.drop(copy_key)
+
+        _, reply_subject = reply_key
         entry = Entry(
             owner=DNS_OWNER,
             account=account if cached is None else cached.account,
-            subject=of_reply[1],
+            subject=reply_subject,
             body=response.reply,
             cluster=cluster,
             revision=response.revision,
             is_minor=True,
             is_disposable=_is_disposable(question, response.reply),
         )
-        if not response.digest:
-            lookups.cache.drop(of_copy)
-        if not (response.copy or (digest and digest == response.digest)):
+
+        # Without a copy of the answer, only the reply itself can be cached.
+        is_copy_unchanged = bool(digest) and digest == response.digest
+        if not response.copy and not is_copy_unchanged:
             if code in (NOERROR, NXDOMAIN):
                 lookups.store(entry)
             else:
-                lookups.cache.drop(of_reply)
+                lookups.cache.drop(reply_key)
             return response.reply
-        if cached is not None and not response.copy:
-            entry.body, entry.counters = cached.body, cached.counters
-            # The digest omits the addresses of CNAME targets, so the copy still needs refreshes.
-            entry.is_minor, entry.attempted_s = cached.is_minor, cached.checked_s
-        else:
-            answer = decode_copy(response.copy).answer
-            entry.body, entry.is_minor = response.copy, not answer.items
-            entry.counters = tuple(set(map(counter_of, answer.services)))
-            # Tenants share an address, so only the service tells whose names fill the cache.
-            if response.owner and not (entry.is_minor or entry.is_disposable):
-                entry.account = response.owner
-        entry.subject, entry.headers = of_copy[1], [(_DIGEST, response.digest)]
-        entry.request, entry.stamp = data, stamp_of(changes, entry.counters)
-        return response.reply if lookups.store(entry, lambda each: each.is_minor) else None
+
+        _set_copy(entry, response, cached)
+        _, entry.subject = copy_key
+        entry.request = data
+        entry.stamp = stamp_of(changes, entry.counters)
+        is_stored = lookups.store(entry, is_empty=lambda stored: stored.is_minor)
+        return response.reply if is_stored else None
+
+    async def _ask_node(
+        self, data: bytes, digest: bytes, account: str, place: _Place, over_tcp: bool
+    ) -> agent_wire.AgentReply | None:
+        """Send a query, and repeat it in a slow queue if it needs an upstream server.
+
+        Return None if that queue has no room.
+        """
+        query = partial(
+            agent_wire.AgentQuery,
+            self._session.name,
+            data,
+            over_tcp,
+            digest,
+            namespace=self._session.namespace.name,
+        )
+        response = await self._internal.send(account, query(may_forward=False))
+        if not response.needs_upstream:
+            return response
+
+        queue = self._host_names if response.owner else self._external
+        if not place.move(queue, response.owner or account):
+            return None
+        return await queue.send(place.account, query(may_forward=True))
 
     def _find(self, question: Question, over_tcp: bool) -> Entry | None:
         of_copy, of_reply = _keys(question, over_tcp)
@@ -337,6 +354,38 @@ class DnsProxy:
         if _DIGEST in dict(entry.headers):
             return decode_copy(entry.body).reply_to(data, question, random, over_tcp=over_tcp)
         return _as_reply_to(data, question, entry.body)
+
+
+def _set_copy(entry: Entry, response: agent_wire.AgentReply, cached: Entry | None) -> None:
+    """Give an entry the node's copy of the answer, or the cached copy if that is still current."""
+    entry.headers = [(_DIGEST, response.digest)]
+
+    if cached is not None and not response.copy:
+        entry.body = cached.body
+        entry.counters = cached.counters
+        entry.is_minor = cached.is_minor
+        # The digest omits the addresses of CNAME targets, so the copy still needs refreshes.
+        entry.attempted_s = cached.checked_s
+        return
+
+    answer = decode_copy(response.copy).answer
+    entry.body = response.copy
+    entry.is_minor = not answer.items
+    entry.counters = tuple({counter_of(service) for service in answer.services})
+    # Tenants share an address, so only the service tells whose names fill the cache.
+    if response.owner and not (entry.is_minor or entry.is_disposable):
+        entry.account = response.owner
+
+
+def _code_of(reply: bytes) -> int:
+    """Return the response code, which is the last four bits of the header's flags."""
+    return reply[3] & 0xF
+
+
+def _without_recursion(query: bytes) -> bytes:
+    """Clear the flag "recursion desired". The flags follow the two bytes of the id."""
+    flags = int.from_bytes(query[2:4]) & ~RD
+    return query[:2] + flags.to_bytes(2) + query[4:]
 
 
 def _read_all(udp: Datagrams[Question]) -> None:
@@ -354,7 +403,8 @@ def _keys(question: Question, over_tcp: bool) -> tuple[Key, Key]:
 def _is_disposable(question: Question, reply: bytes) -> bool:
     """Return True if a client could get any number of such replies by making up questions."""
     is_usual = question.kind in (A, AAAA, SRV) and question.rr_class == IN
-    return reply[3] & 0xF == NXDOMAIN or not is_usual or b"addr" in question.labels[1:2]
+    is_encoded_address = b"addr" in question.labels[1:2]
+    return _code_of(reply) == NXDOMAIN or not is_usual or is_encoded_address
 
 
 def _parse(data: bytes) -> bytes | Question | None:
@@ -365,6 +415,7 @@ def _parse(data: bytes) -> bytes | Question | None:
 
 def _as_reply_to(data: bytes, question: Question, reply: bytes) -> bytes:
     """Give a cached reply the id and the letter case of a new query."""
-    return (
-        data[:2] + reply[2:QUESTION_AT] + data[QUESTION_AT : question.end] + reply[question.end :]
-    )
+    query_id = data[:2]
+    rest_of_header = reply[2:QUESTION_AT]
+    question_section = data[QUESTION_AT : question.end]
+    return query_id + rest_of_header + question_section + reply[question.end :]

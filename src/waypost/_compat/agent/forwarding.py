@@ -45,7 +45,9 @@ def path_of(target: bytes) -> str:
 def without_parameters(target: bytes, names: Collection[bytes]) -> bytes:
     """Remove parameters from the query of a request target."""
     path, _, query = target.partition(b"?")
-    pairs = [
-        p for p in query.split(b"&") if p and unquote_to_bytes(p.partition(b"=")[0]) not in names
-    ]
+    pairs: list[bytes] = []
+    for pair in query.split(b"&"):
+        name, _, _ = pair.partition(b"=")
+        if pair and unquote_to_bytes(name) not in names:
+            pairs.append(pair)
     return path + b"?" + b"&".join(pairs) if pairs else path

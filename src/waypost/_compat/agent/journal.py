@@ -118,7 +118,8 @@ def entry_of(path: str, request: Request) -> Entry | None:
     Raises:
         ConsulError: The body is invalid.
     """
-    if (request.method, path) == ("POST", "/v1/acl/logout") and request.token not in ("", NO_TOKEN):
+    is_logout = request.method == "POST" and path == "/v1/acl/logout"
+    if is_logout and request.token not in ("", NO_TOKEN):
         # Nomad never repeats a logout. The id keeps the logouts of different tokens apart.
         subject = sha256_of(request.token).hex()[:16]
         return Entry("logout", subject, _without_body(request), is_removal=True)
@@ -135,7 +136,8 @@ def entry_of(path: str, request: Request) -> Entry | None:
     if path == "maintenance":
         return _maintenance("", request)
 
-    noun, verb, subject, *_ = [*path.split("/", 2), "", ""]
+    noun, _, rest = path.partition("/")
+    verb, _, subject = rest.partition("/")
     kind = _KINDS_BY_PATH.get(f"{noun}/{verb}")
     if not (kind and subject):
         return None
@@ -196,19 +198,23 @@ class Journal:
         self._saving = asyncio.Lock()
 
         if self._file is not None and self._file.exists():
-            try:
-                saved = msgspec.msgpack.decode(self._file.read_bytes(), type=_Saved)
-            except msgspec.DecodeError as error:
-                raise CorruptData(
-                    f"The file {self._file} is damaged ({error}). Delete it, and restart the "
-                    "programs that register through this agent."
-                ) from None
-            self._session = saved.session
-            self._namespace = saved.namespace
-            for entry in saved.entries:
-                entry.confirmed = 0
-                self._insert(entry)
-            self._loaded = self.mark()
+            self._load(self._file)
+
+    def _load(self, file: Path) -> None:
+        try:
+            saved = msgspec.msgpack.decode(file.read_bytes(), type=_Saved)
+        except msgspec.DecodeError as error:
+            raise CorruptData(
+                f"The file {file} is damaged ({error}). Delete it, and restart the "
+                "programs that register through this agent."
+            ) from None
+
+        self._session = saved.session
+        self._namespace = saved.namespace
+        for entry in saved.entries:
+            entry.confirmed = 0
+            self._insert(entry)
+        self._loaded = self.mark()
 
     def __iter__(self) -> Iterator[Entry]:
         return iter(self._entries.values())
@@ -230,10 +236,11 @@ class Journal:
         return self._changed.get(tenant_of(account), 0) > mark
 
     def has_pending_registration(self) -> bool:
-        entries = itertools.chain.from_iterable(
-            of_token.values() for of_token in self._pending.values()
-        )
-        return any(entry.kind in ("service", "check") and not entry.is_removal for entry in entries)
+        for entries in self._pending.values():
+            for entry in entries.values():
+                if entry.kind in ("service", "check") and not entry.is_removal:
+                    return True
+        return False
 
     def _has_room(self, entry: Entry) -> bool:
         before = self._entries.get(entry.key)
@@ -261,7 +268,8 @@ class Journal:
 
         if has_room:
             self._insert(entry)
-            self._is_saved &= entry.kind == "status"
+            if entry.kind != "status":
+                self._is_saved = False
         else:
             entry.position = self.mark()
 
@@ -273,7 +281,8 @@ class Journal:
         self._set_pending(entry, entry.is_pending)
 
     def _set_pending(self, entry: Entry, is_pending: bool) -> None:
-        entry.is_pending, token = is_pending, entry.request.token
+        entry.is_pending = is_pending
+        token = entry.request.token
         if self._entries.get(entry.key) is not entry:
             return
         if is_pending:
@@ -295,7 +304,8 @@ class Journal:
             self.drop(entry)
             return
 
-        entry.confirmed, tenant = self.mark(), tenant_of(entry.account)
+        entry.confirmed = self.mark()
+        tenant = tenant_of(entry.account)
         if entry.kind != "status":
             self._changed[tenant] = entry.confirmed
             self._is_saved = False
@@ -333,7 +343,8 @@ class Journal:
             del self._entries[entry.key]
             discard_from(self._by_subject, (entry.kind, entry.id), entry.request.token)
             self._sizes.add(entry.account, -entry.size)
-            self._is_saved &= entry.kind == "status"
+            if entry.kind != "status":
+                self._is_saved = False
 
     def clear(self) -> None:
         """Forget all requests, because the machine has left."""
@@ -347,9 +358,12 @@ class Journal:
         """
         if self._namespace not in (None, namespace):
             for entry in list(self._entries.values()):
-                if entry.kind != "logout" and (entry.confirmed or entry.position < self._loaded):
+                is_from_earlier_run = entry.position < self._loaded
+                if entry.kind != "logout" and (entry.confirmed or is_from_earlier_run):
                     self.drop(entry)
-        self._is_saved &= self._namespace == namespace
+
+        if self._namespace != namespace:
+            self._is_saved = False
         self._namespace = namespace
 
     def has_pending(self, default_hash: bytes, token: str | None = None) -> bool:
@@ -372,13 +386,22 @@ class Journal:
         entries = list[Entry]()
         accounts = dict[str, str]()
         for token in self._pending:
-            if token not in held and (own := list(self._sendable(token, default_hash))):
-                account = account_of(own[0].request)
-                accounts[token] = own[0].account if is_address(account) else account
-                entries += own
-                for entry in own:
-                    if entry.account != account and not is_address(account):
-                        self._assign(entry, account)
+            if token in held:
+                continue
+            sendable = list(self._sendable(token, default_hash))
+            if not sendable:
+                continue
+            entries += sendable
+
+            first = sendable[0]
+            account = account_of(first.request)
+            if is_address(account):  # No node has confirmed the token.
+                accounts[token] = first.account
+                continue
+            accounts[token] = account
+            for entry in sendable:
+                if entry.account != account:
+                    self._assign(entry, account)
 
         entries.sort(key=lambda entry: (_ORDER[entry.kind], entry.position))
         return in_turns(entries, lambda entry: accounts[entry.request.token])
@@ -401,15 +424,14 @@ class Journal:
             ids = entry.id, qualified_id(entry.id, self._name)
             return not instances.isdisjoint(map(abbreviated, ids))
 
-        self._changed = {tenant: at for tenant, at in self._changed.items() if at > mark}
+        self._changed = {
+            tenant: position for tenant, position in self._changed.items() if position > mark
+        }
+
         if session != self._session:
             self._session = session
             self._is_saved = False
-            added = {(entry.kind, entry.id) for entry in entries if not entry.is_removal}
-            for entry in entries:
-                may_return = entry.is_inline or (entry.kind, entry.id) in added
-                if not entry.is_removal or may_return or is_listed(entry):
-                    self._set_pending(entry, True)
+            self._repeat_all(entries, is_listed)
             return True
 
         owners = {
@@ -421,25 +443,39 @@ class Journal:
         for entry in reversed(entries):
             if entry.is_pending or entry.confirmed > mark:
                 continue
+
             if entry.kind == "status":
                 is_needed = not entry.has_expired(listed)
             elif not entry.is_removal:
                 is_needed = is_listed(entry)
-            elif entry.is_inline and entry.request.token in owners:
-                # Repeating an earlier registration would bring back a check that came with it.
+            else:
                 is_needed = not is_listed(entry)
-            elif is_needed := not is_listed(entry):
-                removals.append(entry)
+                # Repeating an earlier registration would bring back a check that came with it.
+                must_stay = entry.is_inline and entry.request.token in owners
+                if is_needed and not must_stay:
+                    removals.append(entry)
+
             if not is_needed:
                 self.drop(entry)
 
-        left = REMOVALS_BYTES_MAX
-        for entry in in_turns(
-            removals, lambda removal: removal.account, lambda removal: removal.size
-        ):
-            if (left := left - entry.size) < 0:
-                self.drop(entry)
+        self._limit_removals(removals)
         return False
+
+    def _repeat_all(self, entries: list[Entry], is_listed: Callable[[Entry], bool]) -> None:
+        """Make the entries pending, except for removals whose subject is gone for good."""
+        added = {(entry.kind, entry.id) for entry in entries if not entry.is_removal}
+        for entry in entries:
+            may_return = entry.is_inline or (entry.kind, entry.id) in added
+            if not entry.is_removal or may_return or is_listed(entry):
+                self._set_pending(entry, True)
+
+    def _limit_removals(self, removals: list[Entry]) -> None:
+        """Drop the confirmed removals that exceed their space. The list has the newest first."""
+        size = 0
+        for entry in in_turns(removals, lambda entry: entry.account, lambda entry: entry.size):
+            size += entry.size
+            if size > REMOVALS_BYTES_MAX:
+                self.drop(entry)
 
     async def save(self) -> None:
         """Write the journal to its file if it has changed. Raise ``OSError`` on failure."""

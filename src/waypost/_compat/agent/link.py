@@ -51,7 +51,11 @@ class Link:
         self._opening = None
         if self._idle is not None:
             self._idle.cancel()
-        if opening is not None and not opening.cancel() and (connection := _connection_of(opening)):
+
+        if opening is None:
+            return
+        was_still_opening = opening.cancel()
+        if not was_still_opening and (connection := _connection_of(opening)):
             connection.abort("closed by the agent")
 
 

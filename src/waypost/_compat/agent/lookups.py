@@ -78,7 +78,8 @@ class Lookups:
         That can apply only to a lookup, for which ``is_empty`` must return True if a response has
         no usable instance.
         """
-        if is_empty is not None and (old := self._protected(entry.key)) and not is_empty(old):
+        old = self._protected(entry.key)
+        if is_empty is not None and old is not None and not is_empty(old):
             has_lost_data = entry.cluster != old.cluster or entry.revision < old.revision
             if has_lost_data or is_empty(entry):
                 return False
@@ -93,8 +94,12 @@ class Lookups:
         entry = self.cache.get(key)
         if entry is None or session.refusal is not None:
             return None
-        is_recent = entry.fetched_s < session.synced_s > time.monotonic() - SETTLE_S
-        return entry if is_recent or not session.is_in_sync else None
+        if not session.is_in_sync:
+            return entry
+
+        has_just_recovered = session.synced_s > time.monotonic() - SETTLE_S
+        predates_recovery = entry.fetched_s < session.synced_s
+        return entry if has_just_recovered and predates_recovery else None
 
     async def promptly(self, key: Key, fetch: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
         """Return the result of a request to the node, or raise ``TimeoutError`` if it is late.
@@ -117,7 +122,8 @@ class Lookups:
 
     def _leave_running(self, key: Key, task: "asyncio.Task[Any]") -> None:
         is_first = self._late.setdefault(key, task) is task
-        timer = asyncio.get_running_loop().call_later(LATE_S * is_first, task.cancel)
+        timeout_s = LATE_S if is_first else 0
+        timer = asyncio.get_running_loop().call_later(timeout_s, task.cancel)
 
         def end(_: object) -> None:
             timer.cancel()
@@ -146,26 +152,30 @@ class Lookups:
     async def keep_current(self, refresh: Refresh) -> None:
         """Pass each outdated entry to ``refresh`` until the task is canceled."""
         session = self._session
-        scanned = (b"", "")
+        scanned_changes = b""
+        scanned_token = ""
         scanned_s = 0.0
         outdated: list[Entry] = []
 
         while True:
             await asyncio.sleep(TICK_S)
-            state = (session.changes, session.default_token())
+            changes = session.changes
+            token = session.default_token()
             now_s = time.monotonic()
             if not session.is_in_sync:
                 continue
 
-            if outdated or state != scanned or now_s - scanned_s > SCAN_S:
-                if state[1] != scanned[1]:
-                    self._outdate_default_token(is_replaced=bool(scanned[1]))
+            has_changed = changes != scanned_changes or token != scanned_token
+            if outdated or has_changed or now_s - scanned_s > SCAN_S:
+                if token != scanned_token:
+                    self._outdate_default_token(is_replaced=bool(scanned_token))
                 outdated = self._outdated(now_s)
-                scanned = state
+                scanned_changes = changes
+                scanned_token = token
                 scanned_s = now_s
 
             retry_s = now_s - RETRY_TICKS * TICK_S
-            due = [entry for entry in outdated if not entry.attempted_s > retry_s]
+            due = [entry for entry in outdated if entry.attempted_s <= retry_s]
             for entry in due[:REFRESHES_PER_TICK]:
                 if self.cache.get(entry.key) is entry:
                     await _try_refresh(refresh, entry)

@@ -62,11 +62,14 @@ class Replay:
 
     def resume(self, listed: AgentEntries, mark: int) -> None:
         """Continue, now that the journal was compared with a listing from position ``mark``."""
-        self._listed, self._listed_mark, now_s = listed, mark, time.monotonic()
+        self._listed = listed
+        self._listed_mark = mark
+
+        now_s = time.monotonic()
         self._held = {
-            token: until
-            for token, until in self._held.items()
-            if until[0] > now_s or until[1] > mark
+            token: (until_s, until_mark)
+            for token, (until_s, until_mark) in self._held.items()
+            if until_s > now_s or until_mark > mark
         }
         self._is_due.set()
 
@@ -109,11 +112,14 @@ class Replay:
             await self._accounts.confirm(entry.request, _LOOKUP_S)
             if account != self._accounts.of(entry.request):
                 skipped.add(token)  # Its account may have earlier requests with another token.
-            elif entry.is_pending and (wait_s := await self._repeat(entry)) is not None:
+                continue
+
+            wait_s = await self._repeat(entry) if entry.is_pending else None
+            if wait_s is None:
+                self._on_progress()
+            else:
                 skipped.add(token)
                 self._held[token] = time.monotonic() + wait_s, self._journal.mark()
-            else:
-                self._on_progress()
 
     async def _repeat(self, entry: Entry) -> float | None:
         """Send a request. Return the delay before the next attempt, or None if it has ended."""

@@ -218,13 +218,16 @@ class AgentSession:
         if is_write and self.is_leaving:
             raise NotSent(_LEAVING)
 
-        self._writes += is_write
+        if is_write:
+            self._writes += 1
         try:
             token = request.token or self.default_token()
-            account = self.accounts.of(request) if account is None else account
+            if account is None:
+                account = self.accounts.of(request)
             return await self.tunnels.send(request, token, account)
         finally:
-            self._writes -= is_write
+            if is_write:
+                self._writes -= 1
 
     def leave(self) -> None:
         """Refuse further writes, and remove the machine as soon as the registry responds."""
@@ -333,8 +336,13 @@ class AgentSession:
         """Connect and send reports until the task is canceled."""
         self._channel.hurry(round(REPORT_S * 1000))
         self._channel.open(self)
-        loops = self._keep_reporting(), self._keep_sending_results(), self._keep_reconciling()
-        tasks = list(map(asyncio.create_task, (*loops, self.replay.run())))
+        loops = (
+            self._keep_reporting(),
+            self._keep_sending_results(),
+            self._keep_reconciling(),
+            self.replay.run(),
+        )
+        tasks = [asyncio.create_task(loop) for loop in loops]
 
         try:
             await asyncio.gather(*tasks)
@@ -385,7 +393,8 @@ class AgentSession:
             why = f"The node at {connection.address} did not confirm the agent's session in time."
             self._returns_s = time.monotonic() + RETURN_S
         except (Denied, Invalid, Rejected, Unauthenticated) as error:
-            self.refusal, why = _unless_expired(error), error.message
+            self.refusal = _unless_expired(error)
+            why = error.message
         except WaypostError as error:
             why = error.message
 
@@ -402,8 +411,8 @@ class AgentSession:
             self.name, self.address, key=self._key, run=self._run, accepted_by=self._accepted_by
         )
 
-    async def _report(self, connection: NodeConnection) -> None:
-        mark = self._journal.mark()
+    def _next_report(self) -> agent_wire.AgentReport:
+        """Build a report. If requests about checks keep failing, also move to another node."""
         now_s = time.monotonic()
         failing_s = now_s - min(self._failing_s.values(), default=now_s)
         if failing_s > LOST_CHECKS_S / 3:
@@ -421,6 +430,11 @@ class AgentSession:
             failed = self._checks.unsent_failures() if self._has_listing else None
             report = structs.replace(report, has_lost_checks=True, failed_checks=failed)
 
+        return report
+
+    async def _report(self, connection: NodeConnection) -> None:
+        mark = self._journal.mark()
+        report = self._next_report()
         body = await connection.request(wire.AGENT_REPORT, wire.encode(report))
         if report.is_leaving:
             log.info("The machine %s has left.", self.name)
@@ -432,18 +446,21 @@ class AgentSession:
         self._state = agent_wire.decode_agent_state(body)
         self._state_mark = mark
         self.refusal = None
-        self.changes, self._is_open = self._state.changes, not self.is_leaving
+        self.changes = self._state.changes
+        self._is_open = not self.is_leaving
         self._accepted_by = connection.welcome.cluster
 
         self.namespace.learn(self._state.namespace)
-        if (registry := connection.registry) and (registry.token or registry.jwt_file):
+        registry = connection.registry
+        if registry and (registry.token or registry.jwt_file):
             self.namespace.warn_if_foreign(self._state.namespace)
         self._check_apis(connection, self._state.apis)
         self._is_state_new.set()
 
     def _check_apis(self, connection: NodeConnection, apis: tuple[str, ...]) -> None:
         message = ""
-        if missing := tuple(api for api in self._needed_apis if api not in apis):
+        missing = tuple(api for api in self._needed_apis if api not in apis)
+        if missing:
             message = (
                 f"The node at {connection.address} does not serve {' and '.join(missing)}, which "
                 f"the agent needs. Start the nodes with '--with {','.join((*apis, *missing))}'."
@@ -514,7 +531,8 @@ class AgentSession:
                 body = await self._about_checks(link, wire.AGENT_ENTRIES, self.name)
                 if body is None or connection is not self.connection:
                     continue
-                if (latest := agent_wire.decode_agent_entries(body)).session != state.session:
+                latest = agent_wire.decode_agent_entries(body)
+                if latest.session != state.session:
                     continue  # The machine was removed meanwhile, which must not empty the journal.
                 listed = latest
                 version = state.version
@@ -522,7 +540,8 @@ class AgentSession:
                 self._has_listing = True
                 self._are_results_due.set()  # A restored registry can have outdated results.
 
-            if self._journal.reconcile(state.session, listed, mark) and self._has_pending():
+            is_new_session = self._journal.reconcile(state.session, listed, mark)
+            if is_new_session and self._has_pending():
                 self._lose_sync(_CATCHING_UP)
             if self._is_open and self._reconciled_s is None:
                 self._reconciled_s = time.monotonic()

@@ -158,8 +158,10 @@ class Tunnels:
     def close(self) -> None:
         """Close all connections, so that their reads are repeated on another node."""
         self._is_closed = True
-        for tunnel, is_writing in (dict.fromkeys(self._idle, False) | self._busy).items():
-            asyncio.get_running_loop().call_later(FINISH_S * is_writing, tunnel.abort)
+        idle = dict.fromkeys(self._idle, False)
+        for tunnel, is_writing in (idle | self._busy).items():
+            delay_s = FINISH_S if is_writing else 0
+            asyncio.get_running_loop().call_later(delay_s, tunnel.abort)
         self._idle.clear()
 
     def _take_idle(self) -> "_Tunnel | None":
@@ -240,13 +242,15 @@ class _Tunnel(asyncio.Protocol):
         try:
             return await self._response
         finally:
-            self._response, self.used_s = None, loop.time()
+            self._response = None
+            self.used_s = loop.time()
 
     def as_stream(self) -> Stream:
         """Stop parsing HTTP, and return the connection's reader and writer."""
         transport = self._open_transport()
         loop = asyncio.get_running_loop()
-        protocol = QuietStreamProtocol(reader := asyncio.StreamReader())
+        reader = asyncio.StreamReader()
+        protocol = QuietStreamProtocol(reader)
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
         return reader, asyncio.StreamWriter(transport, protocol, reader, loop)

@@ -131,7 +131,8 @@ class XdsProxy:
 
         if self._session.tunnels is not None:
             await self._session.accounts.confirm(request, ACCOUNT_S)
-        ACCOUNT.set(account := self._session.accounts.of(request))
+        account = self._session.accounts.of(request)
+        ACCOUNT.set(account)
 
         client_info = self._tracker.enter("xds", address, is_exposed=is_exposed)
         with client.carrying_stream():
@@ -207,7 +208,8 @@ class _Relay:
     async def _attempt(self, is_cut_off: Callable[[], bool]) -> Status:
         if self._session.tunnels is None:
             raise NotSent(self._session.problem)
-        self._token, self._default = self._current_token(), self._session.namespace.name
+        self._token = self._current_token()
+        self._default = self._session.namespace.name
         async with self._session.tunnels.xds_stream(ACCOUNT.get()) as stream:
             tunnel = Tunnel(stream)
             may_be_cached = self._is_cacheable and self._first is None
@@ -248,13 +250,16 @@ class _Relay:
         self._first = None
         if data is None:
             self._client_info.hold(UNFINISHED, 0)
-            if not isinstance(received := cast("object", await self._context.read()), bytes):
+            received = cast("object", await self._context.read())
+            if not isinstance(received, bytes):
                 return None
-            self._client_info.hold(UNFINISHED, len(data := received))
+            data = received
+            self._client_info.hold(UNFINISHED, len(data))
 
         await pause(Priority.INPUT)
         if self._selected is None and self._is_cacheable:
-            self._selected = decode_sotw(data)[0].namespace
+            request, _ = decode_sotw(data)
+            self._selected = request.namespace
         return data
 
     # Without a node
@@ -265,10 +270,11 @@ class _Relay:
             return False
         self._first = await self._read()
 
-        request = decode_sotw(self._first or b"")[0]
+        request, _ = decode_sotw(self._first or b"")
         # A client that has resources keeps them, and they may be newer.
         names = () if request.version else request.names
-        return bool((await self._find(request.kind, names))[0].resources)
+        response, _ = await self._find(request.kind, names)
+        return bool(response.resources)
 
     async def _find(self, kind: Kind, names: Iterable[str]) -> tuple[Response, str]:
         return await self._cache.find(self._request.token, self._selected or "", kind, names)
@@ -283,14 +289,15 @@ class _Relay:
     async def _respond_from_cache(self) -> None:
         sent: dict[Kind, set[str]] = {}
         while (data := await self._read()) is not None:
-            request = decode_sotw(data)[0]
+            request, _ = decode_sotw(data)
             if request.version and request.kind not in sent:
                 continue
 
             response, version = await self._find(request.kind, request.names)
             names = {resource.name for resource in response.resources}
             # A response that lacked an earlier listener or cluster would delete it.
-            if names > sent.get(request.kind, set()).intersection(request.names):
+            still_wanted = sent.get(request.kind, set()).intersection(request.names)
+            if names > still_wanted:
                 sent[request.kind] = names
                 message = b"".join(encode_sotw(response, version))
                 async with room_for(len(message), self._client_info):
@@ -303,8 +310,10 @@ class _Relay:
     async def _relay(self, tunnel: Tunnel, is_cut_off: Callable[[], bool]) -> Status:
         try:
             async with asyncio.TaskGroup() as group:
-                sending = self._send(tunnel, is_cut_off), self._keep_alive(tunnel)
-                tasks = list(map(group.create_task, sending))
+                tasks = [
+                    group.create_task(self._send(tunnel, is_cut_off)),
+                    group.create_task(self._keep_alive(tunnel)),
+                ]
                 status = await self._receive(tunnel)
                 for task in tasks:
                     task.cancel()

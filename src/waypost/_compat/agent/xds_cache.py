@@ -64,7 +64,8 @@ class XdsCache:
         is_default = not request.token
 
         async for body in cooperatively(bodies):
-            name = _unpack(body).cluster_name if kind == EDS else _unpack(body).name
+            resource = _unpack(body)
+            name = resource.cluster_name if kind == EDS else resource.name
             key = _key_of(owner, namespace, name)
             resources = self._resources_of(key)
             if not resources and kind != LDS:
@@ -98,7 +99,9 @@ class XdsCache:
         self._lookups.honor_revocation()
         async for name in cooperatively(names):
             entry = self._lookups.cache.use(_key_of(owner, namespace, name))
-            if entry is not None and (body := _decode(entry.body).get((kind, name))):
+            if entry is None:
+                continue
+            if body := _decode(entry.body).get((kind, name)):
                 resources.append(Resource(name, "", body))
                 version = f"{entry.cluster}.{entry.revision}"
         return Response(kind, "cached", resources), version
@@ -134,7 +137,8 @@ class XdsCache:
             tunnel = Tunnel(stream)
             method = f"{SERVICE}/DeltaAggregatedResources"
             status = await tunnel.open(Opening(method, sent_token(session, token)))
-            node = _node_of(session.name, _parts_of(entry.subject)[0])
+            namespace, _ = _parts_of(entry.subject)
+            node = _node_of(session.name, namespace)
             result = status or await _fetch(tunnel, _decode(entry.body), node)
 
         if isinstance(result, Status):
@@ -143,7 +147,8 @@ class XdsCache:
                 entry.stamp = stamp  # Another attempt would fail too.
         elif stored.get(entry.key) is entry:
             key = self._lookups.owner_of(token), entry.subject
-            self._store(key, *result, entry.account, is_default=is_default, stamp=stamp)
+            resources, version = result
+            self._store(key, resources, version, entry.account, is_default=is_default, stamp=stamp)
             if key != entry.key:
                 stored.drop(entry.key)  # The default token was added or removed.
 
@@ -165,29 +170,35 @@ class XdsCache:
             self._lookups.cache.drop(key)
             return
 
+        owner, subject = key
+        _, service = _parts_of(subject)
         cluster, _, revision = version.rpartition(".")
+        newest = dict(list(resources.items())[-RESOURCES_MAX:])
+        has_endpoints = any(
+            kind == EDS and _unpack(body).endpoints for (kind, _), body in resources.items()
+        )
+
         entry = Entry(
-            owner=key[0],
+            owner=owner,
             account=account,
-            subject=key[1],
-            body=msgspec.msgpack.encode(dict(list(resources.items())[-RESOURCES_MAX:])),
+            subject=subject,
+            body=msgspec.msgpack.encode(newest),
             cluster=cluster,
             revision=int(revision),
             request=XDS_SUBJECT,
             uses_default_token=is_default,
-            is_disposable=not any(
-                kind == EDS and _unpack(body).endpoints for (kind, _), body in resources.items()
-            ),
-            counters=(counter_of(_parts_of(key[1])[1]),),
+            is_disposable=not has_endpoints,
+            counters=(counter_of(service),),
             stamp=stamp,
         )
-
-        self._lookups.store(entry, lambda stored: stored.is_disposable)
+        self._lookups.store(entry, is_empty=lambda stored: stored.is_disposable)
 
 
 def sent_token(session: AgentSession, own: str) -> str:
     """Return the token that a node receives for a stream with the token ``own``."""
-    return "" if own == NO_TOKEN else own or session.default_token()
+    if own == NO_TOKEN:
+        return ""
+    return own or session.default_token()
 
 
 def _key_of(owner: bytes, namespace: str, name: str) -> Key:
@@ -202,7 +213,7 @@ def _parts_of(subject: bytes) -> tuple[str, str]:
 
 def _node_of(machine: str, namespace: str) -> Message:
     """Return the ``Node`` message of a refresh."""
-    return {"id": machine, "cluster": namespace and NAMESPACE_PREFIX + namespace}
+    return {"id": machine, "cluster": NAMESPACE_PREFIX + namespace if namespace else ""}
 
 
 def _unpack(body: bytes) -> Any:
