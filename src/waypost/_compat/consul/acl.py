@@ -31,8 +31,10 @@ class _Login(msgspec.Struct):
 
 def jwt_in(body: bytes) -> str:
     """Return the JWT in the body of a login, or "" if the body is invalid."""
+    if len(body) > _BODY_BYTES_MAX:
+        return ""
     with suppress(WaypostError):
-        return decode(body, _Login).bearertoken if len(body) <= _BODY_BYTES_MAX else ""
+        return decode(body, _Login).bearertoken
     return ""
 
 

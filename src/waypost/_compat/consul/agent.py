@@ -112,7 +112,8 @@ HEADER = "x-waypost-node"
 CONSUL_VERSION: Final = "1.16.4"
 """The Consul version that this API emulates. Clients use it to detect supported features."""
 _PROXY_HEADERS: Final = frozenset(("forwarded", "x-forwarded-for"))
-_MEMBER_ALIVE, _MEMBER_FAILED = 1, 4
+_MEMBER_ALIVE: Final = 1
+_MEMBER_FAILED: Final = 4
 """The values of a member's ``Status`` in Serf, Consul's gossip library."""
 _EPOCH: Final = "1970-01-01T00:00:00Z"
 _CODES: Final = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}
@@ -129,8 +130,9 @@ class Agent:
 
     def __init__(self, call: Call) -> None:
         self._call = call
-        self._this_server = here = call.reads.name
-        self.node = _named_node(call) or (here if call.is_local else call.client_address)
+        self._this_server = call.reads.name
+        guessed_node = self._this_server if call.is_local else call.client_address
+        self.node = _named_node(call) or guessed_node
         self.namespace = call.namespace
         self.is_nomad = is_nomad_of(self.node)
         self._servers = call.state.servers()
@@ -157,11 +159,10 @@ class Agent:
         if call.agent is not None:
             return call.agent.address
 
-        return (
-            known_address(call.reads.catalog, hosts, self.node)
-            or (hosts.get(self._this_server) if call.is_local else call.client_address)
-            or "127.0.0.1"
-        )
+        if known := known_address(call.reads.catalog, hosts, self.node):
+            return known
+        of_client = hosts.get(self._this_server) if call.is_local else call.client_address
+        return of_client or "127.0.0.1"
 
     async def records(self) -> Iterable[Record]:
         """Return the services on the node, in order of precedence."""
@@ -214,21 +215,18 @@ class Agent:
         """
         catalog = self._call.reads.catalog
         service = service_of(name, self.namespace)
-        records = (catalog.service(service) if catalog.shows(service) else None) or {}
+        if not catalog.shows(service):
+            return []
+        records = catalog.service(service) or {}
 
         keys = list(islice(catalog.nodes.each_on(self.node), len(records) + 1))
-        if len(keys) > len(records):
-            keys = [
-                key
-                for instance_id in records
-                for key in catalog.nodes.with_id(self.node, instance_id)
-            ]
+        if len(keys) > len(records):  # The service is the smaller set.
+            keys.clear()
+            for instance_id in records:
+                keys += catalog.nodes.with_id(self.node, instance_id)
 
-        instances = [
-            records[instance_id]
-            for of_service, instance_id in sorted(keys)
-            if of_service == service
-        ]
+        own_ids = sorted(instance_id for of_service, instance_id in keys if of_service == service)
+        instances = [records[instance_id] for instance_id in own_ids]
         return sorted(instances, key=lambda record: service_id_of(record.instance))
 
     def instance_id(self, service: str, service_id: str) -> str:
@@ -389,16 +387,18 @@ async def checks(call: Call) -> Response:
         for state in view.stored(record):
             if (check_id := state.check.id) not in originals:
                 originals[check_id] = original_check(call, agent.node, check_id)
-            if (first := originals[check_id]) and (first.service, first.id) != key_of(record):
+            original = originals[check_id]
+            if original is not None and (original.service, original.id) != key_of(record):
                 copied.add(check_id)
         return [check for check in view.own_checks(record) if check["CheckID"] not in copied]
 
-    own = map(for_nomad if agent.is_nomad else view.own_checks, await agent.records())
-    of_node = [
-        [check for check in view.stored_node_checks(agent.node) if check["CheckID"] != ALIVE]
-    ]
+    render = for_nomad if agent.is_nomad else view.own_checks
+    of_services = map(render, await agent.records())
+    of_node = [check for check in view.stored_node_checks(agent.node) if check["CheckID"] != ALIVE]
+
+    # If two checks have the same id, the first one keeps it as its key.
     is_node_first = catalog.shows_checks("") and not agent.is_nomad
-    groups = chain(of_node, own) if is_node_first else chain(own, of_node)
+    groups = chain([of_node], of_services) if is_node_first else chain(of_services, [of_node])
     return await _keyed_by(call, "CheckID", groups, test)
 
 
@@ -451,8 +451,13 @@ async def health_by_name(call: Call) -> BufferedResponse:
         return _health_response(call, 404, f"ServiceName {call.rest[:200]} Not Found", [])
 
     shown = [_aggregated(call, record) for record in records]
-    worst = max((entry["AggregatedStatus"] for entry in shown), key=list(_CODES).index)
+    worst = _worst(entry["AggregatedStatus"] for entry in shown)
     return _health_response(call, _CODES[worst], worst, shown)
+
+
+def _worst(statuses: Iterable[str]) -> str:
+    best_first = list(_CODES)
+    return max(statuses, key=best_first.index)
 
 
 async def _keyed_by(
@@ -498,7 +503,7 @@ def _aggregated(call: Call, record: Record) -> dict[str, Any]:
     if any(check["CheckID"].startswith(MAINTENANCES) for check in shown_checks):
         status = "maintenance"
     else:
-        status = max((check["Status"] for check in shown_checks), key=list(_CODES).index)
+        status = _worst(check["Status"] for check in shown_checks)
 
     return {
         "AggregatedStatus": status,
@@ -508,9 +513,8 @@ def _aggregated(call: Call, record: Record) -> dict[str, Any]:
 
 
 def _health_response(call: Call, code: int, reason: str, shown: Any) -> BufferedResponse:
-    wants_text = call.query.one("format") == "text" or call.query.headers.get(
-        "accept", ""
-    ).startswith("text/plain")
+    accept = call.query.headers.get("accept", "")
+    wants_text = call.query.one("format") == "text" or accept.startswith("text/plain")
     headers = [(b"x-consul-reason", reason.encode("latin-1", "replace"))]
     if wants_text:
         return BufferedResponse.of(reason.encode(), code, PLAIN, headers)
@@ -546,15 +550,18 @@ async def _register_service(call: Call, agent: Agent, want: WantedService) -> No
     forms = inline_checks(want.service_id, want.form)
 
     own = catalog.checks.own((want.service, instance_id))
-    known = {state.check.id: state for state in own} if own else {}
-    if call.is_remote and not (_named_node(call) or want.form.address or forms or known):
+    known = {state.check.id: state for state in own}
+
+    has_address_or_check = bool(want.form.address or forms or known)
+    if call.is_remote and not _named_node(call) and not has_address_or_check:
         raise ConsulError(
             400,
             "This service has neither an address nor a check, so only an agent can know where it "
             f"runs and whether it is alive. {USE_AGENT}, or set Address or Check.",
         )
 
-    commands = [*_node_commands(agent, address), register := Register(instance)]
+    register = Register(instance)
+    commands = [*_node_commands(agent, address), register]
     sent_ids: set[str] = set()
     for check_id, form in forms:
         name = form.name or f"Service '{want.form.service_name}' check"
@@ -649,11 +656,10 @@ async def node_maintenance(call: Call) -> BufferedResponse:
             id=NODE_MAINTENANCE, name="Node Maintenance Mode", kind="manual", notes=reason
         )
         await call.write([PutCheck("", "", agent.node, check, "critical")])
-    elif any(
-        state.check.id == NODE_MAINTENANCE
-        for state in call.reads.catalog.checks.of_node(agent.node)
-    ):
-        await call.write([DropCheck("", "", agent.node, NODE_MAINTENANCE)])
+    else:
+        states = call.reads.catalog.checks.of_node(agent.node)
+        if any(state.check.id == NODE_MAINTENANCE for state in states):
+            await call.write([DropCheck("", "", agent.node, NODE_MAINTENANCE)])
     return _EMPTY
 
 
@@ -679,12 +685,12 @@ def is_last(catalog: CatalogReader, node: str, removed: int) -> bool:
     has no other services, no checks and no data besides its address.
     """
     entry = catalog.nodes.entries.get(node)
-    return (
-        entry is not None
-        and entry == NodeEntry(node, entry.address, revision=entry.revision)
-        and len(list(islice(catalog.nodes.each_on(node), removed + 1))) == removed
-        and not catalog.checks.of_node(node)
-    )
+    if entry is None:
+        return False
+
+    has_only_address = entry == NodeEntry(node, entry.address, revision=entry.revision)
+    services = list(islice(catalog.nodes.each_on(node), removed + 1))
+    return has_only_address and len(services) == removed and not catalog.checks.of_node(node)
 
 
 def alias_target(agent: Agent, form: CheckForm) -> str:

@@ -86,10 +86,10 @@ class ConsulApi(HttpApi[Route[Handler]]):
         regular handler.
         """
         path = request.path
-        if (
-            not path.startswith(_HEALTH_PREFIX)
-            or (is_passing := _PLAIN.get(request.query_string)) is None
-        ):
+        if not path.startswith(_HEALTH_PREFIX):
+            return None
+        is_passing = _PLAIN.get(request.query_string)
+        if is_passing is None:
             return None
 
         reads = self.reads

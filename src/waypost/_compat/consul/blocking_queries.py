@@ -134,7 +134,9 @@ class Waits:
 
         if since > 0 and not (request.is_repeated or self._is_over(topic, since)):
             await self._wait(topic, since, wait_s, request)
-        return max(topic.index(), since if is_known_revision else 1, 1)
+
+        lowest = since if is_known_revision else 1
+        return max(topic.index(), lowest, 1)
 
     def _is_over(self, topic: Topic, since: Revision) -> bool:
         has_reached = self._reads.revision >= since or _is_timed(topic, since)
@@ -143,7 +145,8 @@ class Waits:
     async def _wait(self, topic: Topic, since: Revision, wait_s: float, request: Request) -> None:
         loop = asyncio.get_running_loop()
         account = current_account()
-        if len(self._wakes) >= WAITING_MAX or (account and not self._shares.room(account)):
+        is_crowded = len(self._wakes) >= WAITING_MAX
+        if is_crowded or (account and not self._shares.room(account)):
             account = ""
             wait_s = min(wait_s, CROWDED_WAIT_S)
         else:
@@ -442,8 +445,10 @@ class EventsTopic:
     def index(self) -> Revision:
         """Return the revision of the last matching event, or of the last event if none matches."""
         events = self._reads.catalog.events.latest
-        latest = events[-1].revision if events else 0
-        return next((event.revision for event in reversed(events) if self.matches(event)), latest)
+        for event in reversed(events):
+            if self.matches(event):
+                return event.revision
+        return events[-1].revision if events else 0
 
     def has_changed(self, since: Revision) -> bool:
         """Return True if a matching event may have been fired after ``since``.

@@ -125,14 +125,17 @@ def _folder_of(form: Any) -> _Fold:
     The function lowercases field names, removes their underscores, and drops null values.
     """
     if get_origin(form) is list:
-        return partial(_folded_list, _folder_of(get_args(form)[0]))
+        (item_type,) = get_args(form)
+        return partial(_folded_list, _folder_of(item_type))
     if get_origin(form) is dict:
-        return partial(_folded_dict, _folder_of(get_args(form)[1]))
+        _, value_type = get_args(form)
+        return partial(_folded_dict, _folder_of(value_type))
 
-    struct: Any = next((member for member in (form, *get_args(form)) if _is_struct(member)), None)
-    if struct is None:
-        return _identity
-    return _StructFolder(struct).fold
+    # The form may be a struct, or a union such as ``CheckForm | None``.
+    for member in (form, *get_args(form)):
+        if _is_struct(member):
+            return _StructFolder(member).fold
+    return _identity
 
 
 def _folder_of_field(field: structs.FieldInfo) -> _Fold:
@@ -300,47 +303,7 @@ def read_check(
     rejected.
     """
     try:
-        reap_ms = min(_ms(form.deregistercriticalserviceafter), DEREGISTER_AFTER_MS_MAX)
-        interval_ms, ttl_ms = _ms(form.interval), _ms(form.ttl)
-        if interval_ms > 0 and ttl_ms > 0:
-            raise ConsulError(400, "Invalid check: Interval and TTL cannot both be specified")
-        kind, target = _kind_and_target(form, alias, is_ttl=ttl_ms > 0)
-
-        if kind in _PROBED_KINDS and interval_ms <= 0:
-            raise ConsulError(
-                400, "Invalid check: Interval must be > 0 for Script, HTTP, TCP and GRPC checks"
-            )
-
-        check = Check(
-            id=check_id,
-            name=name,
-            kind=kind,
-            target=target,
-            interval_ms=_bounded(
-                interval_ms or INTERVAL_MS_DEFAULT, INTERVAL_MS_MIN, INTERVAL_MS_MAX
-            ),
-            timeout_ms=_timeout_ms(_ms(form.timeout), kind, interval_ms),
-            ttl_ms=_bounded(ttl_ms, CHECK_TTL_MS_MIN, CHECK_TTL_MS_MAX),
-            method=form.method.upper() or "GET",
-            headers={
-                key: ", ".join(values)
-                for key, values in form.header.items()
-                # Drop framing headers such as Content-Length. Consul's agent does not use the
-                # client's values for them either.
-                if key.lower() not in FRAMING
-            },
-            body=form.body,
-            tls_skip_verify=form.tlsskipverify,
-            up_after=_threshold(form.successbeforepassing),
-            down_after=_threshold(form.failuresbeforecritical),
-            deregister_after_ms=max(reap_ms, REAP_MS_MIN) if reap_ms > 0 else 0,
-            notes=form.notes,
-            tls=form.grpcusetls or form.tcpusetls,
-            args=tuple(form.scriptargs) if kind == "script" else (),
-            runs_on=scripts_on if kind == "script" else "",
-            follow_redirects=not form.disableredirects,
-            tls_server_name=form.tlsservername,
-        )
+        check = _check_of(form, check_id, name, alias, scripts_on)
     except ValueError as error:
         raise ConsulError(400, f"Invalid check: {error}") from None
 
@@ -352,11 +315,56 @@ def read_check(
 
         # As in Consul, a bad target does not fail the registration. The check becomes critical and
         # shows the error as its output.
-        form.status, form.output, form.type = "critical", error.message, kind
+        form.status = "critical"
+        form.output = error.message
+        form.type = check.kind
         form.definition = definition_of(check)
         failing = reported_check(form, check_id)
         return structs.replace(failing, deregister_after_ms=check.deregister_after_ms)
     return check
+
+
+def _check_of(form: CheckForm, check_id: str, name: str, alias: str, scripts_on: NodeName) -> Check:
+    """Convert a definition without validating the result. Raise ``ValueError`` for a duration."""
+    reap_ms = min(_ms(form.deregistercriticalserviceafter), DEREGISTER_AFTER_MS_MAX)
+    interval_ms = _ms(form.interval)
+    ttl_ms = _ms(form.ttl)
+    if interval_ms > 0 and ttl_ms > 0:
+        raise ConsulError(400, "Invalid check: Interval and TTL cannot both be specified")
+
+    kind, target = _kind_and_target(form, alias, is_ttl=ttl_ms > 0)
+    if kind in _PROBED_KINDS and interval_ms <= 0:
+        raise ConsulError(
+            400, "Invalid check: Interval must be > 0 for Script, HTTP, TCP and GRPC checks"
+        )
+
+    # Drop framing headers such as Content-Length. Consul's agent does not use the client's values
+    # for them either.
+    headers = {
+        key: ", ".join(values) for key, values in form.header.items() if key.lower() not in FRAMING
+    }
+    return Check(
+        id=check_id,
+        name=name,
+        kind=kind,
+        target=target,
+        interval_ms=_bounded(interval_ms or INTERVAL_MS_DEFAULT, INTERVAL_MS_MIN, INTERVAL_MS_MAX),
+        timeout_ms=_timeout_ms(_ms(form.timeout), kind, interval_ms),
+        ttl_ms=_bounded(ttl_ms, CHECK_TTL_MS_MIN, CHECK_TTL_MS_MAX),
+        method=form.method.upper() or "GET",
+        headers=headers,
+        body=form.body,
+        tls_skip_verify=form.tlsskipverify,
+        up_after=_threshold(form.successbeforepassing),
+        down_after=_threshold(form.failuresbeforecritical),
+        deregister_after_ms=max(reap_ms, REAP_MS_MIN) if reap_ms > 0 else 0,
+        notes=form.notes,
+        tls=form.grpcusetls or form.tcpusetls,
+        args=tuple(form.scriptargs) if kind == "script" else (),
+        runs_on=scripts_on if kind == "script" else "",
+        follow_redirects=not form.disableredirects,
+        tls_server_name=form.tlsservername,
+    )
 
 
 def reported_check(form: CheckForm, check_id: str) -> Check:
@@ -676,7 +684,7 @@ class WantedService(msgspec.Struct, frozen=True):
             weight=None if weights is None else float(weights.passing),
             zone=locality.zone,
             tags=tuple(form.tags),
-            meta=with_extras(form.meta and without_extras(form.meta), extras),
+            meta=with_extras(without_extras(form.meta), extras),
             ports=ports,
             node=node,
         )
@@ -703,11 +711,16 @@ def wanted_in_catalog(form: ServiceForm, namespace: str) -> WantedService:
 
 def _with_own_weights(form: ServiceForm) -> ServiceForm:
     """Restore the instance's own weights if the client has copied the form from a lookup."""
-    if form.weights is None or len(own := own_weights(form.weights.passing, form.meta)) != 2:
+    if form.weights is None:
         return form
+    own = own_weights(form.weights.passing, form.meta)
+    if len(own) != 2:
+        return form
+
+    own_passing, own_warning = own
     # The field cannot hold a fraction, which ``with_facts`` restores from the listed weight.
-    passing = max(form.weights.passing, 1) if own[0] % 1 else int(own[0])
-    return msgspec.structs.replace(form, weights=WeightsForm(passing, int(own[1])))
+    passing = int(own_passing) if own_passing.is_integer() else max(form.weights.passing, 1)
+    return msgspec.structs.replace(form, weights=WeightsForm(passing, int(own_warning)))
 
 
 def _are_weights(form: ServiceForm) -> bool:
@@ -739,7 +752,8 @@ def wanted(form: ServiceForm, namespace: str = "") -> WantedService:
         _check_ports(form)
 
     try:
-        service = validate_service(name := full_name(name, namespace))
+        name = full_name(name, namespace)
+        service = validate_service(name)
     except Invalid as error:
         raise ConsulError(400, f"Invalid service: {error.message}") from None
     return WantedService(name, service, form.service_id, form)
@@ -763,9 +777,10 @@ def _has_value(value: object) -> bool:
 
 
 def _check_ports(form: ServiceForm) -> None:
-    names = {port.name for port in form.ports if port.name.strip() and port.port > 0}
-    defaults = sum(port.default for port in form.ports)
-    if len(names) < len(form.ports) or defaults > 1 or not (defaults or form.port):
+    valid_names = {port.name for port in form.ports if port.name.strip() and port.port > 0}
+    defaults = [port for port in form.ports if port.default]
+    has_main_port = bool(defaults or form.port)
+    if len(valid_names) < len(form.ports) or len(defaults) > 1 or not has_main_port:
         raise ConsulError(
             400,
             "Invalid service: Each entry in Ports needs a unique Name and a Port, and one entry "
@@ -779,8 +794,9 @@ def inline_checks(service_id: str, service: ServiceForm) -> list[tuple[str, Chec
         return []
 
     forms = [form for form in (service.check, *service.checks) if form and not form.is_empty]
-    suffixes = [f":{n}" if len(forms) > 1 else "" for n in range(1, len(forms) + 1)]
-    return [
-        (form.checkid or form.id or f"service:{service_id}{suffix}", form)
-        for form, suffix in zip(forms, suffixes, strict=True)
-    ]
+    checks: list[tuple[str, CheckForm]] = []
+    for number, form in enumerate(forms, start=1):
+        suffix = f":{number}" if len(forms) > 1 else ""
+        check_id = form.checkid or form.id or f"service:{service_id}{suffix}"
+        checks.append((check_id, form))
+    return checks

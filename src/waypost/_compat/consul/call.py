@@ -182,9 +182,8 @@ class Call(msgspec.Struct):
         account = identity_name(PRINCIPAL.get())
         consumers.note_lookup(name, account)
         # A blocking query is a watch, which may last for minutes.
-        consumers.add(
-            name, consumer := Consumer(account, lambda: account or "consul", lambda: None)
-        )
+        consumer = Consumer(account, lambda: account or "consul", lambda: None)
+        consumers.add(name, consumer)
         try:
             return await self._read_service(name)
         finally:
@@ -202,9 +201,8 @@ class Call(msgspec.Struct):
             await across.catch_up(name)
         index = await self.read(topic)
 
-        self._age_ms = across.age_ms_of(
-            name, query.max_stale_ms if query.consistency == "stale" else -1
-        )
+        max_stale_ms = query.max_stale_ms if query.consistency == "stale" else -1
+        self._age_ms = across.age_ms_of(name, max_stale_ms)
         location = across.locate(name)
         if query.is_set("passing") or not location.instances:
             across.require_sites(name)
@@ -269,7 +267,8 @@ class Call(msgspec.Struct):
         done = await self.registry.submit(commands, validated)
         for outcome in done.outcomes:
             if type(outcome) is not int:
-                with contextlib.suppress(*(_GONE if may_be_gone else ())):
+                ignored = _GONE if may_be_gone else ()
+                with contextlib.suppress(*ignored):
                     unwrap(outcome)
 
         if done.revision > self.reads.revision:
@@ -358,7 +357,7 @@ class Call(msgspec.Struct):
             return Version(0, [(site.datacenter, site.service_version(name)) for site in sites])
 
         # Filtered queries have their own queues, so that they cannot delay the usual query.
-        queue = name, query.is_narrowed and self.state.audience
+        queue = name, self.state.audience if query.is_narrowed else None
         parts = await self._shared((endpoint, selection, *seen), version, build, queue)
         return response_of(parts, JSON, self.headers(index))
 

@@ -82,11 +82,11 @@ async def services(call: Call) -> Response:
 
 async def _all_services(call: Call) -> list[bytes]:
     rows = cast("dict[str, tuple[str, tuple[str, ...]]]", call.state.tags.rows.copy())
-    listed = {
-        _respelled(call, name, rows[name][0]): rows[name][1]
-        async for name in cooperatively(rows)
-        if call.lists(name)
-    }
+    listed: dict[str, tuple[str, ...]] = {}
+    async for name in cooperatively(rows):
+        if call.lists(name):
+            shown, tags = rows[name]
+            listed[_respelled(call, name, shown)] = tags
     listed[OWN_SERVICE] = ()
     return await encode_sorted(listed)
 
@@ -102,9 +102,16 @@ async def _matching_services(call: Call, test: Test) -> list[bytes]:
         if name != OWN_SERVICE and not call.lists(name):
             continue
         entries = cooperatively(await view.entries(name, CatalogView.catalog_entry))
-        if tags := {tuple(entry["ServiceTags"]) async for entry in entries if test(entry)}:
-            shown = rows[name][0] if name in rows and catalog.shows(name) else dotted_name(name)
-            listed[_respelled(call, name, shown)] = sorted(set[str]().union(*tags))
+        tag_lists = {tuple(entry["ServiceTags"]) async for entry in entries if test(entry)}
+        if not tag_lists:
+            continue
+
+        if name in rows and catalog.shows(name):
+            shown, _ = rows[name]
+        else:
+            shown = dotted_name(name)
+        tags = set(chain.from_iterable(tag_lists))
+        listed[_respelled(call, name, shown)] = sorted(tags)
 
     return await encode_sorted(listed)
 
@@ -132,10 +139,12 @@ async def nodes(call: Call) -> Response:
     async def build() -> list[bytes]:
         view = call.view().nodes
         meta = wanted_meta(call.query)
-        return await encode_array(
-            each if has_pairs(each["Meta"], meta) and test(each) else None
-            for each in starmap(view.shown, await view.all())
-        )
+
+        def if_wanted(node: dict[str, Any]) -> dict[str, Any] | None:
+            return node if has_pairs(node["Meta"], meta) and test(node) else None
+
+        shown = starmap(view.shown, await view.all())
+        return await encode_array(map(if_wanted, shown))
 
     return await call.reply_shared(index, build, call.state.nodes)
 
@@ -257,8 +266,12 @@ async def _register(call: Call, form: RegisterForm) -> None:
         if form.service is None or is_allowed(PutNode(entry)):
             commands.append(PutNode(entry))
 
+    # The instance that each service id of the request refers to.
     placed = dict[str, tuple[str, str]]()
-    later = [] if form.service is None else _service_commands(call, form, form.service, placed)
+    later: list[Command] = []
+    if form.service is not None:
+        later = _service_commands(call, form, form.service, placed)
+
     for check in filter(None, (form.check, *form.checks)):
         if check.is_empty:
             continue
@@ -292,12 +305,14 @@ async def deregister(call: Call) -> BufferedResponse:
     else:
         records = await call.state.on_node(form.node, form.serviceid)
         own = [record for record in records if may_change(catalog, record)]
-        commands = [
-            Deregister(record.instance.service, record.instance.id) for record in own or records
-        ]
+        removed = own or records
+        commands = [Deregister(record.instance.service, record.instance.id) for record in removed]
+
         is_known = form.node in catalog.nodes.entries or catalog.checks.of_node(form.node)
-        if not form.serviceid and is_known and (not own or is_allowed(DropNode(form.node))):
-            commands.append(DropNode(form.node))
+        if not form.serviceid and is_known:
+            is_only_partly_allowed = bool(own) and not is_allowed(DropNode(form.node))
+            if not is_only_partly_allowed:
+                commands.append(DropNode(form.node))
 
     await call.write(commands, may_be_gone=True)
     return call.plain(True)

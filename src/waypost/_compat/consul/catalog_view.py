@@ -263,7 +263,8 @@ class CatalogView:
         has_suspect = False
         async for row in cooperatively(rows):
             record = unpack(row)
-            has_suspect |= record.suspect
+            if record.suspect:
+                has_suspect = True
             places.append((node_of(record.instance), service_id_of(record.instance), row))
 
         if has_suspect:
@@ -312,7 +313,12 @@ class CatalogView:
         An instance without checks produces an empty dict, so that the caller can pause.
         """
         records = await self.records(service)
-        return (shown for record in records for shown in self.own_checks(record) or [{}])
+
+        def rendered() -> Iterable[dict[str, Any]]:
+            for record in records:
+                yield from self.own_checks(record) or [{}]
+
+        return rendered()
 
     def service(
         self, record: Record, weight: float | None = None, *, is_lookup: bool = False
@@ -320,7 +326,9 @@ class CatalogView:
         """Render an instance for the catalog endpoints, with an equivalent weight if it has one."""
         shown = self._service(record, is_lookup=is_lookup)
         if weight is not None:
-            meta, (passing, warning) = shown["Meta"], shown["Weights"].values()
+            meta = shown["Meta"]
+            passing = shown["Weights"]["Passing"]
+            warning = shown["Weights"]["Warning"]
             own = record.instance.weight or passing
             shown["Meta"] = meta | equivalent_weight(meta, int(weight), own, warning)
             shown["Weights"] = dict.fromkeys(shown["Weights"], int(weight))
@@ -349,11 +357,7 @@ class CatalogView:
         if extras.kind:
             shown["Kind"] = extras.kind
         if instance.ports:
-            default = next((name for name, number in instance.ports.items() if number == port), "")
-            shown["Ports"] = [
-                {"Name": name, "Port": number, "Default": name == default}
-                for name, number in instance.ports.items()
-            ]
+            shown["Ports"] = _named_ports(instance.ports, port)
 
         is_own = _is_from_consul(record)
         zone_in_meta = instance.meta.get("zone") if is_own else ""
@@ -369,7 +373,8 @@ class CatalogView:
         if is_lookup or not is_own:
             meta, tags, urls = to_consul(instance, tagged, is_own=is_own)
             if meta:
-                shown["Meta"], shown["Tags"] = shown["Meta"] | meta, instance.tags + tags
+                shown["Meta"] = shown["Meta"] | meta
+                shown["Tags"] = instance.tags + tags
             for name, (url, number) in urls.items():
                 tagged[name] = {"Address": url, "Port": number}
 
@@ -478,21 +483,21 @@ class CatalogView:
 
         service_id = service_id_of(instance)
         is_drained = record.health == "draining" and status != "passing"
-        if is_drained and any(
-            state.check.id.startswith(MAINTENANCE) for state in self.stored(record)
-        ):
-            return None
+        if is_drained:
+            states = self.stored(record)
+            if any(state.check.id.startswith(MAINTENANCE) for state in states):
+                return None  # The stored check already shows the maintenance.
+            check_id = f"{MAINTENANCE}{service_id}"
+            name = "Service Maintenance Mode"
+            notes = why.removeprefix(f"{WHY_OPERATOR}: ") if is_maintenance(record.cause) else why
+        else:
+            check_id = f"waypost:{service_id}"
+            name = "Waypost health"
+            notes = ""
 
-        notes = why.removeprefix(f"{WHY_OPERATOR}: ") if is_maintenance(record.cause) else why
+        output = why or declared
         return _synthetic_check(
-            node_of(instance),
-            f"{MAINTENANCE if is_drained else 'waypost:'}{service_id}",
-            "Service Maintenance Mode" if is_drained else "Waypost health",
-            status,
-            notes if is_drained else "",
-            why or declared,
-            record,
-            self.namespace,
+            node_of(instance), check_id, name, status, notes, output, record, self.namespace
         )
 
 
@@ -569,6 +574,14 @@ def _synthetic_check(
 def _created_at(record: Record) -> Revision:
     """Return the best available estimate of the revision at which an instance was registered."""
     return min(record.instance.incarnation, record.revision)
+
+
+def _named_ports(ports: Mapping[str, int], main_port: int) -> list[dict[str, Any]]:
+    """Render a service's ``Ports``. The default is the first one that equals the main port."""
+    default = next((name for name, port in ports.items() if port == main_port), "")
+    return [
+        {"Name": name, "Port": port, "Default": name == default} for name, port in ports.items()
+    ]
 
 
 def flat(node: dict[str, Any], service: dict[str, Any]) -> dict[str, Any]:

@@ -195,7 +195,9 @@ class _Parser:
         tests = [self._both(depth)]
         while self._take_word("or"):
             tests.append(self._both(depth))
-        return tests[0] if len(tests) == 1 else lambda datum: any(test(datum) for test in tests)
+        if len(tests) == 1:
+            return tests[0]
+        return lambda datum: any(test(datum) for test in tests)
 
     def expect_end(self) -> None:
         """Raise an error if any tokens remain."""
@@ -209,7 +211,9 @@ class _Parser:
         tests = [self._one(depth)]
         while self._take_word("and"):
             tests.append(self._one(depth))
-        return tests[0] if len(tests) == 1 else lambda datum: all(test(datum) for test in tests)
+        if len(tests) == 1:
+            return tests[0]
+        return lambda datum: all(test(datum) for test in tests)
 
     def _one(self, depth: int) -> Test:
         if depth > DEPTH_MAX:
@@ -242,7 +246,8 @@ class _Parser:
         if is_negated:
             raise _filter_error("Expected 'in', 'contains' or 'matches' after 'not'.")
 
-        if (is_negated := self._take_mark("!=")) or self._take_mark("=="):
+        is_negated = self._take_mark("!=")
+        if is_negated or self._take_mark("=="):
             return _any_at(path, partial(_is, wanted=_value(self._next())), is_negated)
         if self._take_word("is"):
             is_negated = self._take_word("not")

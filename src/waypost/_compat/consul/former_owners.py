@@ -41,7 +41,8 @@ class FormerOwners:
 
     def owner_of(self, key: InstanceKey) -> str:
         """Return the present or former owner of an instance, or "" if neither is known."""
-        return self._node.catalog.owners.owner_of(key) or self._owners.get(key, ("", 0))[0]
+        former_owner, _ = self._owners.get(key, ("", 0))
+        return self._node.catalog.owners.owner_of(key) or former_owner
 
     def first_with_check(self, machine: NodeName, check_id: str) -> InstanceKey | None:
         """Return the first instance that had the id of a Nomad check, or None if it is unknown."""
@@ -51,25 +52,37 @@ class FormerOwners:
         catalog = self._node.catalog
         key = (command.service, command.id)
         record = catalog.find(command.service, command.id)
-        if record is None or (place := (record.instance.node, command.check.id)) in self._checks:
+        if record is None:
+            return
+        place = record.instance.node, command.check.id
+        if place in self._checks:
             return
 
         # After a restart of this node, several instances may have the id, and any may be a copy.
-        if list(islice(catalog.checks.owners(*place), 2)) == [key]:
+        is_only_owner = list(islice(catalog.checks.owners(*place), 2)) == [key]
+        if is_only_owner:
             self._checks[place] = key
 
         if len(self._checks) > CHECKS_MAX:
-            # Reviewing two ids for each new one keeps the table in proportion to the catalog.
-            for oldest in list(islice(self._checks, 2)):
-                first = self._checks.pop(oldest)
-                if any(state.check.id == oldest[1] for state in catalog.checks.own(first)):
-                    self._checks[oldest] = first
+            self._review_oldest_checks()
+
+    def _review_oldest_checks(self) -> None:
+        """Forget the two oldest ids, or move them to the end if their checks still exist.
+
+        Reviewing two ids for each new one keeps the table in proportion to the catalog.
+        """
+        for machine, check_id in list(islice(self._checks, 2)):
+            first = self._checks.pop((machine, check_id))
+            states = self._node.catalog.checks.own(first)
+            if any(state.check.id == check_id for state in states):
+                self._checks[machine, check_id] = first
 
     def _applied(self, _: Revision, applied: Applied) -> None:
-        for _actor, commands, _outcomes in applied.attributed if applied.rechecked else ():
-            for command in commands:
-                if isinstance(command, PutCheck) and _NOMAD_CHECK.fullmatch(command.check.id):
-                    self._note_check(command)
+        if applied.rechecked:
+            for _actor, commands, _outcomes in applied.attributed:
+                for command in commands:
+                    if isinstance(command, PutCheck) and _NOMAD_CHECK.fullmatch(command.check.id):
+                        self._note_check(command)
 
         for key, owner in applied.removed_by_nomad:
             self._owners.pop(key, None)

@@ -81,9 +81,8 @@ async def checks(call: Call) -> Response:
 
     async def build() -> list[bytes]:
         by_site = [await site.view(call.namespace).service_checks(name) for site in sites]
-        return await encode_array(
-            shown if shown and test(shown) else None for shown in chain(*by_site)
-        )
+        shown = chain.from_iterable(by_site)
+        return await encode_array(check if check and test(check) else None for check in shown)
 
     return await call.reply_entries(index, name, sites, "checks", build)
 
@@ -97,35 +96,56 @@ async def state(call: Call) -> Response:
     if wanted not in _STATES:  # An unknown status matches no check.
         return call.reply([], index)
 
-    def encoded(checks: Iterable[Datum]) -> list[_Encoded]:
-        return _encoded((shown for shown in checks if wanted in ("any", shown["Status"])), test)
-
-    async def build() -> list[bytes]:
-        view = call.view()
-        catalog = call.reads.catalog
-        of_nodes: list[_Encoded] = []
-        others: list[_Encoded] = []
-        if wanted in ("critical", "warning"):
-            async for name, states in cooperatively(list(catalog.checks.nodes.items())):
-                others += encoded([check(each, name) for each in states if each.status == wanted])
-            async for record in cooperatively(await call.state.by_failing.find(True)):
-                if call.lists(record.instance.service):
-                    others += encoded(view.own_checks(record))
-        else:
-            # Fabio reads the whole list, and drops every instance on a node that has failed.
-            is_whole = wanted == "any"
-            called = set[str]()
-            async for name in cooperatively(filter(call.lists, catalog.service_names())):
-                async for record in cooperatively(await view.records(name)):
-                    others += encoded(view.own_checks(record, without_node=is_whole))
-                    if is_whole and view.is_fallback(record):
-                        called.add(record.instance.node)
-            async for name, _ in cooperatively(await view.nodes.all()):
-                shown = view.node_checks(name, is_called=name in called)
-                of_nodes += encoded(_touched(each, catalog.rules_revision) for each in shown)
-        return await _array(of_nodes, others)
-
+    if wanted in ("critical", "warning"):
+        build = partial(_failing_checks, call, wanted, test)
+    else:
+        build = partial(_all_checks, call, wanted, test)
     return await call.reply_shared(index, build, call.state.checks)
+
+
+async def _failing_checks(call: Call, status: str, test: Test) -> list[bytes]:
+    """List the critical or warning checks, without visiting the healthy instances."""
+    view = call.view()
+    checks: list[_Encoded] = []
+
+    async for name, states in cooperatively(list(call.reads.catalog.checks.nodes.items())):
+        shown = [check(state, name) for state in states if state.status == status]
+        checks += _encoded(_with_status(shown, status), test)
+
+    async for record in cooperatively(await call.state.by_failing.find(True)):
+        if call.lists(record.instance.service):
+            checks += _encoded(_with_status(view.own_checks(record), status), test)
+
+    return await _array([], checks)
+
+
+async def _all_checks(call: Call, status: str, test: Test) -> list[bytes]:
+    """List the checks of all nodes and instances whose status is "passing", or "any"."""
+    view = call.view()
+    catalog = call.reads.catalog
+    # Fabio reads the whole list, and drops every instance on a node that has failed.
+    is_whole = status == "any"
+
+    of_instances: list[_Encoded] = []
+    called_nodes = set[str]()
+    async for name in cooperatively(filter(call.lists, catalog.service_names())):
+        async for record in cooperatively(await view.records(name)):
+            shown = view.own_checks(record, without_node=is_whole)
+            of_instances += _encoded(_with_status(shown, status), test)
+            if is_whole and view.is_fallback(record):
+                called_nodes.add(record.instance.node)
+
+    of_nodes: list[_Encoded] = []
+    async for name, _ in cooperatively(await view.nodes.all()):
+        shown = view.node_checks(name, is_called=name in called_nodes)
+        touched = [_touched(check, catalog.rules_revision) for check in shown]
+        of_nodes += _encoded(_with_status(touched, status), test)
+
+    return await _array(of_nodes, of_instances)
+
+
+def _with_status(checks: Iterable[Datum], status: str) -> Iterable[Datum]:
+    return (check for check in checks if status in ("any", check["Status"]))
 
 
 def _touched(check: Datum, rules_revision: int) -> Datum:
@@ -142,7 +162,13 @@ def _check_test(call: Call) -> Test:
     test = call.filter(CHECK_FIELDS)
     meta = wanted_meta(call.query)
     reads = call.reads
-    return lambda check: (not meta or has_meta(reads.catalog, check["Node"], meta)) and test(check)
+
+    def matches(check: Datum) -> bool:
+        if meta and not has_meta(reads.catalog, check["Node"], meta):
+            return False
+        return test(check)
+
+    return matches
 
 
 def _encoded(checks: Iterable[Datum], test: Test) -> list[_Encoded]:

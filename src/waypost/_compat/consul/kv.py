@@ -101,8 +101,8 @@ async def put(call: Call) -> BufferedResponse:
 
     holder = query.one("acquire")
     former = query.one("release")
-    acquire = holder and call.full_key(holder)
-    release = former and call.full_key(former)
+    acquire = call.full_key(holder) if holder else ""
+    release = call.full_key(former) if former else ""
     command = PutKey(key, value, flags, cas, acquire, release)
 
     try:
@@ -138,11 +138,11 @@ def _missing(call: Call, index: Revision) -> BufferedResponse:
 
 async def _pair(call: Call) -> list[bytes]:
     pair = call.reads.catalog.keys.find(_key_of(call))
-    return await encode_array([pair and pair_view(pair)])
+    return await encode_array([] if pair is None else [pair_view(pair)])
 
 
 async def _pairs(call: Call) -> list[bytes]:
-    return await encode_array(pair and pair_view(pair) for pair in _under(call))
+    return await encode_array(None if pair is None else pair_view(pair) for pair in _under(call))
 
 
 async def _names(call: Call) -> list[bytes]:
@@ -153,7 +153,8 @@ async def _names(call: Call) -> list[bytes]:
         if pair is not None:
             key = short_key(pair.key)
             end = key.find(separator, len(call.rest)) if separator else -1
-            names[key if end < 0 else key[: end + len(separator)]] = None
+            name = key if end < 0 else key[: end + len(separator)]
+            names[name] = None
     return await encode_array(names)
 
 

@@ -81,10 +81,13 @@ class Lookup(msgspec.Struct, frozen=True):
         candidates = list[Candidate]()
         for site, view in zip(sites, views, strict=True):
             async for record, entry in cooperatively(await self._entries(site, view)):
-                if not (json := encoded(entry)) and not _lacks_only_health(entry, test):
+                json = encoded(entry)
+                if not json and not _lacks_only_health(entry, test):
                     continue
+
                 weighted = record
-                if (weight := weights.get((record.site, record.instance.id))) is not None:
+                weight = weights.get((record.site, record.instance.id))
+                if weight is not None:
                     weighted = replace(record, instance=replace(record.instance, weight=weight))
                 candidates.append(candidate_of(weighted))
                 selected.append(_Selected(view, pack(record), json, record.suspect, weight))
@@ -93,14 +96,18 @@ class Lookup(msgspec.Struct, frozen=True):
         for view in views:
             view.offers[name] = offers
 
-        def listed(each: _Selected, offer: Offer) -> bytes:
+        def listed(instance: _Selected, offer: Offer) -> bytes:
+            """Return an instance's entry, which is rendered again only if its offer changes it."""
             if not offer.is_listed:
                 return b""
-            weight = (offer.scaled_weight or each.weight) if offer.weight is None else offer.weight
-            if weight is None and not each.is_suspect and not offer.must_state_weight:
-                return each.json
 
-            entry = self.render(each.view, unpack(each.row), weight)
+            weight = offer.weight
+            if weight is None:
+                weight = offer.scaled_weight or instance.weight
+            if weight is None and not instance.is_suspect and not offer.must_state_weight:
+                return instance.json
+
+            entry = self.render(instance.view, unpack(instance.row), weight)
             if offer.must_state_weight and (service := entry.get("Service")):
                 service["Meta"] = service["Meta"] | default_weight(service["Meta"])
             return encoded(entry)
@@ -136,4 +143,5 @@ def _lacks_only_health(entry: Datum, test: Test) -> bool:
     """
     if "Checks" not in entry or is_passing(entry):
         return False
-    return test({**entry, "Checks": [check | {"Status": "passing"} for check in entry["Checks"]]})
+    passing_checks = [check | {"Status": "passing"} for check in entry["Checks"]]
+    return test({**entry, "Checks": passing_checks})

@@ -64,10 +64,13 @@ def originality(features: Features, catalog: CatalogReader, record: Record) -> t
     """
     instance = record.instance
     stored = features.registry.node.catalog
-    rule = stored.identities.rules.get(rule_name_of(stored.owners.owner_of(key_of(record))))
+    owner = stored.owners.owner_of(key_of(record))
+    rule = stored.identities.rules.get(rule_name_of(owner))
     is_from_nomad = rule is not None and _SERVICE_CLAIM in dict(rule.globs)
-    has_name = f"-{shown_name(instance)}-".lower() in service_id_of(instance).lower()
-    return not may_change(catalog, record), not is_from_nomad, not (has_name and is_of_job(record))
+
+    has_name_in_id = f"-{shown_name(instance)}-".lower() in service_id_of(instance).lower()
+    looks_original = has_name_in_id and is_of_job(record)
+    return not may_change(catalog, record), not is_from_nomad, not looks_original
 
 
 def original_check(call: Call, node: NodeName, check_id: str) -> CheckState | None:
@@ -75,13 +78,16 @@ def original_check(call: Call, node: NodeName, check_id: str) -> CheckState | No
     features = call.features
     catalog = call.reads.catalog
     first = call.state.former_owners.first_with_check(node, check_id)
-    found = [
-        (record, state)
-        for key in features.registry.node.catalog.checks.owners(node, check_id)
-        if catalog.shows(key[0]) and (record := catalog.find(*key))
-        for state in catalog.checks.own(key)
-        if state.check.id == check_id
-    ]
+
+    candidates: list[tuple[Record, CheckState]] = []
+    for service, instance_id in features.registry.node.catalog.checks.owners(node, check_id):
+        record = catalog.find(service, instance_id) if catalog.shows(service) else None
+        if record is None:
+            continue
+        states = catalog.checks.own((service, instance_id))
+        candidates += [(record, state) for state in states if state.check.id == check_id]
+    if not candidates:
+        return None
 
     def order(pair: tuple[Record, CheckState]) -> tuple[bool, ...]:
         # Nomad restarts a task whose check fails, so prefer a passing check if nothing else helps.
@@ -89,14 +95,20 @@ def original_check(call: Call, node: NodeName, check_id: str) -> CheckState | No
         is_later = (state.service, state.id) != first
         return *originality(features, catalog, record), is_later, state.status != "passing"
 
-    return min(found, key=order)[1] if found else None
+    _, original = min(candidates, key=order)
+    return original
 
 
 def job_check(call: Call, node: NodeName, check_id: str) -> CheckState | None:
     """Return the check with this id on a node if the ``nomad`` grant covers it, or None."""
-    state = original_check(call, node, check_id) if is_nomad_of(node) else None
-    record = state and call.reads.catalog.find(state.service, state.id)
-    return state if record and is_of_job(record) else None
+    if not is_nomad_of(node):
+        return None
+    state = original_check(call, node, check_id)
+    if state is None:
+        return None
+
+    record = call.reads.catalog.find(state.service, state.id)
+    return state if record is not None and is_of_job(record) else None
 
 
 def cleaning_up(
@@ -128,7 +140,9 @@ def restoring(call: Call, node: NodeName, instance: Instance) -> AbstractContext
 
     def role(own: Identity) -> Identity:
         job = call.registry.node.catalog.identities.by_name.get(name)
-        return own if job is None or not job.credentials or job.grants.admin else job
+        if job is None or not job.credentials or job.grants.admin:
+            return own
+        return job
 
     return _in_role(principal, node, role)
 
@@ -137,6 +151,8 @@ def _in_role(
     principal: Principal, node: NodeName, role: Callable[[Identity], Identity]
 ) -> AbstractContextManager[None]:
     """Return a context in which a principal has a role while its ``nomad`` grant covers a node."""
-    return using_principal(
-        principal.acting_as(lambda own: role(own) if covers(own.grants.nomad, node) else own)
-    )
+
+    def identity_of(own: Identity) -> Identity:
+        return role(own) if covers(own.grants.nomad, node) else own
+
+    return using_principal(principal.acting_as(identity_of))

@@ -85,7 +85,8 @@ class ConsulQuery:
     @property
     def selection(self) -> str:
         """The parameters that affect the body of a list, for use in a cache key."""
-        return repr(sorted(pair for pair in self._values.items() if pair[0] in _SELECTING))
+        selecting = [(name, values) for name, values in self._values.items() if name in _SELECTING]
+        return repr(sorted(selecting))
 
     def normalized(self, without: Collection[str]) -> bytes:
         """Return a query string that is the same for all spellings of a read's parameters."""

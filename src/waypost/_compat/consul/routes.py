@@ -83,10 +83,9 @@ ROUTES: Final[tuple[Route[Handler], ...]] = (
 )
 
 _PLAIN_PATHS: Final = frozenset(f"/v1/{route.path}" for route in ROUTES)
-_STARTS: Final = {each.removesuffix("/{rest}") for each in _PLAIN_PATHS if "{rest}" in each}
-_WITH_REST: Final = re.compile(
-    "({})/(.*)".format("|".join(sorted(_STARTS, key=len, reverse=True)).replace("/", "/+"))
-)
+_STARTS: Final = {path.removesuffix("/{rest}") for path in _PLAIN_PATHS if "{rest}" in path}
+_ANY_START: Final = "|".join(sorted(_STARTS, key=len, reverse=True)).replace("/", "/+")
+_WITH_REST: Final = re.compile(f"({_ANY_START})/(.*)")
 """Splits a path into the longest matching route, in which slashes may repeat, and the rest."""
 
 
@@ -104,9 +103,11 @@ def canonical_path(raw_path: str) -> str:
     if match is None or clean in _PLAIN_PATHS:
         return clean
 
-    start = _normalized(match[1])
-    rest = match[2]
-    return f"{start}/{rest if start.startswith('/v1/agent/') else rest.lstrip('/')}"
+    route, rest = match.groups()
+    route = _normalized(route)
+    if not route.startswith("/v1/agent/"):
+        rest = rest.lstrip("/")
+    return f"{route}/{rest}"
 
 
 def _normalized(path: str) -> str:

@@ -76,19 +76,24 @@ class SessionView(msgspec.Struct, rename="pascal", frozen=True):
 
 
 def session_view(lock_session: LockSession) -> SessionView:
-    checks = [ServiceCheckView(split_check(check)[1]) for check in lock_session.service_checks]
+    service_checks = [ServiceCheckView(_id_in(check)) for check in lock_session.service_checks]
     return SessionView(
-        short_key(lock_session.id),
-        lock_session.name,
-        lock_session.node,
-        lock_session.lock_delay_ms * 1_000_000,
-        lock_session.behavior,
-        format_duration(lock_session.ttl_ms * 1_000_000) if lock_session.ttl_ms else "",
-        [split_check(check)[1] for check in lock_session.node_checks],
-        checks or None,
-        lock_session.created,
-        lock_session.created,
+        id=short_key(lock_session.id),
+        name=lock_session.name,
+        node=lock_session.node,
+        lock_delay=lock_session.lock_delay_ms * 1_000_000,
+        behavior=lock_session.behavior,
+        ttl=format_duration(lock_session.ttl_ms * 1_000_000) if lock_session.ttl_ms else "",
+        node_checks=[_id_in(check) for check in lock_session.node_checks],
+        service_checks=service_checks or None,
+        create_index=lock_session.created,
+        modify_index=lock_session.created,
     )
+
+
+def _id_in(check: str) -> str:
+    _, check_id = split_check(check)
+    return check_id
 
 
 async def create(call: Call) -> BufferedResponse:
@@ -103,7 +108,8 @@ async def create(call: Call) -> BufferedResponse:
     behavior = "delete" if body.behavior == "delete" else "release"
 
     node_checks = body.nodechecks if body.checks is None else body.checks
-    node_checks = [ALIVE] if node_checks is None else node_checks
+    if node_checks is None:
+        node_checks = [ALIVE]
     service_checks = [check.id for check in body.servicechecks]
     if body.node and not call.state.has_node(body.node):
         raise ConsulError(500, "Missing node registration")

@@ -38,7 +38,10 @@ TimedIndexes = OrderedDict[ServiceName, tuple[object, Revision, float]]
 def _expire(cached: TimedIndexes) -> None:
     """Drop the unused indexes, and do so again later if any remain."""
     used_since_s = time.monotonic() - UNUSED_S
-    while cached and next(iter(cached.values()))[2] <= used_since_s:
+    while cached:
+        _, _, used_s = next(iter(cached.values()))
+        if used_s > used_since_s:
+            break
         cached.popitem(last=False)
     if cached:
         asyncio.get_running_loop().call_later(UNUSED_S, _expire, cached)
@@ -69,23 +72,29 @@ class SpillTopic:
         if not self._is_timed():
             return self._here.index()
 
-        location = self._reads.locate(self._name)
-        cached = self._timed_indexes
-        checks = self._reads.catalog.checks.revision_of(location.service)
-        state = (location.version, checks) if location.instances else None
-        before, index, _ = cached.get(self._name, (None, TIMED, 0.0))
-        if state != before:
-            checksum = checks + self._reads.checksum(self._name)
-            if checksum % _CHECKSUMS != index % _CHECKSUMS or before is None:
-                index = _next_with(checksum, max(index + 1, int(time.time()) * _CHECKSUMS))
-        if index > TIMED:
-            self._remember(state, index)
-
-        if self._since >= TIMED and (index - self._since) % _CHECKSUMS == 0:
-            # The checksums match, so the client is up to date. The client's index may still contain
-            # a different timestamp, assigned by another node, so return that index unchanged.
+        index = self._timed_index()
+        if self._since >= TIMED and _have_same_checksum(index, self._since):
+            # The client is up to date. Its index may still contain a different timestamp, assigned
+            # by another node, so return that index unchanged.
             return self._since
         return _next_with(index, max(index, self._since))
+
+    def _timed_index(self) -> Revision:
+        """Return this node's index for the service, and advance it if the checksum has changed."""
+        location = self._reads.locate(self._name)
+        checks_revision = self._reads.catalog.checks.revision_of(location.service)
+        state = (location.version, checks_revision) if location.instances else None
+
+        last_state, index, _ = self._timed_indexes.get(self._name, (None, TIMED, 0.0))
+        if state != last_state:
+            checksum = checks_revision + self._reads.checksum(self._name)
+            if last_state is None or not _have_same_checksum(checksum, index):
+                index_of_now = int(time.time()) * _CHECKSUMS
+                index = _next_with(checksum, max(index + 1, index_of_now))
+
+        if index > TIMED:
+            self._remember(state, index)
+        return index
 
     def _remember(self, state: object, index: Revision) -> None:
         cached = self._timed_indexes
@@ -109,6 +118,10 @@ class SpillTopic:
             stop()
 
         return end
+
+
+def _have_same_checksum(first: int, second: int) -> bool:
+    return first % _CHECKSUMS == second % _CHECKSUMS
 
 
 def _next_with(checksum: int, lowest: Revision) -> Revision:

@@ -68,9 +68,9 @@ class ConsulState:
 
         others = reads.site_names[1:]
         self._is_elsewhere = datacenter in others
+        sites = () if self._is_elsewhere else others
         self.sites: dict[str, ConsulState] = {
-            name: ConsulState(reads.at_site(name), address, name, former_owners)
-            for name in (() if self._is_elsewhere else others)
+            name: ConsulState(reads.at_site(name), address, name, former_owners) for name in sites
         }
         """The state of every other datacenter, by name."""
         self.timed_indexes = TimedIndexes()

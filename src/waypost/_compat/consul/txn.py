@@ -329,7 +329,9 @@ async def transact(call: Call) -> BufferedResponse:
     parts = [_part(step, places, call.namespace) for step in steps]
     operations = [part for part in parts if not isinstance(part, str)]
     if len(operations) < len(parts):
-        errors = [_Error(at, part) for at, part in enumerate(parts) if isinstance(part, str)]
+        errors = [
+            _Error(number, part) for number, part in enumerate(parts) if isinstance(part, str)
+        ]
         return _conflict(call, errors)
 
     is_reading = all(is_read(operation) for operation in operations)
@@ -360,11 +362,9 @@ def _part(step: _Step, places: NodeAddresses, namespace: str) -> Part | str:
     """
     if step is None:
         return "No operation was specified. Set one of KV, Node, Service or Check."
-    return (
-        _key_operation(step, namespace)
-        if isinstance(step, _Kv)
-        else _catalog_operation(step, places, namespace)
-    )
+    if isinstance(step, _Kv):
+        return _key_operation(step, namespace)
+    return _catalog_operation(step, places, namespace)
 
 
 def _results(call: Call, done: Transacted) -> list[dict[str, Any]]:
@@ -383,7 +383,7 @@ def _key_operation(step: _Kv, namespace: str) -> KeyOperation | str:
     """
     key = full_key(step.key, namespace)
     index = step.index
-    session = step.session and full_key(step.session, namespace)
+    session = full_key(step.session, namespace) if step.session else ""
 
     if not step.key and step.verb not in ("delete-tree", "get-tree"):
         return "Must provide key"
