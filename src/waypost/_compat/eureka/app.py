@@ -23,6 +23,7 @@ import msgspec
 
 from waypost._compat.eureka.bodies import (
     InstanceInfo,
+    Status,
     dirty_ms_of,
     health_of,
     instance_of,
@@ -232,14 +233,13 @@ class EurekaApi(HttpApi[Route[Handler]]):
                 return
 
         # The catalog applies maintenance itself. A copy in the registration would outlive it.
-        override = (
-            "UNKNOWN"
-            if existing is None or is_maintenance(existing.cause)
-            else override_of(existing)
-        )
-        health, why, cause = overridden(
-            info.status, info.overridden if override == "UNKNOWN" else override
-        )
+        override: Status = "UNKNOWN"
+        if existing is not None and not is_maintenance(existing.cause):
+            override = override_of(existing)
+        if override == "UNKNOWN":
+            override = info.overridden
+        health, why, cause = overridden(info.status, override)
+
         if existing is not None and existing.cause == "eureka_disabled" and health != "draining":
             # The instance started this drain by reporting OUT_OF_SERVICE. Unlike a drain started by
             # an operator, this drain ends when the instance registers with another status.
@@ -303,9 +303,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
         await self.reads.make_fresh(_LATEST)
         record = self.reads.catalog.find(*key)
         # Eureka's client libraries add their timestamp when they change their own status.
-        is_own = "lastDirtyTimestamp" in query or (
-            record is not None and record.instance.host == request.client.address
-        )
+        is_from_own_host = record is not None and record.instance.host == request.client.address
+        is_own = "lastDirtyTimestamp" in query or is_from_own_host
 
         disables = status in ("OUT_OF_SERVICE", "DOWN")
         if disables and overrides.is_from_operator(key, looks_like_provider=is_own):
@@ -408,7 +407,8 @@ def _posted_info(request: Request, body: bytes) -> InstanceInfo:
     if not body.strip():
         raise Invalid("The body is empty. Send an instance as JSON or XML.", field="body")
 
-    if "xml" in request.headers.get("content-type", "").lower() or body.lstrip()[:1] == b"<":
+    is_declared_xml = "xml" in request.headers.get("content-type", "").lower()
+    if is_declared_xml or body.lstrip().startswith(b"<"):
         root, fields = parse(body)
         if root != "instance":
             raise Invalid(f"The root element must be <instance>, not <{root[:80]}>.", field="body")

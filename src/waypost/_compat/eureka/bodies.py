@@ -237,11 +237,10 @@ def read_info(fields: Fields) -> InstanceInfo:
     """Parse an instance, or raise ``Invalid`` if a field is invalid or missing."""
     data_center = _data_center(fields)
     host_name = _text(fields, "hostName")
-    instance_id = (
-        _text(fields, "instanceId")
-        or (data_center.metadata.get("instance-id", "") if data_center.name == AMAZON else "")
-        or host_name
-    )
+    instance_id = _text(fields, "instanceId")
+    if not instance_id and data_center.name == AMAZON:
+        instance_id = data_center.metadata.get("instance-id", "")
+    instance_id = instance_id or host_name
 
     lease = _nested(fields, "leaseInfo")
     duration_s = _number(lease, "durationInSecs", DURATION_S)
@@ -437,7 +436,8 @@ def instance_of(info: InstanceInfo) -> Instance:
         meta=_meta_in(info),
         ports=ports,
     )
-    validate_instance(instance := with_facts(instance))
+    instance = with_facts(instance)
+    validate_instance(instance)
     return instance
 
 
@@ -446,7 +446,8 @@ def _ports_in(info: InstanceInfo) -> tuple[int, dict[str, int]]:
     secure = info.secure_port.number or NO_PORT
     if not info.secure_port.enabled:
         return port, {}
-    return port if info.port.enabled else secure, {SECURE: secure}
+    main_port = port if info.port.enabled else secure
+    return main_port, {SECURE: secure}
 
 
 def _meta_in(info: InstanceInfo) -> dict[str, str]:
@@ -525,6 +526,7 @@ def info_of_record(
     if instance.weight is not None:  # An operator may have changed this fact.
         meta = meta | missing_facts(instance, {"weight": facts_of(instance)["weight"]})
     port, secure_port = _ports_out(instance)
+    plain_meta = {key: value for key, value in meta.items() if not key.startswith(PREFIX)}
 
     return InstanceInfo(
         app=app_of(instance.service),
@@ -539,8 +541,7 @@ def info_of_record(
         data_center=_stored_data_center(meta),
         renewal_s=_stored_number(meta, _RENEWAL, RENEWAL_S),
         duration_s=_stored_number(meta, _DURATION, DURATION_S),
-        metadata={key: value for key, value in meta.items() if not key.startswith(PREFIX)}
-        | _within(meta, _META),
+        metadata=plain_meta | _within(meta, _META),
         texts={name: meta[PREFIX + name] for name in TEXTS if PREFIX + name in meta},
         is_coordinating=_COORDINATING in meta,
         dirty_ms=dirty_ms_of(record),
@@ -579,10 +580,12 @@ def _ports_out(instance: Instance) -> tuple[Port, Port]:
     secure = Port(_stored_number(meta, _SECURE_PORT, SECURE_PORT.number, _PORT_MAX), False)
     if SECURE in instance.ports:
         secure = Port(instance.ports[SECURE], True)
-    return (
-        Port(0, port.enabled) if "port" in missing else port,
-        Port(0, secure.enabled) if "securePort" in missing else secure,
-    )
+
+    if "port" in missing:
+        port = Port(0, port.enabled)
+    if "securePort" in missing:
+        secure = Port(0, secure.enabled)
+    return port, secure
 
 
 def _info_of_foreign_record(
@@ -596,7 +599,8 @@ def _info_of_foreign_record(
 
     has_tls = declares_tls(instance)
     scheme = "https" if has_tls else "http"
-    secure = instance.port if has_tls else instance.ports.get(SECURE) or instance.ports.get("https")
+    named_secure = instance.ports.get(SECURE) or instance.ports.get("https")
+    secure = instance.port if has_tls else named_secure
 
     metadata = {key: value for key, value in instance.meta.items() if not key.startswith(PREFIX)}
     metadata |= missing_facts(instance, facts_of(instance))

@@ -239,13 +239,15 @@ class CatalogView:
         The two views then share their indexes and caches, so the memory does not grow with the
         number of identities.
         """
+        self._by_id: list[InstanceIndex[str]]
+        self._by_address: list[InstanceIndex[str]]
         sites = [reads, *map(reads.at_site, reads.site_names[1:])]
-        self._by_id: list[InstanceIndex[str]] = (
-            whole._by_id if whole else [InstanceIndex(site, _id_of) for site in sites]
-        )
-        self._by_address: list[InstanceIndex[str]] = (
-            whole._by_address if whole else [InstanceIndex(site, addresses_of) for site in sites]
-        )
+        if whole:
+            self._by_id = whole._by_id
+            self._by_address = whole._by_address
+        else:
+            self._by_id = [InstanceIndex(site, _id_of) for site in sites]
+            self._by_address = [InstanceIndex(site, addresses_of) for site in sites]
 
         self._reads = reads.across_sites(regions)
         self._variants: dict[tuple[frozenset[str], str], CatalogView] = {(regions, namespace): self}
@@ -333,10 +335,11 @@ class CatalogView:
                 encoded = with_action(encoded, "MODIFIED" if action == "DELETED" else action, form)
             else:
                 assert last is not None, "An instance without a view must be in the history."
-                encoded = with_action(
-                    encode(self._info(unpack(last), is_resolvable=True), form), "DELETED", form
-                )
-            by_app.setdefault(app_of(short_name(service, self._namespace)), []).append(encoded)
+                info = self._info(unpack(last), is_resolvable=True)
+                encoded = with_action(encode(info, form), "DELETED", form)
+
+            app = app_of(short_name(service, self._namespace))
+            by_app.setdefault(app, []).append(encoded)
 
         parts = [
             await application(app, by_app.pop(app), form)
@@ -439,12 +442,27 @@ class CatalogView:
         if before is not None and before.revision >= revision:
             return before
 
+        view = await self._render(service, revision, before)
+
+        # Other tasks may have stored a newer view or removed the service meanwhile.
+        latest = shown.get(service)
+        is_gone = self._reads.catalog.service(service) is None
+        if not is_gone and (latest is None or latest.revision < revision):
+            shown[service] = view
+        return view
+
+    async def _render(
+        self, service: ServiceName, revision: Revision, before: ApplicationView | None
+    ) -> ApplicationView:
+        """Render a service, and reuse the unchanged instances of its previous view."""
+        catalog = self._reads.catalog
+        rule = catalog.routing(service)
+        weights: Mapping[tuple[str, InstanceId], int] = {}
+        if catalog.spans_sites:
+            weights = self._reads.locate(service).weights
+
         records = dict[InstanceId, Record]()
         candidates = list[Candidate]()
-        rule = catalog.routing(service)
-        weights: Mapping[tuple[str, InstanceId], int] = (
-            self._reads.locate(service).weights if catalog.spans_sites else {}
-        )
         async for record in cooperatively(catalog.records(service)):
             records[record.instance.id] = record
             candidates.append(candidate_of(record))
@@ -453,36 +471,37 @@ class CatalogView:
         view = ApplicationView(revision)
         if before is not None:
             view.whole_until_ms = min(before.whole_until_ms, catalog.now_ms + WINDOW_MS)
+
         async for key in cooperatively(await sorted_cooperatively(records)):
             record = records.pop(key)
             role = offers.of(record).role
             is_used = role == "serving"
             status = status_of(record, is_resolvable=is_used)
+
             # Among sites with different splits, a spare has a weight of 0.
-            is_weightless = record.instance.weight == 0 == weights.get((record.site, key))
-            is_weightless &= record.health in ("passing", "warning")
-            if is_spare := is_weightless or (role == "spare" and not record.suspect):
+            is_weightless = record.instance.weight == 0 and weights.get((record.site, key)) == 0
+            is_healthy = record.health in ("passing", "warning")
+            is_spare = (is_weightless and is_healthy) or (role == "spare" and not record.suspect)
+            if is_spare:
                 status = "UNKNOWN"
                 view.whole_until_ms = math.inf
+
             if before and before.records.get(key) == record and before.infos[key].status == status:
                 view.add(before.records[key], before.infos[key], before)
-            else:
-                info = self._info(record, is_resolvable=is_used)
-                if is_spare:
-                    meta = info.metadata | {SPARE_KEY: "true"}
-                    info = replace(info, status=status, metadata=meta)
-                view.add(record, info, None)
+                continue
 
-        latest = shown.get(service)
-        is_gone = self._reads.catalog.service(service) is None
-        if not is_gone and (latest is None or latest.revision < revision):
-            shown[service] = view
+            info = self._info(record, is_resolvable=is_used)
+            if is_spare:
+                info = replace(info, status=status, metadata=info.metadata | {SPARE_KEY: "true"})
+            view.add(record, info, None)
+
         return view
 
     def _info(self, record: Record, *, is_resolvable: bool) -> InstanceInfo:
         catalog = self._reads.catalog
         shown = record
-        if self._is_short(service := record.instance.service):
+        service = record.instance.service
+        if self._is_short(service):
             instance = replace(record.instance, service=short_name(service, self._namespace))
             instance = with_addresses(instance, short_address, self._namespace)
             shown = replace(record, instance=instance)
@@ -495,7 +514,10 @@ class CatalogView:
 
 
 async def _services(indexes: list[InstanceIndex[str]], key: str) -> list[ServiceName]:
-    return [record.instance.service for index in indexes for record in await index.find(key)]
+    services: list[ServiceName] = []
+    for index in indexes:
+        services += [record.instance.service for record in await index.find(key)]
+    return services
 
 
 def _id_of(record: Record) -> list[InstanceId]:
@@ -522,7 +544,8 @@ async def _latest(
 
     changed = {service for service, _ in last}
     async for service, shown in cooperatively(everything.items()):
-        if (is_whole := now_ms < shown.whole_until_ms) or service in changed:
+        is_whole = now_ms < shown.whole_until_ms
+        if is_whole or service in changed:
             async for instance_id, record in cooperatively(shown.records.items()):
                 if (is_whole or record.suspect) and (service, instance_id) not in last:
                     encoded.append((service, instance_id, "MODIFIED", None))
@@ -530,11 +553,9 @@ async def _latest(
 
 
 def _as_added(everything: dict[ServiceName, ApplicationView]) -> Iterator[_Change]:
-    return (
-        (service, instance_id, "ADDED", None)
-        for service, shown in everything.items()
-        for instance_id in shown.infos
-    )
+    for service, shown in everything.items():
+        for instance_id in shown.infos:
+            yield service, instance_id, "ADDED", None
 
 
 async def pack(body: list[bytes]) -> list[bytes]:

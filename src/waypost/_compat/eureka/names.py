@@ -83,7 +83,8 @@ def _is_plain(instance_id: str) -> bool:
 
 def _escaped(instance_id: str) -> str:
     raw = instance_id.encode("utf-8", "surrogatepass")
-    return _ESCAPED + _OUTSIDE.sub(lambda match: b"@%02X" % match[0][0], raw).decode()
+    escaped = _OUTSIDE.sub(lambda match: b"@%02X" % ord(match[0]), raw)
+    return _ESCAPED + escaped.decode()
 
 
 def _unescaped(own_id: InstanceId) -> str | None:
@@ -93,7 +94,7 @@ def _unescaped(own_id: InstanceId) -> str | None:
 
     raw = own_id.removeprefix(_ESCAPED).encode()
     try:
-        original = _ESCAPE.sub(lambda code: bytes((int(code[1], 16),)), raw).decode()
+        original = _ESCAPE.sub(lambda code: bytes.fromhex(code[1].decode()), raw).decode()
     except UnicodeDecodeError:
         return None
     return original if _escaped(original) == own_id and not _is_plain(original) else None

@@ -19,8 +19,11 @@ _KEYS: Final = (PREFIX + "vipAddress", PREFIX + "secureVipAddress")
 
 def addresses_of(record: Record) -> list[str]:
     """Return the stored addresses of an instance."""
-    texts = map(record.instance.meta.get, _KEYS)
-    return [address for text in texts if text for address in text.split(",")]
+    addresses: list[str] = []
+    for key in _KEYS:
+        if text := record.instance.meta.get(key):
+            addresses += text.split(",")
+    return addresses
 
 
 def full_address(address: str, namespace: str) -> str:
@@ -42,9 +45,9 @@ def with_addresses(
     if not namespace:
         return instance
 
-    converted = {
-        key: ",".join(convert(address, namespace) for address in instance.meta[key].split(","))
-        for key in _KEYS
-        if key in instance.meta
-    }
+    converted: dict[str, str] = {}
+    for key in _KEYS:
+        if key in instance.meta:
+            addresses = instance.meta[key].split(",")
+            converted[key] = ",".join(convert(address, namespace) for address in addresses)
     return replace(instance, meta=instance.meta | converted)

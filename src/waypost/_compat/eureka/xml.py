@@ -152,14 +152,19 @@ class _Reader:
 
     def end(self, name: str) -> None:
         done = self._open.pop()
-        value: object = {**done.attributes, **done.fields}
-        if not done.fields:
-            value = {**done.attributes, "$": done.text} if done.attributes else done.text
+        value: object
+        if done.fields:
+            value = {**done.attributes, **done.fields}
+        elif done.attributes:
+            value = {**done.attributes, "$": done.text}
+        else:
+            value = done.text
 
         if self._open:
             self._open[-1].fields[done.name] = value
         else:
-            self.root, self.found = name, done.fields
+            self.root = name
+            self.found = done.fields
 
 
 def parse(body: bytes) -> tuple[str, Fields]:
