@@ -249,7 +249,8 @@ class ConsulProxy:
         entry = entry_of(path, request)
         if entry is not None:
             entry.account = session.accounts.of(request)
-            if not (entry.is_removal and session.is_current_for(request)):
+            is_sendable_removal = entry.is_removal and session.is_current_for(request)
+            if not is_sendable_removal:
                 self._journal.require_room(entry)
 
         # A change to the machine must not overtake an earlier one with the same token.
@@ -262,7 +263,8 @@ class ConsulProxy:
                 try:
                     response = await session.send(request)
                 except Unavailable as error:
-                    if not (is_idempotent or isinstance(error, NotSent)):
+                    may_repeat = is_idempotent or isinstance(error, NotSent)
+                    if not may_repeat:
                         raise
                     failure = error.message
                 else:
@@ -270,7 +272,9 @@ class ConsulProxy:
                         await self._record(entry, is_applied=True)
                     elif entry is not None and self._has_overtaken(entry, response):
                         break
-                    if not (is_idempotent and is_outage(response)):
+
+                    must_repeat = is_idempotent and is_outage(response)
+                    if not must_repeat:
                         return response
                     failure = response.body.decode(errors="replace")
 
@@ -279,6 +283,7 @@ class ConsulProxy:
             await session.wait_for_change(forwarding.RETRY_S)
             await pause(Priority.INPUT)
 
+        # No node has accepted the write, so the journal repeats it later if it can.
         if "consul" in session.missing_apis or not session.is_in_sync:
             failure = session.problem
         if entry is None or not self._may_defer(entry):

@@ -652,17 +652,7 @@ class WantedService(msgspec.Struct, frozen=True):
         weights = form.weights
         locality = form.locality or _NO_LOCALITY
         is_derived = instance_id in (self.service_id, f"{self.service_id}@{node}")
-        ports = {named.name: named.port for named in form.ports} if form.ports else {}
-
-        tagged: dict[str, ServiceAddress] = {}
-        if form.taggedaddresses:
-            sent = {
-                name: (sent_address.address, sent_address.port)
-                for name, sent_address in form.taggedaddresses.items()
-            }
-            own, url_ports = from_addresses(sent, form.meta)
-            tagged = {name: ServiceAddress(*pair) for name, pair in own.items()}
-            ports = url_ports | ports
+        ports, tagged = _ports_and_addresses(form)
 
         extras = Extras(
             id="" if is_derived else self.service_id,
@@ -693,6 +683,18 @@ class WantedService(msgspec.Struct, frozen=True):
             return validate_instance(with_facts(instance))
         except Invalid as error:
             raise ConsulError(400, f"Invalid service: {error.message}") from None
+
+
+def _ports_and_addresses(form: ServiceForm) -> tuple[dict[str, int], dict[str, ServiceAddress]]:
+    """Return a service's named ports, including those of its URLs, and its tagged addresses."""
+    ports = {port.name: port.port for port in form.ports}
+    if not form.taggedaddresses:
+        return ports, {}
+
+    sent = {name: (tagged.address, tagged.port) for name, tagged in form.taggedaddresses.items()}
+    own, url_ports = from_addresses(sent, form.meta)
+    addresses = {name: ServiceAddress(address, port) for name, (address, port) in own.items()}
+    return url_ports | ports, addresses
 
 
 def wanted_in_catalog(form: ServiceForm, namespace: str) -> WantedService:

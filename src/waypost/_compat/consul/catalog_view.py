@@ -448,6 +448,7 @@ class CatalogView:
             check(state, node, record, self.namespace, is_called=is_called) for state in states
         ]
 
+        # A silent check already shows why the instance is suspect, so no synthetic check has to.
         if record.suspect or record.health == "critical":
             if any(state.is_silent for state in states):
                 is_doubted = False

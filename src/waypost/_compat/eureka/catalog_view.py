@@ -255,6 +255,7 @@ class CatalogView:
         self._regions = regions
         self._namespace = namespace.removeprefix("/")
         self._listed = namespace
+        """The namespace of the lists. The value "/" selects the services without a namespace."""
         self._whole = whole
         self._audience = object()
         """The part of a response's key that stands for this view's permissions and variant."""
