@@ -19,7 +19,7 @@ async def test_change_during_a_refresh_gets_a_higher_index(
     refreshing = asyncio.create_task(table.refresh())
     while not table.rows:
         await asyncio.sleep(0)
-    (passed,) = table.rows
+    passed = next(iter(table.rows))  # A busy scheduler may already have taken a second step.
     await server.register(passed, "i", tags=("new",))
     await asyncio.gather(*(server.register(n, "i", tags=("x",)) for n in names if n != passed))
     await refreshing
