@@ -72,6 +72,7 @@ class _Recreated(Generic[_Wrapped]):
         """The client and its object. They are one value, so that threads see a matching pair."""
 
     def _wrapped(self) -> _Wrapped:
+        """Return the object of the current process, creating it first after a fork."""
         registry = self._registry()
         owner, wrapped = self._live
         if owner is not registry:  # The process has forked.
@@ -237,6 +238,8 @@ class BlockingWatch(_Recreated[ChangeQueue]):
         return self
 
     def __next__(self) -> WatchEvent:
+        # Check the existing queue first, because ``_wrapped`` would reopen a closed watch in a
+        # forked child.
         _, queue = self._live
         if queue.is_closed:
             raise StopIteration

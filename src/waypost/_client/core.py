@@ -134,7 +134,7 @@ class ClientCore(ConsumerCore):
     @on_client_loop
     async def remove_machine(self, name: str) -> None:
         """Remove the machine of a dead agent, together with its services."""
-        report = agent_wire.AgentReport(name, "", is_leaving=True)
+        report = agent_wire.AgentReport(name, address="", is_leaving=True)
         await self.requests.send(wire.AGENT_REPORT, lambda: report)
 
     def note_crash(self, crash: str) -> None:

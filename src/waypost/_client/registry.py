@@ -162,6 +162,7 @@ class Registry:
         self._views = core.views
         self._session = core.session
         self._services: WeakValueDictionary[LiveService, Service] = WeakValueDictionary()
+        """The handle for each ``LiveService``, for as long as the application refers to it."""
 
     # Registering instances
 
@@ -233,16 +234,16 @@ class Registry:
         """
         validate_types(port=port, host=host, id=id, weight=weight, zone=zone, version=version)
         instance = Instance(
-            service,
-            id or "to-be-made-up",
-            host or HOST_TO_FIND,
-            port,
-            None if weight is None else float(weight),
-            zone,
-            version or os.environ.get(VERSION_VARIABLE, ""),
-            validate_tags(tags),
-            validate_own_meta(meta),
-            validate_ports(ports),
+            service=service,
+            id=id or "to-be-made-up",  # ``RegistrationRequest`` replaces the placeholder.
+            host=host or HOST_TO_FIND,
+            port=port,
+            weight=None if weight is None else float(weight),
+            zone=zone,
+            version=version or os.environ.get(VERSION_VARIABLE, ""),
+            tags=validate_tags(tags),
+            meta=validate_own_meta(meta),
+            ports=validate_ports(ports),
         )
 
         request = RegistrationRequest(
@@ -541,6 +542,7 @@ class Registry:
                 RolloutRequest(service, "start", version, plan, omitted)
             )
         except Invalid as error:
+            # Name the argument, such as "hold", instead of the plan's field "hold_ms".
             raise Invalid(error.message, field=error.field.removesuffix("_ms")) from None
 
     async def wait_for_rollout(self, rollout: RolloutStatus | ServiceName) -> RolloutStatus:
@@ -682,7 +684,8 @@ class Registry:
                 nothing to report. It runs in the calling task, up to 20 times per second, and must
                 not block.
         """
-        self._client_loop.soon(lambda: None)  # This raises if the client was inherited.
+        # Scheduling an empty callback raises an error if a forked child has inherited the client.
+        self._client_loop.soon(lambda: None)
         pause_s = REPORT_S
         while not self._core.is_closing:
             load = measure()
@@ -752,13 +755,22 @@ class Registry:
             stale_ms = round(max_stale * 1000)
         wants_fresh = consistency != "default" or stale_ms >= 0
 
-        def full_name() -> ServiceName:  # The first connection can change the result.
+        # These values are computed at each use, because the first connection can change the full
+        # name, and the cache can change during a wait.
+        def full_name() -> ServiceName:
             return self._namespace.full_name(service)
 
         def request() -> wire.Resolve:
             name = full_name()
             ages_ms = site_ages_ms(self._cached(name)) if self._core.site_names else None
-            return wire.Resolve(name, query, consistency, stale_ms, self._channel.seen, ages_ms)
+            return wire.Resolve(
+                name,
+                query,
+                consistency,
+                max_stale_ms=stale_ms,
+                min_revision=self._channel.seen,
+                site_ages_ms=ages_ms,
+            )
 
         def cached() -> ResolveResult | None:
             return None if wants_fresh else self._recall(full_name(), query)
@@ -773,7 +785,8 @@ class Registry:
             return await self._channel.connected(patient=cached() is None)
 
         if self._cache.has_static and not self._namespace.is_final:
-            # The default namespace decides which service an override stands for.
+            # Static instances are stored under full names. Connect first, because the connection
+            # can change the default namespace, and so decides whether this service has any.
             with suppress(Unavailable, TimeoutError):
                 async with asyncio.timeout(self._timeout_s):
                     await self._channel.connected(patient=False)
@@ -794,7 +807,9 @@ class Registry:
             return recalled
 
         name = full_name()
-        result = self._result(name, query, wire.decode_resolved(body), wants_fresh=wants_fresh)
+        result = self._accept_response(
+            name, query, wire.decode_resolved(body), wants_fresh=wants_fresh
+        )
         await self._cache.flush_once(name)
         return result
 
@@ -809,16 +824,19 @@ class Registry:
         if node is not None and node.is_stale:
             return recalled
 
+        # The node has a quorum and only lacks the data of some remote sites, so just the cached
+        # records that its error leaves valid may be used.
         records = tuple(error.still_valid(recalled.records))
         return msgspec.structs.replace(recalled, records=records) if records else None
 
     def _cached(self, service: ServiceName) -> CachedService | None:
+        """Return the last known state of a service, from its view or else from the cache."""
         if (live_view := self._views.find(service)) is not None:
             return live_view.cached()
         recalled = self._cache.recall(service)
         return None if recalled is None else recalled[0]
 
-    def _result(
+    def _accept_response(
         self, service: ServiceName, query: Query, resolved: wire.Resolved, *, wants_fresh: bool
     ) -> ResolveResult:
         """Cache and return a node's response, or return the cached result if that is newer."""
@@ -854,7 +872,8 @@ class Registry:
                 if cached is not None:
                     return cached
 
-        # A restored registry may only know instances whose providers it has not heard yet.
+        # After a restore, the registry may list only instances from the backup, whose providers
+        # have not reconnected yet. A view or a cache entry from before the restore is then better.
         if resolved.records and all(map(is_awaited, resolved.records)):
             is_watched = self._views.find(service) is not None
             if is_watched or outranks_backup(self._cached(service), cluster, resolved.records):
@@ -1020,13 +1039,14 @@ class Registry:
 
         known, source = recalled
         age = max(0.0, time.time() - known.as_of_ms / 1000)
-        # The rule may be on disk, and only chooses among versions.
+        # Getting the rule may require reading the disk. A rule only chooses among versions, so it
+        # is not needed if all instances have the same version.
         has_versions = len({record.instance.version for record in known.records}) > 1
         rule = None
         if has_versions:
             rule, _ = self._cache.routing_of(known)
         records = select(known.records, query, rule)
-        return ResolveResult(tuple(records), 0, age, source)
+        return ResolveResult(tuple(records), revision=0, age=age, source=source)
 
 
 def core_of(registry: Registry) -> ClientCore:

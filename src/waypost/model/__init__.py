@@ -380,7 +380,7 @@ def is_pickable(record: Record) -> bool:
 
 
 def is_resolvable(record: Record) -> bool:
-    """Return True if the instance is pickable, or may be used if no instance precedes it.
+    """Return True if the instance is pickable, or would be if it were not suspect.
 
     A suspect instance may only have lost its connection to the registry, so it is better than an
     empty result or another version.
@@ -493,6 +493,8 @@ def validate_instance(instance: Instance) -> Instance:
             field="service",
         )
 
+    # Valid values are the common case. The checks before the calls below save a function call for
+    # them, and the ``valid_*`` caches hold the values that have passed before.
     if _match_id(instance.id) is None:
         validate_instance_id(instance.id)
     if instance.host not in valid_hosts:
@@ -666,6 +668,7 @@ def _validate_ports(ports: Mapping[str, int]) -> None:
 
 
 def _remember(valid: set[str], value: str) -> None:
+    """Add a value to a validation cache, after clearing the cache if it is full."""
     if len(valid) >= _CACHED_NAMES:
         valid.clear()
     valid.add(value)

@@ -97,11 +97,13 @@ class CertificateSource:
         self._service = service
         self.current = self._read()
         self._warning = ""
+        """The latest logged warning, which is not repeated until a request has succeeded."""
         self.error: WaypostError | None = None
         self.is_settled = asyncio.Event()
         self._wake = asyncio.Event()
         self.on_change: list[Callable[[], None]] = []
         self._requested_at = -inf
+        """The Unix time of the latest request. Minus infinity makes the next request due."""
         if self.current is not None:
             self.is_settled.set()
         self._task = start_task("certificate", self._run)
@@ -156,6 +158,7 @@ class CertificateSource:
         return is_same and 0 <= self.current.age_s < RENEW_S
 
     def _note_failure(self, error: WaypostError) -> None:
+        """Store an error, drop an expired certificate, and warn if the renewal is overdue."""
         self.error = error
 
         age_s = inf if self.current is None else self.current.age_s

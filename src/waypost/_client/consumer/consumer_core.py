@@ -56,6 +56,7 @@ class ConsumerCore:
         self.options = options
         self.timeout_s = options.timeout_s
         self._certificates: dict[ServiceName, CertificateSource] = {}
+        """The sources by the name that they serve. The key "" holds the source for calls."""
         self._services: dict[tuple[object, ...], LiveService] = {}
 
         name = ",".join(sorted(map(str, options.addresses)))
@@ -66,7 +67,10 @@ class ConsumerCore:
         if options.static is not None:
             self.namespace.is_final = True
         self._static = options.static or ()
+        """The instances of a "static:" address, which has no registry."""
         self._overrides = options.overrides
+        """The configured instances that replace the registry's, before their names are qualified.
+        """
         self._load_static()
 
         self.channel = Channel(options)
@@ -226,6 +230,10 @@ class ConsumerCore:
 
     @on_client_loop
     async def _closed(self, leave: Callable[[], Awaitable[None]]) -> None:
+        """Start closing unless that has begun, and wait until the client is closed.
+
+        ``leave`` sends the last messages while the connection is still open.
+        """
         # Finish closing even if the calling task is canceled.
         await asyncio.shield(self._start_closing(leave))
 
@@ -270,12 +278,14 @@ class ConsumerCore:
         self.views.connected(connection)
 
     def _learn_namespace(self, connection: NodeConnection) -> None:
+        """Update the default namespace, and correct the names that used an assumed one."""
         was_final = self.namespace.is_final
         assumed = self.namespace.name
         self.namespace.connected(connection.registry, connection.welcome)
         if not was_final:
             self._qualify_again()
             if self.traffic is not None and assumed != self.namespace.name:
+                # The counts so far are stored under full names that have turned out to be wrong.
                 self.traffic.discard()
 
     def _qualify_again(self) -> None:

@@ -10,6 +10,11 @@ current instead, the registry has lost writes, and the view starts again from a 
 
 A subscriber that falls too far behind receives the difference to the latest state instead of every
 change, so its backlog stays bounded.
+
+A subscriber is either the instance pool of a ``LiveService`` or the ``ChangeQueue`` of a ``Watch``.
+A queue receives each change at once. A pool is filled again from the whole view, which is called a
+*refresh*. A refresh is scheduled, so that one refresh covers many changes, and to *settle* a view
+is to run its scheduled refresh.
 """
 
 import asyncio
@@ -114,6 +119,17 @@ class LiveView:
     """A local copy of one service's instances, together with the subscribers to that copy.
 
     If the service name is empty, the view covers all services.
+
+    ``view.source`` says where the data comes from. It is None until the view is loaded, "follower"
+    while a watch delivers the data, and "cache" or "disk" otherwise.
+
+    ``begin`` starts the watch, which is active while ``watch_id`` is not 0. ``begin`` is called
+    again after every reconnect, status of the node and retry delay. It starts no watch while the
+    node is behind the view (``_waiting_since``), after a rejection (``_may_begin``) or after
+    ``stop`` (``_is_forgotten``).
+
+    The node sends routing rules and call settings before the event that they belong to. They wait
+    in the ``_next_*`` attributes until ``_publish`` applies them together with that event.
     """
 
     def __init__(self, service: ServiceName, views: "LiveViews") -> None:
@@ -121,7 +137,10 @@ class LiveView:
         self.key = service
         """The key under which ``LiveViews`` stores this view."""
         self.short_name = ""
-        """The name in the program, while the first connection may still change ``service``."""
+        """The name as the program wrote it, or "" if ``service`` is final.
+
+        The first connection can change the default namespace, and with it the full name.
+        """
         self.view = View()
         self.is_static = False
         """Whether the view has static instances, and needs no watch."""
@@ -132,6 +151,7 @@ class LiveView:
         self._rules: dict[ServiceName, RoutingRule] = {}
         """The rules in a view of all services. They change in the same way as ``rule``."""
         self._next_rules: dict[ServiceName, RoutingRule | None] = {}
+        """The changes to ``_rules`` that take effect with the next event. None removes a rule."""
         self._roles: ViewRoles | None = None
         self.calls = NO_CALL_SETTINGS
         """The service's call settings. They change in the same way as ``rule``."""
@@ -147,8 +167,13 @@ class LiveView:
         self.is_postponed = False
         """Whether a refresh is scheduled only for changes that all pools have postponed."""
         self.on_weights: list[Callable[[dict[str, float]], None]] = []
+        """Callbacks that receive the load-balancing weights that the node sends."""
         self.is_guess = False
-        """Whether the service is only a reading of a host name, which the client does not call."""
+        """Whether the service is one of several readings of a host name, and not the chosen one.
+
+        The client does not call such a service, so the watch does not name the client as a
+        consumer.
+        """
         self.is_choice_wanted = False
         """Whether the web console has requested a report on the next load-balancing decision."""
         self.error: WaypostError | None = None
@@ -160,6 +185,7 @@ class LiveView:
         self.watch_id = 0
         """The id of the watch on the current connection, or 0 if the watch is not active."""
         self._sampling_watch_id = 0
+        """The id of the watch on which the node last asked for a load-balancing decision."""
         self._to_confirm: Revision = 0
         """The revision whose confirmation the node has requested for this watch, or 0."""
         self._is_forgotten = False
@@ -168,6 +194,7 @@ class LiveView:
         self._due: asyncio.Handle | None = None
         """The event loop handle of the scheduled refresh, or None if no refresh is scheduled."""
         self._rests_until = 0.0
+        """The event loop time before which throttling delays a refresh. See ``REST``."""
         self._parts: list[Record] = []
         """The records of a multi-frame snapshot that have been received so far."""
         self._as_of_ms = 0
@@ -181,6 +208,7 @@ class LiveView:
         self._waiting_since: float | None = None
         """The event loop time since which the view has been waiting for a node to catch up."""
         self._saved_at = 0.0
+        """The event loop time of the last save to the cache. 0 makes the next refresh save."""
         self._hold: asyncio.TimerHandle | None = None
         """The timer that removes stale instances after the registry has lost its data."""
 
@@ -226,7 +254,8 @@ class LiveView:
         last_contact_at_ms = self._views.last_contact_at_ms()
         if self.view.source != "follower" or not last_contact_at_ms:
             return self._as_of_ms
-        # A node without a quorum may know less about the age of the data than the view does.
+        # A node without a quorum reports when its own data was last current. The view may have been
+        # current later than that, through another node.
         is_stale = self._views.node is not None and self._views.node.is_stale
         return max(self._as_of_ms, last_contact_at_ms) if is_stale else last_contact_at_ms
 
@@ -262,8 +291,10 @@ class LiveView:
             await self._changed.wait()
 
     async def _wait_for_response(self) -> None:
+        """Wait for the watch's next event, or load the cache if the registry is unreachable."""
         channel = self._views.channel
-        # The cache may be old. If it offers no instance, waiting for the registry costs nothing.
+        # Give up on the registry early only if the cache has a usable instance. Otherwise, the
+        # caller gains nothing from the cache, which may also be old.
         cached = self.cached()
         has_instances = cached is not None and any(map(is_resolvable, cached.records))
 
@@ -331,7 +362,9 @@ class LiveView:
         self.suspects.set_view_current(self._is_current)
 
         if self._views.cache.is_static(self.service):
-            # A call names its target, so the first one waits for the namespace like any other.
+            # Load the static instances only once the default namespace is final, because a call
+            # names its target by the full name. ``rename`` keeps the name here, and only drops the
+            # instances that the view had before.
             if not self.is_static and self._views.namespace.is_final:
                 self.rename(self.service)
                 self._recall()
@@ -362,6 +395,7 @@ class LiveView:
         if since:
             self._next_rule = self.rule
             self._next_calls = self.calls
+            # The age is at least 1, because 0 means that it is unknown.
             since_age_ms = max(1, time.time_ns() // 1_000_000 - self._as_of_ms)
         else:
             self._next_rule = None
@@ -386,8 +420,15 @@ class LiveView:
         connection.send_frame(wire.WATCH, self.watch_id, wire.encode(watch))
 
     def _must_wait_for(self, node: NodeProgress) -> bool:
-        """Return True if watching on this node would replace the data with an older state."""
-        # A node with a quorum resumes a watch correctly even if it lags behind the view.
+        """Return True if watching on this node would replace the data with an older state.
+
+        If the node is behind, this method starts the wait, and loads an empty view from the cache.
+        If the node is still behind although it has been current since the wait began, this method
+        rolls the view back and returns False.
+        """
+        # A node with a quorum resumes a watch correctly even if it lags behind the view. The
+        # revisions need comparing only if the node has no quorum, if the view comes from the cache
+        # and cannot resume, or if the view is already waiting.
         must_compare = node.is_stale or self._cached_revision or self._waiting_since is not None
         if not must_compare:
             return False
@@ -409,7 +450,7 @@ class LiveView:
     def cached(self) -> CachedService | None:
         """Return the latest known state of the service, from the view or else from the cache."""
         if self.is_known:
-            return self._known()
+            return self._cache_entry()
         recalled = self._views.cache.recall(self.service)
         return None if recalled is None else recalled[0]
 
@@ -467,7 +508,8 @@ class LiveView:
                 self.suspects.dropped = dict(cached.dropped)
 
         reported = self.view.replace(cluster, snapshot.revision, records)
-        # The rules that the node has not sent with the snapshot no longer exist.
+        # The rules that the node has not sent with the snapshot no longer exist, so they are marked
+        # for removal with None.
         self._next_rules = dict.fromkeys(self._rules) | self._next_rules
         self._publish(reported)
 
@@ -491,8 +533,8 @@ class LiveView:
 
     def _postpone(self, changes: list[Change]) -> bool:
         """Schedule a late refresh and return True, unless a subscriber needs the changes now."""
-        is_due = self._due is not None and not self.is_postponed
-        if is_due or self.watches or self.suspects.lost:
+        has_prompt_refresh = self._due is not None and not self.is_postponed
+        if has_prompt_refresh or self.watches or self.suspects.lost:
             return False
         if not changes or not self.postponers:
             return False
@@ -576,6 +618,7 @@ class LiveView:
         self._as_of_ms = self.current_at_ms()
 
     def _refused(self, error: WaypostError) -> None:
+        """Handle an error that has ended the watch, and schedule a retry if one can succeed."""
         del self._views.by_id[self.watch_id]
         self.watch_id = 0
 
@@ -601,6 +644,11 @@ class LiveView:
         self.begin()
 
     def _lapse(self, held_s: float) -> None:
+        """Remove the instances that the view has held for ``held_s`` since a loss of data.
+
+        While a restored registry still waits for providers, the hold is extended instead, up to
+        ``HOLD_MAX_S``. The removed instances stay in use as suspects.
+        """
         if self.view.held and held_s < HOLD_MAX_S and self.view.awaits_providers:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse, held_s + HOLD_S)
             return
@@ -613,6 +661,7 @@ class LiveView:
 
     @property
     def _is_current(self) -> bool:
+        """Whether a watch delivers the data, from a node that has a quorum."""
         return self.view.source == "follower" and self._views.has_quorum
 
     def may_be_outdated(self) -> bool:
@@ -640,6 +689,10 @@ class LiveView:
                 refresh()
 
     def _notify(self, changes: list[Change], rerouted: Iterable[ServiceName] = ()) -> None:
+        """Schedule a refresh of the pools, and pass the changes to the watches.
+
+        ``rerouted`` names the services with a new rule, in a view of all services.
+        """
         if changes:
             self._saved_at = 0.0
             self.suspects.forget_lost(changes)
@@ -659,12 +712,15 @@ class LiveView:
 
         events: list[WatchEvent] = []
         if self.watches:
-            events = self.roles.apply(changes, self.roles.services if self.service else rerouted)
+            # A view of one service does not track whether its rule has changed.
+            maybe_rerouted = self.roles.services if self.service else rerouted
+            events = self.roles.apply(changes, maybe_rerouted)
         else:
             self._roles = None
         self._notify_followers(events)
 
     def _notify_followers(self, events: list[WatchEvent]) -> None:
+        """Pass events to the watches, and wake all tasks that wait for this view to change."""
         for watch in list(self.watches):
             watch.notify(events)
         self._changed.set()
@@ -732,13 +788,14 @@ class LiveView:
         # Don't let the names of services that are gone push useful entries out of the cache.
         is_useful = self.view.records or self._views.cache.remembers(self.service)
         if is_useful and self._is_cacheable:
-            self._views.cache.remember(self._known())
+            self._views.cache.remember(self._cache_entry())
         self._unwatch()
 
     @property
     def _is_cacheable(self) -> bool:
-        # Other processes need the entry from before a restore for as long as this view does.
         view = self.view
+        # After a restore, the cache entry from before the restore must not be overwritten while
+        # this view still holds its instances. Other processes need those instances too.
         is_holding = bool(view.held) and view.awaits_providers
         return bool(self.service) and view.source == "follower" and not is_holding
 
@@ -747,9 +804,10 @@ class LiveView:
             return
         if not self._saved_at or now - self._saved_at > REFRESH_S:
             self._saved_at = now
-            self._views.cache.write_later(self.service, self._known)
+            self._views.cache.write_later(self.service, self._cache_entry)
 
-    def _known(self) -> CachedService:
+    def _cache_entry(self) -> CachedService:
+        """Build a cache entry from the current state of the view."""
         records: list[Record] = list(self.view.records.values())
         revision = self.view.revision or self._cached_revision
         known = self._views.cache.known(
@@ -782,6 +840,10 @@ class LiveViews:
         self.connections_to_drained: Callable[[LiveView], dict[str, int]] = lambda _: {}
         """Counts the open streams and tunnels to each draining instance of a view."""
         self._by_service: dict[ServiceName, LiveView] = {}
+        """The views by their ``key``, which is normally the full name of the service.
+
+        If a second view has the same full name, a newline and a suffix make its key unique.
+        """
         self._loop = asyncio.get_running_loop()
         self._seen_before = 0, 0.0
         """The highest revision that the client had seen when it connected, and the loop time."""
@@ -913,7 +975,12 @@ class LiveViews:
         self._begin_all()
 
     def _check_for_lost_writes(self) -> None:
-        """Stop requiring a revision that the registry has lost, as no read could ever succeed."""
+        """Lower ``Channel.seen`` if the registry has lost that revision.
+
+        Reads require at least that revision, so none of them could succeed. A node with a lower
+        revision may only be lagging. The writes are lost if the node has also been current since
+        the client connected.
+        """
         node = self.node
         seen, connected_at = self._seen_before
         if node is None or node.revision >= seen:
@@ -1080,6 +1147,7 @@ class ChangeQueue:
         self._known: dict[Key, WatchEvent] = {}
         """The last event about each current instance that has been added to ``taken``."""
         self._pending: deque[WatchEvent] = deque()
+        """The buffer of changes that have not been moved to ``taken`` yet."""
         self._is_behind = False
         """Whether the buffer has overflowed and changes were dropped.
 
@@ -1105,14 +1173,14 @@ class ChangeQueue:
     @on_client_loop
     async def _fill(self) -> None:
         await self._wait_for_change()
-        self._take_in()
+        self._move_to_taken()
         await self.live_view.stored()
 
     @on_client_loop
     async def ready(self) -> None:
         """Wait until the view is loaded, and move the pending changes to ``taken``."""
         await self.live_view.ready(self._timeout_s)
-        self._take_in()
+        self._move_to_taken()
         await self.live_view.stored()
 
     def close(self) -> None:
@@ -1153,11 +1221,12 @@ class ChangeQueue:
                 self._changed.clear()
                 await self._changed.wait()
 
-    def _take_in(self) -> None:
+    def _move_to_taken(self) -> None:
         self.live_view.settle()  # Update ``Service`` objects before delivering the changes.
         self.taken.extend([self._pop() for _ in range(len(self._pending))])
 
     def _pop(self) -> WatchEvent:
+        """Remove the oldest pending change, record it in ``_known`` and return it."""
         change = self._pending.popleft()
 
         key = change.record.instance.service, change.record.instance.id

@@ -11,6 +11,9 @@ prevent that:
 
 Both checks use the wall clock, because the monotonic clock stops during sleep on Linux and macOS,
 and in a paused virtual machine. A change of the wall clock is treated as a pause.
+
+In this module, a *refresh* is that round trip. Once it has ended, the views have received every
+change that the node had sent before.
 """
 
 import asyncio
@@ -85,7 +88,9 @@ class PauseDetector:
         self._timeout_s = timeout_s
         self._loop = asyncio.get_running_loop()
         self.on_pause: Callable[[], None] = lambda: None
-        self.used_at = self._ran_at = time()
+        self._ran_at = time()
+        """The Unix time at which the client loop was last seen running."""
+        self.used_at = self._ran_at
         self._timer = self._loop.call_later(WAKE_S, self._wake)
         self._refresh: asyncio.Task[None] | None = None
         self._has_refreshed = True
@@ -123,6 +128,8 @@ class PauseDetector:
                 await self._wait_for_first_connection(time_left_s)
 
         while self._refresh is not None and self._is_refreshing:
+            # Every call waits until ``_waits_until``. A call that has time left waits longer, but
+            # at most ``WAIT_S`` if the previous refresh has failed.
             limit_s = WAIT_S if self._is_outage else self._timeout_s
             deadline = max(self._waits_until, began_s + min(time_left_s, limit_s))
             left_s = deadline - self._loop.time()
@@ -131,7 +138,9 @@ class PauseDetector:
             await asyncio.wait([self._refresh], timeout=left_s)
             self.note_running()  # The process may have been paused again.
 
-        if abs(time() - self.used_at) >= QUIET_S:  # The users of other views will skip this method.
+        # The caller is about to update ``used_at``, which all views share. The users of the other
+        # views will then skip this method, so update their pools now as well.
+        if abs(time() - self.used_at) >= QUIET_S:
             self._views.settle()
 
     async def _wait_for_first_connection(self, time_left_s: float) -> None:
@@ -180,6 +189,11 @@ class PauseDetector:
         self._refresh = start_task("refresh", partial(self._run_refresh, paused_s))
 
     async def _run_refresh(self, paused_s: float) -> None:
+        """Make the round trip after a pause of ``paused_s``, which is 0 if none was detected.
+
+        If the pause was longer than the node's deadline, an old connection that stays silent is
+        aborted. See ``DEAD_AFTER_S``.
+        """
         old = self._channel.connection
         contact_at = None if old is None else old.last_contact_at
 
@@ -199,11 +213,13 @@ class PauseDetector:
 
     async def _make_round_trip(self) -> bool:
         """Wait until the node has sent all changes. Return False if the registry is unreachable."""
-        # A connection or an attempt from before the pause may fail although the registry is up.
+        # Try twice, because a connection or an attempt from before the pause may fail although the
+        # registry is up.
         for _ in range(2):
             with suppress(WaypostError):
                 connection = await self._channel.reconnected(DEAD_AFTER_S)
                 await connection.fence()
-                await self._views.loaded()  # A node responds between the parts of a snapshot.
+                # The response to the fence can arrive between the parts of a snapshot.
+                await self._views.loaded()
                 return True
         return False

@@ -75,6 +75,7 @@ The time is shorter than ``IDLE_S``, because an empty view is of no use during a
 _CALLER_SEED: Final = os.urandom(16).hex()
 """Distinguishes the processes of different containers, which often have the same pid."""
 _NO_ERRORS: Final = frozenset(("success", "client_error", None))
+"""The outcomes that are no failure of the instance. None stands for an abandoned attempt."""
 
 
 class Service:
@@ -186,6 +187,15 @@ class LiveService:
 
     The integrations use this class directly, because they need control over instance selection and
     retries.
+
+    A call consists of one or more attempts. ``begin`` starts tracking an attempt, and its result
+    has two uses: ``learn`` passes it to the pool, which balances the load, and ``count`` adds it to
+    the traffic report for the registry. ``end`` finishes an attempt and does both, ``release`` only
+    counts it, and ``forget`` does neither.
+
+    An attempt is *overdue* if it has had no response for ``OVERDUE_S``. A *page part* is an attempt
+    that belongs to the load of a web page. To *catch up* is to wait for the changes that the view
+    has missed while the process was paused.
     """
 
     def __init__(
@@ -214,22 +224,28 @@ class LiveService:
         self.query = query
 
         self._open_source = certificate_source
+        """Returns the source of certificates. It is called when an instance first needs one."""
         self._source: CertificateSource | None = None
         self.certificate: Certificate | None = None
         """The latest certificate for mutual TLS, if any instance has needed one."""
 
-        self.traffic = self._reporter = traffic
+        self._reporter = traffic
+        self.traffic = traffic
+        """The reporter in use. It is None if reports are off, or the instances are static."""
         self._timeout_s = timeout_s
         self._pauses = pauses
         self._has_caught_up = False
         """Whether a user has waited for the loaded view to reach the disk cache."""
         self._reported_run = -1
-        """The latest ``TrafficReporter.run`` whose first call has ended."""
+        """The latest ``TrafficReporter.run`` whose first call has ended, or -1 if there is none.
+
+        A run is the time between two pauses of the process.
+        """
         self._first_attempts = 0
         """The number of attempts that the first call of the current run has made."""
         self.records: tuple[Record, ...] = ()
         self._is_listed = False
-        """Whether the application reads the list of instances, so that no change can wait."""
+        """Whether the application has read the list of instances. If so, no change is postponed."""
 
         self._clock_ns = clock_ns
         self._lock = OsLock()  # The lock is reentrant, so a log handler may call this service.
@@ -297,7 +313,11 @@ class LiveService:
         await self.catch_up()
 
     def must_catch_up(self) -> bool:
-        """Return True if ``catch_up`` must precede the next pick."""
+        """Return True if ``catch_up`` must precede the next pick, and otherwise record the use.
+
+        A service that was used within ``QUIET_S`` cannot have missed much. The comparison has two
+        sides, because the system clock can be set back.
+        """
         now = time()
         if self._has_caught_up and -QUIET_S < now - self._pauses.used_at < QUIET_S:
             self._pauses.used_at = now
@@ -469,6 +489,10 @@ class LiveService:
             report_fault("the traffic counts")
 
     def _judge_page(self, tally: Tally, started: "StartedCall", status: str) -> None:
+        """Let the status of a page part decide whether its page load has failed.
+
+        A stream that ends after it has been open for a long time says nothing about the page load.
+        """
         now_ns = monotonic_ns()
         opened_ns = tally.streams.get(started, now_ns)
         is_old_stream = not is_early(now_ns - opened_ns)
@@ -492,6 +516,11 @@ class LiveService:
                 self._report_first_call(traffic, has_failed=True)
 
     def _report_first_call(self, traffic: TrafficReporter, *, has_failed: bool) -> None:
+        """Send a report at once, after an attempt of the first call of a run.
+
+        A failed attempt may be retried, so the first call lasts until an attempt does not fail, or
+        for ``FIRST_ATTEMPTS_MAX`` attempts.
+        """
         self._first_attempts += 1
         if not has_failed or self._first_attempts >= FIRST_ATTEMPTS_MAX:
             self._reported_run = traffic.run
@@ -504,6 +533,7 @@ class LiveService:
             self.end(started, "success")
             return
 
+        # A cancellation is not an ``Exception``. It fails the call only after ``PATIENCE_S``.
         is_failure = isinstance(error, Exception)
         status = status_of_error(error, otherwise=EXCEPTION)
         outcome: Outcome | None = "failed_after_sending" if is_failure else None
@@ -519,7 +549,9 @@ class LiveService:
     def note_failed_connection(self, endpoint: TrackedEndpoint, *, is_reset: bool = False) -> None:
         """Record that a connection could not be opened, or has broken without a response."""
         if is_reset and not endpoint.is_out:
-            return  # A live server also causes a single reset, when it closes an idle connection.
+            # A working server also causes a single reset, when it closes an idle connection. A
+            # reset therefore counts only if two consecutive calls have failed (``is_out``).
+            return
 
         record = endpoint.record
         note = partial(self.live_view.suspects.note_failure, record)
@@ -546,6 +578,7 @@ class LiveService:
         started.stop()
         elapsed_ns = self.learn(started, outcome)
         endpoint = started.endpoint
+        # Avoid a suspect instance that has failed twice in a row, and has not responded now.
         if endpoint.is_out and endpoint.record.suspect and not has_response:
             with suppress(Unavailable):  # The client may be closed.
                 self._client_loop.soon(partial(self.live_view.suspects.skip, endpoint.record))
@@ -610,7 +643,7 @@ class LiveService:
         return self.is_released
 
     def listed(self) -> Self:
-        """Return this service without postponed changes, and postpone none from now on."""
+        """Apply the postponed changes, postpone none from now on, and return this service."""
         self._is_listed = True
         if self.live_view.is_postponed:
             with suppress(Unavailable):  # The client may be closed.
@@ -632,6 +665,7 @@ class LiveService:
         log.warning("Instance %s/%s was %s.", self.name, endpoint.id, outcome)
 
     def _postpone(self, change: Change) -> bool:
+        """Offer a change to the pool, and return True if the pool needs no refresh for it yet."""
         if self.certificate or self.live_view.calls.mtls or has_mutual_tls(change.record.instance):
             return False  # Only ``refresh`` decides whether a call can use the instance.
         is_gone = change.kind == "down" or not matching([change.record], self.query)
@@ -639,7 +673,11 @@ class LiveService:
             return not self._is_listed and self.pool.postpone(change.record, is_gone=is_gone)
 
     def _reachable(self, records: Sequence[Record]) -> tuple[Sequence[Record], str]:
-        """Omit the instances that a call cannot or must not use, and say why."""
+        """Return the records that a call can use under mutual TLS, and why others were omitted.
+
+        The reason is "" if none was omitted. This method also opens the source of certificates when
+        an instance first needs one, and updates ``certificate``.
+        """
         why = ""
         with_tls = [record for record in records if has_mutual_tls(record.instance)]
         if self.live_view.calls.mtls and len(with_tls) < len(records):
@@ -691,7 +729,8 @@ class LiveService:
             self.pool.replace(
                 candidates, excluded=excluded, rule=rule, can_report=can_report, why_fewer=why_fewer
             )
-            # Another thread takes either attribute as a sign that the pool is filled.
+            # Other threads take ``records`` or ``is_ready`` as a sign that the pool is filled. Both
+            # are therefore set last, and only once the first request for a certificate has ended.
             is_settled = self.is_ready or self._source is None or self._source.is_settled.is_set()
             is_ready = is_settled and self.live_view.view.source is not None
             self.records = records if is_settled else ()

@@ -94,6 +94,8 @@ LOCK_WAIT_S: Final = 0.5
 
 Writing takes milliseconds. The limit prevents a suspended process from blocking this one.
 """
+_LOCK_RETRY_S: Final = LOCK_WAIT_S / 100
+"""The delay between attempts to get the lock, which is about as long as a write takes."""
 _TIME_DIGITS_MAX: Final = 16
 """More digits than any Unix time in milliseconds has. It bounds the cost of parsing metadata."""
 
@@ -134,14 +136,18 @@ def is_older(cluster: str, revision: Revision, as_of_ms: int, than: CachedServic
 
     now_ms = time.time_ns() // 1_000_000
     # An entry from the future must not block all updates after the clock was set back.
-    limit_ms = than.as_of_ms if than.as_of_ms <= now_ms + 1 else now_ms - STALE_MS
+    is_from_future = than.as_of_ms > now_ms + 1
+    limit_ms = now_ms - STALE_MS if is_from_future else than.as_of_ms
+    # An entry without a cluster id does not come from a registry, so any data may replace it.
     return bool(than.cluster) and as_of_ms < limit_ms
 
 
 def outranks_backup(known: CachedService | None, cluster: str, records: Iterable[Record]) -> bool:
-    """Return True if a restored registry has no confirmed instance, and an entry knows better.
+    """Return True if a cache entry is better than the records of a restored registry.
 
-    The entry must be from before the restore, but recent enough to know the backup's instances.
+    A record from a backup is *unconfirmed* until its provider has reconnected. The entry is better
+    if all usable records are unconfirmed, and the entry has a usable instance. The entry must come
+    from the cluster before the restore, and be at least as recent as those records.
     """
     if known is None or known.cluster == cluster or not any(map(is_resolvable, known.records)):
         return False
@@ -152,7 +158,11 @@ def outranks_backup(known: CachedService | None, cluster: str, records: Iterable
 
 
 def as_of_ms_of(record: Record, current_at_ms: int) -> int:
-    """Return the Unix time at which a record of a copy from ``current_at_ms`` was last current."""
+    """Return the Unix time at which a record was last current, in milliseconds.
+
+    ``current_at_ms`` is that time for the view or entry that contains the record. A record from an
+    unreachable site carries an earlier time in its metadata.
+    """
     mark = record.instance.meta.get(AS_OF_KEY, "")[:_TIME_DIGITS_MAX]
     return min(current_at_ms, int(mark)) if mark.isdecimal() else current_at_ms
 
@@ -179,7 +189,8 @@ def _successor(old: CachedService | None, new: CachedService) -> CachedService |
 
     new = _with_rule_of(old, new)
     if new.cluster == old.cluster and new.as_of_ms <= 1:
-        # The age of the new data is unknown, but it is at least as recent as the old entry.
+        # A time of 0 or 1 means that the node did not know the age of its data. The data has
+        # passed the check above, so it is at least as recent as the old entry.
         return msgspec.structs.replace(new, as_of_ms=old.as_of_ms)
     return new
 
@@ -189,7 +200,8 @@ def _with_rule_of(old: CachedService | None, new: CachedService) -> CachedServic
     if new.is_rule_known or old is None or old.cluster != new.cluster:
         return new
     new = msgspec.structs.replace(new, calls=old.calls)
-    # A rule belongs to one site, and the service may have spilled over or returned since then.
+    # A rule belongs to one site. If the calls now go to other sites than in the old entry, the old
+    # rule does not apply to them.
     old_sites = {record.site for record in serving(old.records, None)}
     new_sites = {record.site for record in serving(new.records, None)}
     if old_sites and new_sites and old_sites != new_sites:
@@ -228,16 +240,20 @@ class ServiceCache:
         self._directory = directory
         self._registry = registry
         self._is_temporary = directory is not None and directory == temporary_directory()
+        """Whether the directory is a temporary one, which another user could have created."""
         self._why_unusable = ""
         has_files = directory is not None and self._is_safe(directory)
         self.names = RememberedNames(self._path("").with_suffix(".names") if has_files else None)
 
         self._remembered: dict[ServiceName, CachedService] = {}
+        """The entries in memory, from the least to the most recently stored."""
         self._static: dict[ServiceName, CachedService] = {}
+        """The entries for configured instances, which take precedence over the registry's."""
         self._due: dict[ServiceName, Callable[[], CachedService]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._writing: asyncio.Future[None] | None = None
         self._flushed: set[ServiceName] = set()
+        """The services for which ``flush_once`` has already started a write."""
         self._has_complained = False
 
     def known(
@@ -280,7 +296,16 @@ class ServiceCache:
             empty = self.known(instance.service, "", time.time_ns() // 1_000_000, [])
             known = msgspec.structs.replace(empty, is_rule_known=True)
             known = static.setdefault(instance.service, known)
-            known.records.append(Record(instance, "passing", 0, "", False, "", 0))
+            record = Record(
+                instance,
+                health="passing",
+                since_ms=0,
+                why="",
+                suspect=False,
+                session="",
+                revision=0,
+            )
+            known.records.append(record)
         self._static = static
 
     @property
@@ -330,7 +355,7 @@ class ServiceCache:
         # Python raises RuntimeError for a new thread during shutdown. ``close`` writes the entry.
         with contextlib.suppress(TimeoutError, RuntimeError):
             async with asyncio.timeout(FLUSH_S):
-                await self._written()
+                await self._written()  # Only one write can run at a time.
                 self._start_writing()
                 await self._written()
 
@@ -348,6 +373,7 @@ class ServiceCache:
         self._due.clear()
 
     def _start_writing(self) -> None:
+        """Write the due entries in a thread, or try again later if a write is still running."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None
@@ -378,7 +404,8 @@ class ServiceCache:
     def _is_safe(self, directory: Path) -> bool:
         """Return False if another user could supply the files.
 
-        Every use repeats the check, because the system deletes old temporary directories.
+        For a temporary directory, this method also creates the directory. Every use repeats that,
+        because the system deletes old temporary directories.
         """
         if self._is_temporary and not self._why_unusable:
             self._why_unusable = _claim(directory)
@@ -430,6 +457,8 @@ class ServiceCache:
     def _write_one(self, entry: CachedService) -> None:
         path = self._path(entry.service)
         old = self._read(entry.service)
+        # Data that is much more recent than the file replaces it without a comparison of the
+        # revisions. See ``RESET_AFTER_MS``.
         if old is not None and entry.as_of_ms > _modified_at(path) * 1000 + RESET_AFTER_MS:
             entry = _with_rule_of(old, entry)
             old = None
@@ -458,6 +487,7 @@ class ServiceCache:
             self._complain(f"Cannot write the cache file {path}: {error}")
 
     def _prune(self, suffix: str) -> None:
+        """Delete the oldest files with this suffix, so that at most ``FILES_MAX`` remain."""
         assert self._directory is not None
         files = list(self._directory.glob(f"*{suffix}"))
         if len(files) <= FILES_MAX:
@@ -497,7 +527,7 @@ def _locked(directory: Path) -> Generator[None]:
             with contextlib.suppress(OSError):
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
-            time.sleep(LOCK_WAIT_S / 100)
+            time.sleep(_LOCK_RETRY_S)
         yield
     finally:
         os.close(file)

@@ -1,5 +1,7 @@
 """Decide which suspect instances of a service this consumer still calls.
 
+An instance is *suspect* if the registry has stopped hearing from its provider.
+
 A suspect instance is *dropped* if a connection to it has failed since its provider was last heard.
 Its address may then pass to another program, so it stays dropped until the provider is heard again,
 even if it is the last instance. The suspects in use are also tested, because a consumer that makes
@@ -13,6 +15,9 @@ An instance whose check has timed out is neither tested nor dropped. Its check s
 address, and the tests would fill the backlog of a busy server until connections fail.
 
 The instances that a blank or restored registry has lost count as suspects while they are in use.
+
+A suspect is *skipped* after calls to it have timed out. It then gets calls only if there is no
+other instance, until ``SKIP_S`` has passed.
 """
 
 import asyncio
@@ -58,14 +63,24 @@ Target = tuple[InstanceId, str, int]
 
 
 class Suspects:
-    """The suspect instances of one view. Only the client loop may use this class."""
+    """The suspect instances of one view. Only the client loop may use this class.
+
+    ``note_failure`` records a failed connection in ``_failed_ms``, and also in ``_deferred`` if the
+    failure does not count yet. ``update`` moves the instance to ``dropped`` once it is suspect and
+    the failure counts, and removes it from there once its provider is heard again.
+    """
 
     def __init__(self, view: View, on_change: Callable[[], None]) -> None:
         self._view = view
         self._on_change = on_change
         self.dropped: dict[Target, int] = {}
-        """The Unix time in milliseconds after which each dropped instance must be heard."""
+        """The dropped instances, each with a Unix time in milliseconds.
+
+        An instance is used again once the registry has heard its provider after that time.
+        """
         self.lost: dict[Target, Record] = {}
+        """The instances that the registry has lost, and that stay in use until ``_lost_until_s``.
+        """
         self._lost_until_s = 0.0
         self._failed_ms: dict[Target, int] = {}
         """The time of the last failed connection to each instance that is not dropped."""
@@ -76,6 +91,7 @@ class Suspects:
         self._skipped: dict[Target, float] = {}
         """The event loop time until which each instance is avoided."""
         self._in_use: dict[Target, Record] = {}
+        """The suspects that the pools use or skip. These are the instances to test."""
         self._tests: dict[Target, asyncio.Task[None]] = {}
         self._names = HostNames(forgets_deleted=True)
 
@@ -84,7 +100,8 @@ class Suspects:
         if (target := _target(record)) in self.dropped:
             return
 
-        # The failure of a suspect must count even if this machine's clock is behind.
+        # ``_drop_failed`` ignores a failure from before the provider was last heard. That time
+        # comes from the cluster's clock, so use it as the minimum in case this clock is behind.
         self._failed_ms[target] = max(time.time_ns() // 1_000_000, _heard_ms(record))
         if record.suspect or self._is_current:
             self._deferred.discard(target)
@@ -106,7 +123,10 @@ class Suspects:
             self._deferral_end = loop.call_later(RECONNECT_S, self._count_deferred)
 
     def skip(self, record: Record) -> None:
-        """Prefer any other instance for a while, because a hung process accepts connections."""
+        """Avoid a suspect whose calls time out, for ``SKIP_S``.
+
+        The connection tests would not detect a hung process, because it still accepts connections.
+        """
         if (target := _target(record)) in self._in_use and target not in self._skipped:
             self._skipped[target] = asyncio.get_running_loop().time() + SKIP_S
             self._on_change()
@@ -218,6 +238,7 @@ class Suspects:
             self._tests[target] = start_task("suspect test", test)
 
     async def _test(self, target: Target, record: Record) -> None:
+        """Test one suspect, and keep its place in ``_tests`` until the next test is due."""
         is_tested = _may_be_gone(record) and record.instance.port != NO_PORT
         if is_tested and await _fails(record.instance, self._names):
             self.note_failure(record)
@@ -226,6 +247,7 @@ class Suspects:
 
     @never_raises  # A task that has left ``_tests`` must not restart.
     def _end_test(self, target: Target) -> None:
+        """Start the next tests, and forget the skipped and lost instances that have expired."""
         del self._tests[target]
         self._start_tests()
 
@@ -247,6 +269,7 @@ def _target(record: Record) -> Target:
 
 
 def _may_be_gone(record: Record) -> bool:
+    """Return True if an instance is suspect for another reason than a check that timed out."""
     return record.suspect and not (record.silence and record.silence.source == "timeout")
 
 
@@ -255,6 +278,7 @@ def _heard_ms(record: Record) -> int:
 
 
 def _is_heard(record: Record, since_ms: int) -> bool:
+    """Return True if the registry has heard from an instance's provider after ``since_ms``."""
     if not record.suspect:
         return record.health != "critical"  # An eviction can make a silent instance critical.
     return _heard_ms(record) > since_ms and not is_unconfirmed(record)
@@ -279,7 +303,8 @@ async def _fails(instance: Instance, names: HostNames) -> bool:
             transport = await connect_to_any(asyncio.Protocol(), addresses, instance.port)
             transport.close()
     except TimeoutError:
-        # A late timeout means that this process was frozen.
+        # A timeout that fires much too late means that this process was frozen, which says nothing
+        # about the instance.
         return began_s is not None and loop.time() < began_s + 1.5 * TIMEOUT_S
     except (OSError, UnicodeError) as error:
         return getattr(error, "errno", None) not in _LOCAL_ERRORS

@@ -68,6 +68,7 @@ class TrafficReporter:
         self.unanswered: set[_OpenAttempt] = set()
         """The attempts that wait for a response, and have not been reported as overdue."""
         self.is_scheduled = False
+        """Whether a report will follow, so that ``schedule`` has nothing to do."""
         self.run = 0
         """The number of pauses of this process. Each service has one first call per run."""
         self._channel = channel
@@ -76,7 +77,9 @@ class TrafficReporter:
         self._loop = client_loop.loop
         self._timer: asyncio.TimerHandle | None = None
         self._began_s = self._loop.time()
+        """The event loop time at which the period of the next report began."""
         self._interval_s = 0.0
+        """The time between reports that the node last asked for, or 0 before its first response."""
         self._is_closed = False
         self.source: TrafficSource = "python"
         self.proxied: dict[ServiceName, TrafficSource] = {}
@@ -101,7 +104,8 @@ class TrafficReporter:
         ):
             return
 
-        # Don't yield to other greenlets, which is not allowed in every finalizer.
+        # Wait on a lock that gevent has not patched. A patched lock would yield to other greenlets,
+        # which is not allowed in every finalizer. The client loop releases the lock.
         sent = unpatched("_thread", "allocate_lock")()
         sent.acquire()
 
@@ -165,6 +169,7 @@ class TrafficReporter:
             response.add_done_callback(self._set_pace)
 
     def _by_source(self, reports: list[TrafficReport]) -> Iterator[TrafficReport]:
+        """Split each report into one report per source, according to ``proxied``."""
         for report in reports:
             parts = dict[TrafficSource, TrafficReport]()
             for name in report.services.keys() | report.calls.keys():
@@ -178,6 +183,7 @@ class TrafficReporter:
             yield from parts.values()
 
     def _count_overdue(self) -> None:
+        """Count each attempt once that has had no response for ``OVERDUE_S``."""
         before_ns = monotonic_ns() - OVERDUE_S * 10**9
         for attempt in self.unanswered.copy():
             if attempt.began_ns < before_ns:
@@ -188,6 +194,7 @@ class TrafficReporter:
             self.schedule()
 
     def _set_pace(self, response: "asyncio.Future[bytes]") -> None:
+        """Take the interval between reports from the node's response to a report."""
         if response.cancelled():
             return
         if (error := response.exception()) is None:

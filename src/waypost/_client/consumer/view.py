@@ -9,6 +9,9 @@ from its first snapshot are therefore retained for a while, and are reported as 
 their providers do not register them again. This hides the restart from consumers. After a restore,
 the view also retains its own records in place of unconfirmed ones.
 
+These retained instances are called *held*. A record is *unconfirmed* if it comes from a backup, and
+its provider has not reconnected yet.
+
 Invariants: Within one cluster, only ``roll_back`` decreases ``revision``. ``held`` is a subset of
 the keys of ``records``. This module reads no clock, so the owner must call ``lapse`` to expire
 retained instances.
@@ -72,6 +75,8 @@ class View:
             self.held = set(self.records)
 
         self._deferred = {}
+        # A held instance is released once the registry lists it, unless that record is still
+        # waiting for its provider. Such a record is set aside for ``lapse``.
         if self.held:
             for record in records:
                 key = _key(record)
@@ -156,6 +161,10 @@ class View:
         return self._become(remaining, self.revision)
 
     def _become(self, records: Sequence[Record], revision: Revision) -> list[Change]:
+        """Replace the records except the held ones, and return the changes.
+
+        The removals are reported with ``revision``.
+        """
         before = self.records
         after = {_key(record): record for record in records}
         for key in before:
@@ -186,7 +195,7 @@ def diff(before: dict[Key, Record], after: dict[Key, Record], revision: Revision
 
 def _down(record: Record, revision: Revision) -> Change:
     last = msgspec.structs.replace(record, why="no longer registered", cause="")
-    return Change(revision, "down", last, 0)
+    return Change(revision, "down", last, at_ms=0)
 
 
 def _is_same(old: Record, new: Record) -> bool:

@@ -21,6 +21,8 @@ MOVE_AFTER_MS: Final = 500
 A leader election normally finishes within this time, so the errors during an election do not
 trigger a failover.
 """
+_EXPONENT_MAX: Final = 16
+"""The number of times that a delay can grow. The limit keeps the power from overflowing."""
 
 
 class Backoff(msgspec.Struct, frozen=True, gc=False):
@@ -42,10 +44,11 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
         ``error`` is the latest failure.
         """
         if isinstance(error, Overloaded):
+            # Wait as long as the node has asked, and up to a quarter longer.
             return int(error.retry_after * 1000 * (1 + jitter / 4))
         if failures < 1:
             return 0
-        grown_ms = self.base_ms * self.growth ** min(failures - 1, 16)
+        grown_ms = self.base_ms * self.growth ** min(failures - 1, _EXPONENT_MAX)
         return self.min_ms + int(jitter * min(self.cap_ms, grown_ms))
 
 
@@ -82,6 +85,7 @@ class Retry:
         self._leave = leave
         self._random = random
         self._since_ms = 0
+        """The time of the first of the consecutive failures, or of the last failover since then."""
         self._timer: asyncio.TimerHandle | None = None
 
     @property

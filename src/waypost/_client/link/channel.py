@@ -11,6 +11,10 @@ that they were configured with.
 
 The listener's ``connected`` method runs as soon as a connection is established, so its requests are
 sent first and in one batch. ``disconnected`` runs when the connection is lost.
+
+A *search* is an attempt to find another node while the current connection is still open. The
+*successor* is the connection that a search has found. A client is *static* if its address lists
+instances instead of a registry, and such a client never connects.
 """
 
 import asyncio
@@ -103,7 +107,13 @@ class ChannelListener(Protocol):
 
 
 class Channel:
-    """Maintains one connection to a registry between ``open`` and ``close``."""
+    """Maintains one connection to a registry between ``open`` and ``close``.
+
+    One task runs ``_run``, which alternates between two phases. While the channel is disconnected,
+    ``_connect`` tries one address after another. While it is connected, ``_use_until_lost`` waits
+    until the connection closes or ``leave`` is called. After ``leave``, it searches for a successor
+    and switches to it, or else stays and backs off.
+    """
 
     def __init__(self, options: ConnectOptions, *, random: Callable[[], float] = random) -> None:
         self.identity = ClientOrigin(options.registry)
@@ -114,9 +124,11 @@ class Channel:
         self._random = random
 
         self._spreading: asyncio.TimerHandle | None = None
+        """The timer for ``_spread``, which only the first connection can start."""
         self._failed_searches = 0
         """The number of consecutive attempts to leave the current connection that have failed."""
         self._searched_at = 0.0
+        """The event loop's time at which the last failed search ended."""
         self._retiring: set[NodeConnection] = set()
         """The earlier connections that are still open after a failover."""
         self._token_warning: asyncio.TimerHandle | None = None
@@ -227,13 +239,14 @@ class Channel:
         timer: asyncio.TimerHandle
 
         def check_silence(since: float) -> None:
+            """Check again later if the node has sent data after ``since``, or else interrupt."""
             nonlocal timer
             connection = self.connection
             if connection is not None and connection.last_contact_at > since:
                 contact_at = connection.last_contact_at
                 timer = self._loop.call_at(contact_at + CACHE_AFTER_S, check_silence, contact_at)
             elif is_cached():
-                limit.reschedule(0)
+                limit.reschedule(0)  # A deadline in the past expires at once.
 
         timer = self._loop.call_later(CACHE_AFTER_S, check_silence, self._loop.time())
         try:
@@ -245,6 +258,7 @@ class Channel:
             timer.cancel()
 
     async def _connected_within(self, outage_s: float) -> NodeConnection | None:
+        """Wait for a connection, or return None once the outage has lasted for ``outage_s``."""
         with suppress(TimeoutError):
             async with asyncio.timeout_at(self._disconnected_at + outage_s):
                 return await self.connected(patient=False)
@@ -279,6 +293,7 @@ class Channel:
             self._interrupt_attempt()
 
     def _interrupt_attempt(self) -> None:
+        """Make the current ``_connect`` raise ``TimeoutError``, so that ``_run`` starts again."""
         if self._attempt is not None and not self._attempt.expired():
             self._attempt.reschedule(0)
 
@@ -298,8 +313,11 @@ class Channel:
 
         If the current node has recommended another node, that node is tried first. If ``able`` is
         True, nodes that have no leader are skipped, because they cannot serve requests that need a
-        quorum. A repeated search ends at the first such node, and the next one starts at another
-        node. The cluster probably has no quorum, and more handshakes would delay its election.
+        quorum.
+
+        If the previous search has failed, the cluster probably has no quorum, and more handshakes
+        would delay its election. This search then ends at the first node without a leader. Each
+        search starts at a different node, so all nodes are tried in time.
         """
         whys: dict[Address, str] = {}
         for address in self._alternatives(than, able=able):
@@ -332,8 +350,9 @@ class Channel:
 
         recommended = _addresses([current.redirect_address]) if current.redirect_address else []
 
-        # Any other node would only pass the client on to the recommended one, unless the client
-        # cannot reach the nodes at their advertised addresses.
+        # While the current node works, try only the node that it recommends, because any other node
+        # would pass the client on to that one too. This does not apply if the client uses an
+        # address that is not advertised, as it may be unable to reach the recommended address.
         is_advertised = str(current.address) in current.welcome.members
         is_usable = current.is_open and not current.is_silent
         if recommended and able and is_advertised and is_usable:
@@ -396,7 +415,7 @@ class Channel:
             attempt = self._failover.next()
             try:
                 connection = await self._connect(attempt)
-            except TimeoutError:  # ``reconnected`` has interrupted the attempt.
+            except TimeoutError:  # ``_interrupt_attempt`` was called.
                 continue
             except WaypostError as error:
                 self._note_failed_attempt(attempt.address, error)
@@ -531,7 +550,8 @@ class Channel:
     async def _back_off(self, connection: NodeConnection) -> None:
         """Back off after a failed search, and ignore the requests to leave that arrive meanwhile.
 
-        The sources of these requests repeat them. Only a stopping node sends its request once.
+        Ignoring them is safe, because most are repeated while their cause lasts. The exception is a
+        stopping node, which asks only once, so this method renews that request.
         """
         wait_ms = search_wait_ms(self._failed_searches, connection.lease_ms, self._random())
         await asyncio.wait([connection.closed], timeout=wait_ms / 1000)
@@ -540,6 +560,7 @@ class Channel:
             self.leave()
 
     def _use(self, connection: NodeConnection) -> None:
+        """Make a connection the current one, and pass it to the waiters and the listener."""
         self._connection = connection
         self._failed_searches = 0
         self._note_cluster(connection)
@@ -608,6 +629,8 @@ class Channel:
 
     def _spread(self, fresh: list[Address]) -> None:
         """Switch to each discovered node with probability 1/n, to spread clients over n nodes."""
+        # Draw one of all n nodes. The first numbers stand for the discovered nodes, and any other
+        # number means that the client stays.
         index = int(self._random() * len(self._failover.others))
         connection = self.connection
         if connection is None or connection.address in fresh or self._leave.done():

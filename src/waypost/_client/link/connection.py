@@ -139,7 +139,16 @@ class ClientOrigin:
 
 
 class NodeConnection(asyncio.Protocol):
-    """The client side of one connection. Create it with ``open_connection``."""
+    """The client side of one connection. Create it with ``open_connection``.
+
+    The connection is open from ``connection_made`` until ``_why`` holds a reason for closing.
+    ``close`` sends the queued frames first, ``abort`` discards them, and ``retire`` closes the
+    connection once the outstanding responses have arrived.
+
+    A timer runs ``_check_liveness``, which measures the node's silence as the time since
+    ``_silent_since``, minus ``_idle_s``. That method makes the connection idle by setting
+    ``_idle_s``, and ``_expect_data`` ends the idleness.
+    """
 
     def __init__(self, address: Address, origin: ClientOrigin) -> None:
         loop = asyncio.get_running_loop()
@@ -147,18 +156,23 @@ class NodeConnection(asyncio.Protocol):
         self.registry = origin.registry
         """The connection string as it was when this connection was opened."""
         self.welcome: wire.Welcome
+        """The node's response to the handshake. The attribute does not exist before that."""
 
         self.on_event: FrameHandler = _ignore
         self.on_written: OnWritten = _ignore_written
         self.on_going: Callable[[], None] = _nothing
+        """Called when the node asks the client to move to another node."""
         self.on_silent: Callable[[], None] = _nothing
         self.on_data: Callable[[], None] = _nothing
         self.is_going_away = False
         self.redirect_address = ""
         """The address of a less loaded node, if this node recommended one."""
         self.on_nodes: Callable[[tuple[str, ...]], object] = lambda _: None
+        """Called with the addresses that the node advertises."""
         self.on_moved: Callable[[], None] = _nothing
+        """Called when another connection has taken over the session."""
         self.on_superseded: Callable[[wire.Holding], None] = lambda _: None
+        """Called when another process has registered the id of one of the session's instances."""
 
         self.next_id = origin.next_id
         self.closed: asyncio.Future[str] = loop.create_future()
@@ -172,13 +186,15 @@ class NodeConnection(asyncio.Protocol):
         """The lease of the session that this connection keeps alive, or 0 if there is none."""
 
         self._silent_since = self.opened_at
-        """The time of the last contact, plus the time for which the node could not be heard.
+        """The time from which the node's silence is measured.
 
-        That is the time for which this process was stalled, or did not expect data.
+        It is the time of the last contact, moved forward by the periods in which this process was
+        stalled or expected no data. The node is not to blame for those periods.
         """
         self._idle_s = 0.0
         """The time for which silence does not count. It is 0 unless the connection is idle."""
         self._expects_data = False
+        """Whether the client has asked for something since it last received data."""
         self._check_at = 0.0
         """The scheduled time of the next liveness check."""
         self._silent_pings = SILENT_PINGS
@@ -190,16 +206,20 @@ class NodeConnection(asyncio.Protocol):
         self._reader = FrameReader(wire.RESPONSE_BYTES_MAX)
         self._pending: dict[int, asyncio.Future[bytes]] = {}
         self._drains: set[asyncio.Future[bytes]] = set()
+        """The futures in ``_pending`` that belong to drain requests."""
         self._written: set[int] = set()
+        """The ids of the writes that have been sent, and have no response yet."""
         self._outbox: list[bytes] = []
         self._is_flush_due = False
         self._prepare: Callable[[], None] = _nothing
+        """The callback that runs once before the next flush. See ``flush_soon``."""
         self._slots = asyncio.Semaphore(UNDER_WAY_MAX)
         self._can_send = asyncio.Event()
         self._can_send.set()
         self._check_timer: asyncio.TimerHandle | None = None
         self._is_retiring = False
         self._why = ""
+        """The reason why the connection is closing or closed, or "" before that."""
 
     # Requests
 
@@ -301,7 +321,10 @@ class NodeConnection(asyncio.Protocol):
             self._transport.abort()
 
     def drop_in_child(self, null: int) -> None:
-        """Release the socket in a forked child without affecting the parent's connection."""
+        """Release the socket in a forked child without affecting the parent's connection.
+
+        ``null`` is an open file descriptor of /dev/null, which replaces the socket.
+        """
         if self._transport is not None:
             os.dup2(null, self._transport.get_extra_info("socket").fileno(), inheritable=False)
             self._why = "inherited from the parent process"
@@ -374,7 +397,8 @@ class NodeConnection(asyncio.Protocol):
             self.on_written(self, kind, frame_id, body)
             self._close_if_retired()
         elif kind == wire.PING:
-            # Respond in this iteration, because another one would cost as much as the ping.
+            # Flush at once. A deferred flush needs another event loop iteration, which would cost
+            # as much as handling the ping.
             self._outbox.append(encode_frame(wire.PONG, frame_id, body))
             self._flush()
         elif kind == wire.GOING:
@@ -396,6 +420,7 @@ class NodeConnection(asyncio.Protocol):
             self._close_if_retired()
 
     def _fault(self, frame_id: int, body: bytes) -> None:
+        """Pass an error to the request, write or watch that has its frame id."""
         error = error_of(wire.decode_fault(body))
         future = self._pending.get(frame_id)
         if future is not None:
@@ -404,7 +429,7 @@ class NodeConnection(asyncio.Protocol):
         elif frame_id in self._written:
             self._written.discard(frame_id)
             self.on_written(self, wire.FAULT, frame_id, body)
-        elif frame_id == 0:
+        elif frame_id == 0:  # The error concerns the whole connection.
             self.abort(error.message)
         else:
             self.on_event(wire.FAULT, frame_id, body)
@@ -445,6 +470,7 @@ class NodeConnection(asyncio.Protocol):
         self._check_liveness()
 
     def _check_liveness(self) -> None:
+        """Act on the node's silence, send a ping if one is due, and schedule the next check."""
         ping_s = self.welcome.ping_ms / 1000
         now = self._loop.time()
         # If this timer fired late, the process was stalled and may not have read the node's data
@@ -475,8 +501,9 @@ class NodeConnection(asyncio.Protocol):
         if not is_unanswered:
             return True
 
-        # TCP delivers the earlier ping, and more pings would add load to a node that is too busy.
-        # Only a lease needs them, because the node may be alive although its responses are late.
+        # An earlier ping is unanswered. TCP will deliver it, so another ping would only add load to
+        # a busy node. The exception is a session, whose lease the pings must keep renewing in case
+        # the node is alive and only responds late.
         renewal_s = self.lease_ms / 1000 / wire.PINGS_PER_LEASE
         return self.lease_ms > 0 and now - self._last_sent_at >= renewal_s
 
@@ -504,6 +531,8 @@ class NodeConnection(asyncio.Protocol):
             return
 
         now = self._loop.time()
+        # Move the idle allowance into ``_silent_since``, together with the time by which the
+        # liveness check is late. The silence cannot begin in the future.
         stalled_s = max(0.0, now - self._check_at)
         self._silent_since = min(self._silent_since + self._idle_s + stalled_s, now)
         self._idle_s = 0.0
@@ -512,11 +541,12 @@ class NodeConnection(asyncio.Protocol):
     # Helpers for closing
 
     def _close_if_retired(self) -> None:
-        is_owed = not all(future.done() for future in self._pending.values())
-        if self._is_retiring and not (is_owed or self._written):
+        are_requests_done = all(future.done() for future in self._pending.values())
+        if self._is_retiring and are_requests_done and not self._written:
             self.close("switched to another node")
 
     def _gone(self) -> Unavailable:
+        """Build the error for a request that fails because the connection is closed."""
         why = self._why or "not connected"
         if not hasattr(self, "welcome"):  # The callers of open_connection() add the address.
             return Unavailable(why)
@@ -609,14 +639,19 @@ async def open_connection(
 def _say_hello(
     connection: NodeConnection, origin: ClientOrigin, token: str
 ) -> asyncio.Future[bytes]:
-    """Start the handshake. A coroutine would put the token into the traceback of a refusal."""
+    """Start the handshake, and return a future for the node's response.
+
+    This is not a coroutine, because its frame would then be part of the traceback of a refusal,
+    with the token among its variables.
+    """
     hello = wire.Hello(wire.PROTOCOL_VERSION, _AGENT, origin.client, token, traffic=True)
     return connection.start_request(wire.HELLO, wire.encode(hello))
 
 
 async def _log_in(connection: NodeConnection, origin: ClientOrigin, jwt_file: Path) -> bytes:
     """Perform the handshake with the token of an earlier login, or else with a new token."""
-    # A login may need a quorum and the issuer, but an earlier token needs neither.
+    # Try the earlier token first. A login may need a quorum and the issuer of the JWT, whereas a
+    # token works without either.
     has_expired = False
     if origin.login.token:
         try:

@@ -87,9 +87,12 @@ class NodeFailover:
         self._at = 0
         self._failures = 0
         self._was_busy = False
+        """Whether a TLS handshake has timed out since the last stable connection."""
         self._was_refused = False
+        """Whether the last failed attempt reached a node, which refused the login."""
         self._whys: dict[Address, str] = {}
         self._hurry_ms = REFUSED_CAP_MS
+        """The upper limit for every delay, which ``hurry`` lowers for a short lease."""
 
     @property
     def has_choice(self) -> bool:
@@ -119,6 +122,7 @@ class NodeFailover:
         preferred = _shuffled(still_wanted + fresh, self._random)
         unadvertised = [address for address in others if address not in wanted]
 
+        # Keep as many unadvertised addresses as fit beside the current and the preferred ones.
         room = max(0, ADDRESSES_MAX - 1 - len(preferred))
         self._order = [current, *preferred, *unadvertised[:room]]
         self._at = 0
@@ -133,7 +137,10 @@ class NodeFailover:
             cap_ms = REFUSED_CAP_MS
             jitter = _narrow(jitter)
         backoff = msgspec.structs.replace(BACKOFF, cap_ms=min(cap_ms, self._hurry_ms))
-        wait_ms = backoff.wait_ms(self._failures - count + 1, jitter)
+        # This number is not positive until every address has failed, so the first round has no
+        # delays.
+        backoff_step = self._failures - count + 1
+        wait_ms = backoff.wait_ms(backoff_step, jitter)
 
         doublings = TIMEOUT_DOUBLINGS if self._was_busy else self._failures // count
         timeout_factor = 2 ** min(doublings, TIMEOUT_DOUBLINGS)
@@ -183,6 +190,7 @@ class NodeFailover:
         return self._whys
 
     def _leave(self, address: Address) -> None:
+        """Advance to the next address, if ``address`` is the current one."""
         if self._order[self._at] == address:
             self._at = (self._at + 1) % len(self._order)
 

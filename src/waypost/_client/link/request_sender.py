@@ -131,13 +131,15 @@ class RequestSender:
                         connection = await connect()
 
                     try:
+                        # ``refused_by`` is the connection of the previous attempt, which has
+                        # failed. Using another node after it makes the attempts alternate.
                         if connection is refused_by and self._channel.has_choice:
                             refused_by = None  # The next attempt uses the current node again.
                             return await self._send_to_other_node(connection, kind, request)
                         refused_by = connection
                         return await connection.request(kind, _encoded(request))
                     except MissingSites:
-                        raise  # A link stays down for longer than the retries would take.
+                        raise  # A link to another site stays down for longer than retries take.
                     except Unavailable as error:
                         refused = error
                         failures.append((connection.address, error.message))

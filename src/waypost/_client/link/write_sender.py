@@ -88,6 +88,7 @@ class WriteWindow(Generic[_T]):
         self._waiting: list[_QueuedCommand[_T]] = []
         self._in_flight: dict[int, WriteBatch[_T]] = {}
         self._made = 0
+        """The number of batches created so far, which is the ``number`` of the next batch."""
 
     def __len__(self) -> int:
         """Return the number of unacknowledged batches."""
@@ -175,7 +176,13 @@ _Batch: TypeAlias = "WriteBatch[asyncio.Future[Written]]"
 
 
 class WriteSender:
-    """Sends the writes of one client, across reconnects."""
+    """Sends the writes of one client, across reconnects.
+
+    The sender is open from ``open`` until the connection is lost or the node reports that the
+    session is not attached. Commands are queued at any time, but are sent only while it is open. A
+    batch stays in ``_window`` until it is completed or abandoned, and is also in ``_refused`` while
+    it waits for a retry. The tag of a command is the future of its caller.
+    """
 
     def __init__(self, channel: Channel) -> None:
         self.on_unattached: Callable[[], None] = _nothing
@@ -255,6 +262,7 @@ class WriteSender:
         self._connection = None
 
     def _shut(self) -> None:
+        """Stop sending until ``open``. A batch without a response may have been applied."""
         for batch in self._window.in_flight:
             batch.is_doubtful = batch.is_doubtful or batch.id not in self._refused
         self._is_open = False
@@ -291,6 +299,7 @@ class WriteSender:
             self._failed(batch, error_of(wire.decode_fault(body)))
 
     def _settle(self, batch: _Batch, outcomes: provider_wire.Outcomes) -> None:
+        """Complete a batch, and pass each command's outcome to its caller."""
         self._done(batch)
         self._channel.saw(outcomes.revision)
         if len(batch.tags) != len(outcomes.outcomes):
@@ -306,6 +315,7 @@ class WriteSender:
                 future.set_result(Written(outcomes.revision, outcome))
 
     def _failed(self, batch: _Batch, error: WaypostError) -> None:
+        """Handle an error response. The batch is sent again unless the error is permanent."""
         if isinstance(error, Invalid) and error.field == "session":
             self._shut()  # Stop sending until the session is attached again.
             self.on_unattached()
@@ -328,6 +338,7 @@ class WriteSender:
     # Retries
 
     def _resend(self, batch: _Batch) -> None:
+        """Send a batch again, unless the registry may no longer recognize it as a duplicate."""
         if batch.is_doubtful and self._loop.time() - batch.sent_at > RESEND_MAX_S:
             message = f"The registry did not respond within {RESEND_MAX_S} s. {_UNKNOWN_OUTCOME}"
             self._give_up(batch, TimedOut(message))
@@ -345,7 +356,9 @@ class WriteSender:
         self._flush()
 
     def _why_not(self, future: "asyncio.Future[Written]", timeout_s: float) -> Unavailable:
+        """Build the error for a write that has timed out, which says if it may still be applied."""
         batch = next((sent for sent in self._window.in_flight if future in sent.tags), None)
+        # The write has had no effect if it was never sent, or if every attempt was refused.
         is_undone = batch is None or (batch.id in self._refused and not batch.is_doubtful)
         error = self.retry.error
         if error is None:

@@ -103,6 +103,7 @@ class DesiredInstance:
         self.short_name = ""
         """The service's name in the program, if the first connection may change its full name."""
         self.session = session
+        """The session that keeps the instance registered, or "" for a permanent instance."""
         self.health: Health = health
         self.checks = checks
         """The complete list of health checks, or None if the provider never specified any."""
@@ -116,10 +117,13 @@ class DesiredInstance:
         """
         self.version = 1
         self.acknowledged = 0
+        """The last ``version`` that the registry has stored, or 0 if it may lack the instance."""
         self.under_way: Due | None = None
+        """The command that is in flight, if any."""
         self.missed_at: Revision = 0
-        """The latest revision at which the registry reported this instance missing from the
-        session.
+        """The latest revision at which the instance was missing from the session, or 0.
+
+        A response with this or an earlier revision does not show that the instance is registered.
         """
         self.newer = 0
         """The incarnation number of another process's registration of the same instance id.
@@ -127,6 +131,7 @@ class DesiredInstance:
         The value is 0 if no other process has registered the id.
         """
         self.has_been_sent = False
+        """Whether a command was sent that may have registered the instance."""
         self.is_denial_final = False
         """Whether a missing grant ends the registration, instead of leaving it pending."""
         self.denial: WaypostError | None = None
@@ -269,7 +274,7 @@ class DesiredState:
         return any(desired.under_way is not None for desired in self._instances.values())
 
     def due(self, count: int | None = None) -> list[Due]:
-        """Return up to ``count`` commands that need to be sent, and mark them as in flight."""
+        """Mark up to ``count`` due commands as in flight, and return them. None means all."""
         taken: list[Due] = []
         for desired in self._instances.values():
             if len(taken) == count:
@@ -300,6 +305,8 @@ class DesiredState:
                 continue
 
             incarnation = None if holds is None else holds.get(desired.key)
+            # The instance is missing if it is not listed, or is listed with another incarnation. An
+            # own incarnation of 0 is not assigned yet, and matches any.
             if incarnation is None or desired.instance.incarnation not in (0, incarnation):
                 desired.acknowledged = 0
                 desired.missed_at = revision
@@ -324,9 +331,11 @@ class DesiredState:
                 self._undone(due)
 
     def _undone(self, due: Due) -> None:
-        """Let an instance that was never registered leave without a command.
+        """Handle a command that is known to have had no effect.
 
-        That command would wait for a session that the registry may never attach.
+        If it was the first command, the registry has never had the instance. A leaving instance
+        then ends at once, because its deregistration would wait for a session that the registry may
+        never attach.
         """
         if due.is_first:
             due.desired.has_been_sent = False
@@ -361,8 +370,10 @@ class DesiredState:
             self._end(desired, "left")
             return False
 
+        # If the instance was reported missing after this write, the command stays due.
         if revision > desired.missed_at:
             desired.acknowledged = due.version
+        # The outcome of a successful registration is the incarnation number.
         desired.instance = msgspec.structs.replace(desired.instance, incarnation=outcome)
         if desired.state == "pending" and desired.acknowledged:
             desired.state = "registered"
@@ -381,7 +392,7 @@ class DesiredState:
         if isinstance(due.command, Deregister) and refused.code in _GONE:
             self._end(desired, "left")
             return False
-        if refused.code == Superseded.code and self._continues_as_secondary(desired):
+        if refused.code == Superseded.code and self._switch_to_secondary(desired):
             return False
 
         desired.error = error_of(refused)
@@ -393,7 +404,7 @@ class DesiredState:
         own_incarnation = desired.instance.incarnation
         if not 0 < own_incarnation < desired.newer:
             return False  # Our incarnation is either unassigned or the most recent one.
-        if self._continues_as_secondary(desired):
+        if self._switch_to_secondary(desired):
             return False
 
         desired.error = Superseded(
@@ -403,8 +414,13 @@ class DesiredState:
         self._end(desired, "superseded")
         return True
 
-    def _continues_as_secondary(self, desired: DesiredInstance) -> bool:
-        """Switch to a secondary id and return True, if the id that was taken over is a default."""
+    def _switch_to_secondary(self, desired: DesiredInstance) -> bool:
+        """Give an instance another id after a takeover, and return True if that was possible.
+
+        Two processes that serve one address, as during a reload, derive the same default id, which
+        is called the primary id. The process that loses it continues under a secondary id. This
+        does not apply to chosen ids, permanent instances or ids that are already secondary.
+        """
         instance = desired.instance
         is_primary = primary_id(instance.id) == instance.id
         if not (desired.has_default_id and desired.session and is_primary):
@@ -456,6 +472,7 @@ def _command(desired: DesiredInstance) -> Register | RegisterChecked | Deregiste
 
 
 _states: Final[WeakSet[DesiredState]] = WeakSet()
+"""The desired states of all clients in this process."""
 
 
 def is_registered_here(service: ServiceName, port: int) -> bool:

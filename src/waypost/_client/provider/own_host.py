@@ -161,6 +161,10 @@ def _global_ipv6_addresses() -> list[str]:
 
 
 def _host_for_registry(connection: NodeConnection, port: int) -> str:
+    """Return the connection's local address, or the node's public host on the node's machine.
+
+    If the port is reachable only at the loopback address, return that address and log a warning.
+    """
     local = connection.local_host
     public = connection.welcome.public_host
     if not public or local not in ("127.0.0.1", "::1"):
@@ -173,6 +177,7 @@ def _host_for_registry(connection: NodeConnection, port: int) -> str:
 
 
 def _listens_only_on_loopback(port: int, loopback: str, public: str) -> bool:
+    """Return True if a port accepts connections at the loopback address, but not at another one."""
     if not _accepts(loopback, port):
         return False  # The server may not have started yet.
 
@@ -207,6 +212,7 @@ def warn_about_translation(host: str, port: int) -> None:
 
 
 def _accepts(host: str, port: int) -> bool:
+    """Return True if a TCP connection to a port of this machine succeeds."""
     # Gevent's sockets would resolve the address on a thread pool, which can crash at exit.
     with suppress(OSError), closing(_socket.socket(address_family(host))) as probe:
         probe.settimeout(_CONNECT_S)

@@ -175,7 +175,7 @@ class Registration:
         await self._session.settle(self._desired)
         self._session.desired_state.assume(self._desired, "draining", WHY_DRAINING)
         if not self._session.registers:
-            return provider_wire.Drained(0, 0, 0, ())
+            return provider_wire.Drained(revision=0, watchers=0, unseen=0, unreached=())
 
         instance = self.instance
         try:
@@ -189,7 +189,8 @@ class Registration:
         except Superseded:
             if self.instance.id == instance.id:
                 raise
-            # The instance has got a secondary id meanwhile.
+            # Another process has taken over the default id, and this instance has switched to a
+            # secondary id. Drain it under that id.
             return await self._drain(deadline, is_stopping=is_stopping)
 
         if drained.unreached:
@@ -348,8 +349,8 @@ class RegistrationRequest:
         self._wait_s = 0.0 if wait is None and not self._ttl_ms else wait
         """How many seconds to wait for the registry if it is unreachable.
 
-        If the value is None, the client registers the instance in the background instead of
-        failing.
+        With 0, the registration fails as soon as the channel gives up, or after the client's
+        timeout. With None, the client registers the instance in the background instead of failing.
         """
 
         self._session = session
@@ -397,7 +398,7 @@ class RegistrationRequest:
     @on_client_loop
     async def _start(self) -> Registration:
         session = self._session
-        is_reached = session.registers and await self._is_reached()
+        is_reached = session.registers and await self._wait_for_registry()
         desired = self._desired = session.begin(
             renamed(self._instance, session.namespace.qualify(self._name)),
             name=self._name,
@@ -407,6 +408,8 @@ class RegistrationRequest:
             checks=self._checks,
             has_default_id=self._has_default_id,
         )
+        # A caller that waits for the result gets a denial as an error. After this method has
+        # returned, nobody could receive that error, so the client retries instead.
         desired.is_denial_final = self._wait_s is not None
         desired.short_name = "" if session.namespace.is_certain(self._name) else self._name
 
@@ -426,7 +429,7 @@ class RegistrationRequest:
         session.verify(desired)
         return Registration(session, desired)
 
-    async def _is_reached(self) -> bool:
+    async def _wait_for_registry(self) -> bool:
         """Wait for a connection to the registry, and return True once it is established.
 
         If the registry is unreachable, raise ``Unavailable``. If background registration is

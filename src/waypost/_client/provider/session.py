@@ -4,6 +4,10 @@ Each client has one session. Its lease and grace period are the shortest that an
 requested. On each new connection, the pending commands follow the ATTACH request without waiting
 for its response, so that the node can store both in one log entry. The response shows which
 instances are missing, and another write restores them.
+
+The session is *attached* to a connection once the node has accepted an ATTACH request on it. That
+connection then keeps the session's lease alive. A command is *due* if the registry has not
+acknowledged the current state of its instance (see ``desired_state``).
 """
 
 import asyncio
@@ -60,7 +64,10 @@ VERIFY_AFTER_S: Final = (0.2, 2.0)
 There are two attempts, because many programs register just before they start listening.
 """
 VERIFY_PAUSE_S: Final = 1.0
-"""How long to skip these attempts if the node has no room. It limits its tests per second."""
+"""How long to skip these attempts after the node has reported that it cannot run a test.
+
+A node limits the number of its tests per second.
+"""
 _SEEN_ELSEWHERE: Final = "for a registration from"
 """The words with which a node refuses to test an address other than the one that it sees."""
 ATTEMPTS_PER_LEASE: Final = 3
@@ -79,7 +86,13 @@ class _Lease(NamedTuple):
 
 
 class ClientSession:
-    """Synchronizes the registry with this client's desired state."""
+    """Synchronizes the registry with this client's desired state.
+
+    Every change ends in a call of ``push``, which sends whatever is missing. ``_attaching`` holds
+    the ATTACH request while it is in flight, and ``_is_attached`` becomes True once the node has
+    accepted the current ``_lease``. A new connection, a shorter lease or the node's report that the
+    session is not attached resets ``_is_attached``, so that ``push`` attaches it again.
+    """
 
     def __init__(
         self,
@@ -93,6 +106,7 @@ class ClientSession:
         registers: bool = True,
     ) -> None:
         self.registers = registers
+        """False if registration is switched off. Instances then exist only in this client."""
         self.client_loop = client_loop
         self.channel = channel
         self.namespace = views.namespace
@@ -113,6 +127,7 @@ class ClientSession:
         """The lease in the latest ATTACH request."""
         self._is_attached = False
         self._attach_denial: Denied | None = None
+        """The error with which the node has denied an ATTACH request, until one succeeds."""
         self._attaching: asyncio.Future[bytes] | None = None
         self._connection: NodeConnection | None = None
         self._is_careful = False
@@ -121,11 +136,11 @@ class ClientSession:
         After a batch is rejected, the session uses this mode to identify the offending command.
         """
         self._alone: Due | None = None
-        """The latest command that was sent in that mode, so that an error must be its own."""
+        """The latest command that was sent on its own. A rejection of it has no other cause."""
         self._changed = asyncio.Event()
         self._verifying: set[asyncio.Task[None]] = set()
         self._verify_from = 0.0
-        """The event loop's time until which the node has no room for address tests."""
+        """The event loop's time before which ``_verify`` skips its test. See ``VERIFY_PAUSE_S``."""
         self._loop = asyncio.get_running_loop()
 
     # Operations on instances
@@ -162,7 +177,11 @@ class ClientSession:
         return desired
 
     def _complete(self, desired: DesiredInstance) -> None:
-        """Choose an instance's default host and id. Until the host is known, the id is random."""
+        """Fill in the default host and id of an instance, if it uses them.
+
+        The default host comes from the connection, and the default id from the host. Until the host
+        is known, the instance keeps its random id.
+        """
         instance = desired.instance
         if desired.has_default_host and self._connection is not None and desired.state != "leaving":
             host = current_host(self._connection, instance)
@@ -170,7 +189,8 @@ class ClientSession:
                 instance = replace(instance, host=host)
                 self.desired_state.alter(desired, instance=instance)
 
-        # An instance that moves keeps its id, so that one write replaces the old address.
+        # Only an instance that the registry has never seen gets a new id. If the host of any other
+        # instance changes, it keeps its id, so that one write replaces the old address.
         is_new = not (desired.has_been_sent or instance.incarnation)
         if desired.has_default_id and is_new and instance.host != HOST_TO_FIND:
             instance_id = default_id(instance)
@@ -225,9 +245,17 @@ class ClientSession:
         is_stopping: bool = False,
         why: str | None = None,
     ) -> provider_wire.Drained:
-        """Drain an instance. A nonzero ``incarnation`` must match the registered incarnation."""
+        """Drain an instance. A nonzero ``incarnation`` must match the registered incarnation.
+
+        ``why`` is the reason for an operator's drain, or None for the provider's own drain.
+        """
         request = provider_wire.Drain(
-            service, instance_id, round(deadline_s * 1000), incarnation, is_stopping, why
+            service,
+            instance_id,
+            deadline_ms=round(deadline_s * 1000),
+            incarnation=incarnation,
+            is_stopping=is_stopping,
+            why=why,
         )
         body = await self._requests.send(wire.DRAIN, lambda: request, more_s=deadline_s)
         drained = provider_wire.decode_drained(body)
@@ -282,6 +310,7 @@ class ClientSession:
         if self._is_careful and self.desired_state.is_busy:
             return
 
+        # In careful mode, send one command at a time. The mode ends when no command is left.
         due_now = self.desired_state.due(1 if self._is_careful else None)
         self._is_careful = self._is_careful and bool(due_now)
         self._alone = due_now[0] if self._is_careful else None
@@ -299,6 +328,7 @@ class ClientSession:
         task.add_done_callback(self._verifying.discard)
 
     async def _verify(self, desired: DesiredInstance) -> None:
+        """Once an instance is registered, let the node connect to it, and warn if that fails."""
         while desired.state == "pending":
             await self._changed.wait()
 
@@ -312,7 +342,7 @@ class ClientSession:
             return
 
         body = wire.encode(provider_wire.Verify(instance.service, instance.id))
-        verified = provider_wire.Verified(False, "not checked", "")
+        verified = provider_wire.Verified(reachable=False, why="not checked", seen_as="")
         for after_s in VERIFY_AFTER_S:
             await asyncio.sleep(after_s)
             if desired.state != "registered" or self._connection is None:
@@ -399,7 +429,9 @@ class ClientSession:
         if self._attaching is not None:  # Registrations may have followed the request.
             await asyncio.wait([self._attaching], timeout=GOODBYE_S)
         if not await self._report_crashes():
-            self._is_attached = False  # The lease expires instead, which is a crash too.
+            # Skip the DETACH request, which would look like a planned stop. The lease then expires,
+            # and the registry removes the instances as lost.
+            self._is_attached = False
 
         connection = self._connection
         was_attached = self._is_attached
@@ -431,6 +463,7 @@ class ClientSession:
     # Lease and attachment
 
     def _shorten_lease(self, ttl_ms: int, grace_ms: int) -> None:
+        """Lower the lease to these limits. A changed lease requires attaching the session again."""
         if self._lease is not None:
             ttl_ms = min(self._lease.ttl_ms, ttl_ms)
             grace_ms = min(self._lease.grace_ms, grace_ms)
@@ -451,6 +484,7 @@ class ClientSession:
         self._attaching.add_done_callback(partial(self._attached, connection))
 
     def _attached(self, connection: NodeConnection, response: "asyncio.Future[bytes]") -> None:
+        """Handle the response to an ATTACH request."""
         if response is not self._attaching:
             response.exception()  # Keep asyncio from logging the error of an earlier connection.
             return
@@ -472,6 +506,7 @@ class ClientSession:
         self._attach_denial = None
         self._verify_from = 0.0 if attached.can_verify else self._loop.time() + VERIFY_PAUSE_S
         self._retry.succeeded()
+        # If the lease was shortened during the request, ``push`` must send another one.
         self._is_attached = self._requested_lease == self._lease
         self.desired_state.attached(attached.revision, _by_key(attached.holds))
         self.push()
@@ -479,11 +514,13 @@ class ClientSession:
     # Responses
 
     def _on_response(self, due: Due, future: "asyncio.Future[Written]") -> None:
+        """Record the result of a command's write, and send what is due as a result."""
         error = None if future.cancelled() else future.exception()
         if future.cancelled() or error is not None:
             self._on_no_response(due, error)
             return
 
+        # A write has succeeded, so an earlier denial of a write no longer counts as a failure.
         if isinstance(self._retry.error, Denied) and self._attach_denial is None:
             self._retry.succeeded()
 
@@ -500,6 +537,7 @@ class ClientSession:
             self.push()
 
     def _on_no_response(self, due: Due, error: BaseException | None) -> None:
+        """Handle a command that has no outcome, because its whole write failed or was canceled."""
         if error is not None and not isinstance(error, WaypostError):
             raise error
         if isinstance(error, Invalid | Denied) and due is self._alone:
@@ -538,6 +576,7 @@ class ClientSession:
             self._notify_waiters()
 
     def _why_not(self, desired: DesiredInstance, timeout_s: float) -> Unavailable:
+        """Build the error for a change that the registry has not acknowledged in time."""
         name = f"{desired.instance.service}/{desired.instance.id}"
         if self._connection is None:
             return Unavailable(
@@ -545,6 +584,8 @@ class ClientSession:
                 f"{self.channel.unavailable()}"
             )
 
+        # The session retries attaching and denied commands, and the write sender retries all other
+        # writes. Report the error of the one that is holding up the change.
         is_denied = isinstance(self._retry.error, Denied)
         retry = self._writes.retry if self._is_attached and not is_denied else self._retry
         if retry.error is not None:

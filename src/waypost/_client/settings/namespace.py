@@ -80,6 +80,7 @@ class DefaultNamespace:
         """Callbacks that run on the client loop at the first connection."""
         self._remembered = remembered
         self._ignored = ""
+        """The changed namespace that the last warning was about, so that it is logged only once."""
         recalled = remembered.recall(registry)
         name = recalled if name is None else name
         self.name = UNKNOWN if name is None else name

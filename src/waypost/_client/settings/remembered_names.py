@@ -38,7 +38,9 @@ class RememberedNames:
     def __init__(self, path: Path | None) -> None:
         self._path = path
         self._latest: _Content | None = None
+        """The facts from the latest handshake. They include only this client's credential."""
         self._written: _Content | None = None
+        """The value of ``_latest`` that was last merged into the file."""
         self.only_site = DEFAULT_SITE
         """The name of the local site, or "" if it has linked sites."""
 
@@ -74,6 +76,8 @@ class RememberedNames:
             os.utime(self._path)  # The cache must not prune this file before the services' files.
             return
 
+        # Keep the entries of other credentials, and put this client's entry last, so that the
+        # oldest ones are dropped first.
         before = self._read()
         known = before.by_credential if before else {}
         entries: list[tuple[str, str]] = []
