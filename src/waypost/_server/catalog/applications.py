@@ -43,6 +43,10 @@ class Replica(NamedTuple):
 
 
 def put_application(catalog: Catalog, command: PutApplication) -> Outcome:
+    """Store a record, and clean up after its *departures*, the programs that have left a machine.
+
+    The outcome is 1 if anything other than the record's serial has changed, and 0 otherwise.
+    """
     record = command.record
     stored = catalog.applications.get(record.source)
     before = None if stored is None else stored.record
@@ -148,4 +152,6 @@ def replicas_of(catalog: Catalog, program: RecordedProgram) -> Iterator[Replica]
     running, _ = split_runs(catalog, program.service)
     for run in running:
         if is_deployed_version(run.version):
-            yield Replica(short_name(run.host), run.version, "passing", False, run.since_ms)
+            yield Replica(
+                short_name(run.host), run.version, "passing", is_silent=False, since_ms=run.since_ms
+            )

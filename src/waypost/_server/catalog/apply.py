@@ -71,6 +71,7 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     before_ms = catalog.now_ms
     wall_before_ms = catalog.wall_ms
     if batch.stamp_ms > catalog.now_ms:
+        # Deduplication windows expire whenever the time passes a multiple of ``EXPIRY_MS``.
         if batch.stamp_ms // EXPIRY_MS > catalog.now_ms // EXPIRY_MS:
             catalog.origins.expire(index)
         catalog.now_ms = batch.stamp_ms
@@ -86,8 +87,10 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     applied = Applied(entry=entry)
     catalog.applied = applied
 
+    # The revision is 0 if no identity has ever existed, and a wall clock is 0 if it is unknown.
     if catalog.identities.revision and batch.wall_ms and wall_before_ms:
         downtime.follow_clock(catalog, before_ms, wall_before_ms)
+    # The service table records its changes directly in this entry's results.
     catalog.services.changes = entry.changes
     catalog.services.changed = applied.changed
 
@@ -114,7 +117,8 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
 def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[Outcome]:
     """Apply one write.
 
-    Its commands are refused if its identity was changed or revoked after it was authorized.
+    An authenticated write starts with an ``ActFor``, which names its identity and has no outcome.
+    Its commands are refused if that identity was changed or revoked after the write was authorized.
     """
     outcomes: list[Outcome] = []
     acts_for = commands[0] if commands else None

@@ -6,6 +6,11 @@ stores the declared health separately, but only for instances that have a check 
 check. In a registry without checks the table is empty, so it adds almost no overhead.
 
 A silent check is critical, but it only makes its instances suspect until they are evicted.
+``tables.checks`` defines these terms. An instance is *unconfirmed* if it comes from a restored
+backup and has not been heard since.
+
+A check belongs to an instance or to a node. In the private functions, ``record`` is the record of
+the owning instance, or None for a check of a node.
 
 If a check command changes the health of an instance, the record is rewritten and its watchers are
 notified. If only the check output changes, the check revision advances, but the instance is
@@ -82,7 +87,8 @@ def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
             catalog.services.merge_change(record)
 
     if before is not None:
-        checks.reported_at(catalog.revision)[_key(command, command.check.id)] = True
+        is_redefined = checks.reported_at(catalog.revision)
+        is_redefined[_key(command, command.check.id)] = True
     return 0
 
 
@@ -94,11 +100,19 @@ def _state_after(catalog: Catalog, command: PutCheck, before: CheckState | None)
     state = before
     if state is None:
         instance_id = "" if command.node else command.id
-        owner = command.service, instance_id, command.node
-        state = CheckState(*owner, command.check, "critical", output, now_ms, catalog.revision)
+        state = CheckState(
+            service=command.service,
+            id=instance_id,
+            node=command.node,
+            check=command.check,
+            status="critical",
+            output=output,
+            since_ms=now_ms,
+            revision=catalog.revision,
+        )
     if state.check != command.check:
         state = replace(state, check=command.check)
-    if not command.status:
+    if not command.status:  # The command only defines the check, and carries no result.
         return state
 
     return replace(
@@ -136,7 +150,9 @@ def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
     if before is None:
         return _unknown_check(command)
 
-    catalog.checks.reported_at(catalog.revision)[_key(command, command.check_id)] = False
+    is_redefined = catalog.checks.reported_at(catalog.revision)
+    is_redefined[_key(command, command.check_id)] = False
+
     has_failed = command.status == "critical" and (command.is_answered or before.has_failed)
     output = cut_output(command.output)
     state = replace(_with_cause(before, command), output=output, has_failed=has_failed)
@@ -183,14 +199,26 @@ def known_states(catalog: Catalog, key: InstanceKey, checks: Sequence[Check]) ->
 
     An existing check keeps its last result if its kind and target are unchanged.
     """
+    service, instance_id = key
     known = {state.check.id: state for state in catalog.checks.own(key)}
     by_id: dict[str, CheckState] = {}
     for check in checks:
         state = known.get(check.id)
         if state is not None:
-            catalog.checks.reported_at(catalog.revision)[*key, "", check.id] = True
+            is_redefined = catalog.checks.reported_at(catalog.revision)
+            is_redefined[service, instance_id, "", check.id] = True
+
         if state is None or (state.check.kind, state.check.target) != (check.kind, check.target):
-            state = CheckState(*key, "", check, "critical", "", catalog.now_ms, catalog.revision)
+            state = CheckState(
+                service=service,
+                id=instance_id,
+                node="",
+                check=check,
+                status="critical",
+                output="",
+                since_ms=catalog.now_ms,
+                revision=catalog.revision,
+            )
         elif state.check != check:
             state = replace(state, check=check, revision=catalog.revision)
         by_id[check.id] = state
@@ -237,7 +265,7 @@ def node_changed(catalog: Catalog, node: NodeName) -> None:
     for name in sorted({service for service, _ in catalog.nodes.each_on(node)}):
         catalog.checks.revisions[name] = catalog.revision
         catalog.applied.rechecked[name] = None
-    catalog.applied.rechecked[""] = None
+    catalog.applied.rechecked[""] = None  # The empty name means that a node has changed.
 
 
 def instance_moved(catalog: Catalog, instance: Instance, left: NodeName) -> None:
@@ -289,22 +317,30 @@ def _owner(
 
 
 def _with_cause(before: CheckState, report: ReportCheck) -> CheckState:
-    """Record whether a result is a silence, a timeout or neither."""
+    """Return ``before`` with the values of ``is_silent`` and ``has_timed_out`` after a report."""
     is_critical = report.status == "critical"
-    # This includes a timeout without a connection, because a busy server's backlog fills up.
+    # A check that keeps timing out keeps its flags. That holds even if the probe could not connect,
+    # because a busy server stops accepting connections when its backlog is full.
     if is_critical and report.has_timed_out and before.has_timed_out:
         return before
-    # Silence does not excuse an earlier failure.
+
+    # A good result clears the flags. A check that has already failed does not become silent
+    # either, because its instance would then stop being critical.
     if not is_critical or (before.status == "critical" and not before.is_silent):
         return replace(before, is_silent=False, has_timed_out=False)
 
-    # A machine's check does not wait for a worker. For the others, ``timeouts`` decides next.
+    # A timeout may only mean that all workers of an instance are busy, which does not apply to a
+    # node's check. It starts as a silence, and ``timeouts.review`` decides whether it stays one.
     has_timed_out = report.has_timed_out and not (report.is_silent or report.node)
     return replace(before, is_silent=report.is_silent or has_timed_out, has_timed_out=has_timed_out)
 
 
 def _undo_evictions(catalog: Catalog, session: CheckState) -> None:
-    """Let the table decide again about the TTL checks that expired after an agent's last report."""
+    """Undo the evictions that the silence of an agent explains. ``session`` is the agent's check.
+
+    An eviction is undone if the instance has silent checks, and all of them turned silent after the
+    agent was last heard.
+    """
     heard_ms = session.since_ms - session.check.ttl_ms
     for key in catalog.nodes.on(session.node):
         checked = catalog.checks.instances[key]

@@ -5,6 +5,13 @@
 An entry belongs to the source that has created it, and to the identity that applied that source.
 Only they can change or prune it. An admin may act for any identity, and take entries over. An entry
 that already has the wanted value keeps its source, so applying an export changes nothing.
+
+A *source* is the name under which a configuration is applied. A plan gives each entry one action:
+
+- "add", "change" and "remove" modify the entry.
+- "keep" leaves an entry that already has the wanted value.
+- "take" changes only the source of such an entry.
+- "stale" leaves an entry that is no longer in its source, but is not pruned.
 """
 
 from collections.abc import Container, Iterator
@@ -69,10 +76,15 @@ class Applicant(NamedTuple):
         return EntrySource(command.source, command.namespace, self.identity)
 
     def acts_for(self, source: EntrySource) -> bool:
+        """Return True for an admin, the identity of the source, or a source without one."""
         return self.grants.admin or source.identity in ("", self.identity)
 
     def may_take(self, source: EntrySource) -> bool:
-        """Return True for an admin, the source's identity, and NAME if the source is "for NAME"."""
+        """Return True if the applicant may take over the entries of a source.
+
+        An admin and the source's identity may. A source named "for NAME" also offers its entries to
+        the identity NAME.
+        """
         is_offered = source.name == f"for {self.identity}"
         return self.grants.admin or source.identity == self.identity or is_offered
 
@@ -172,6 +184,7 @@ def _plan_entry(
     else:
         return _refused(key, _conflict(command, source, applicant))
 
+    # The change names the stored source, unless the entry already belongs to the applicant.
     other_source = None if is_own and action != "take" else source
     return EntryChange(*key, action, other_source)
 
@@ -186,7 +199,8 @@ def _plan_stale(
         if key in wanted or not may_declare(applicant.grants, key):
             continue
 
-        # One source declares the services of several namespaces, but its other entries only once.
+        # One source can be applied to several namespaces. Its services, workers and jobs in another
+        # namespace are not missing from this command, so they are not stale.
         kind, _ = key
         source = sources[key]
         is_in_namespace = source.namespace == command.namespace
@@ -270,10 +284,11 @@ def _refusal_of_result(
     rules = access.rules | command.trust
     demoted = list[str]()
 
+    # Count the removals first, so that they make room for the additions.
     removed_first = sorted(changes, key=lambda change: change.action != "remove")
     for change in removed_first:
         growth = _GROWTH.get(change.action)
-        if growth is None:
+        if growth is None:  # The entry's value does not change.
             continue
 
         name = change.name
@@ -339,6 +354,7 @@ def _resource(key: EntryKey) -> Resource:
 
 
 def apply(catalog: Catalog, command: Apply) -> Outcome:
+    """Apply a configuration. The outcome is the number of entries that were written."""
     author = catalog.services.author
     sources = catalog.declarations.sources
     applicant = applicant_of(catalog, author.name)
@@ -351,7 +367,7 @@ def apply(catalog: Catalog, command: Apply) -> Outcome:
     for change in changes:
         key = change.key
         entry = wanted.get(change.key)
-        if entry is None:
+        if entry is None:  # The entry is pruned.
             del sources[key]
             catalog.owners.release(_resource(key))
             _remove(catalog, key)
@@ -405,7 +421,7 @@ def _set_grants(catalog: Catalog, name: str, grants: Grants) -> None:
     generation = catalog.next_serial()
     before = catalog.identities.by_name.get(name)
     if before is None:
-        before = Identity(name, grants, 0, stamp=catalog.stamp())
+        before = Identity(name, grants, generation=0, stamp=catalog.stamp())
     catalog.identities.put(replace(before, grants=grants, generation=generation))
     review_holders(catalog, before)
 

@@ -11,9 +11,12 @@ bounded. A write that is older than its client's window may or may not have been
 refused. A window expires when its client has stopped writing, and a client without a window is
 treated as new.
 
-A window holds only numbers. Refusals are saved with the outcomes of multi-command writes, whose
-total size is bounded in bytes. When a table is full, a tenant that dominates it loses its own
-entries, so it cannot evict those of other tenants. The same holds for the subjects of that tenant.
+A window holds only numbers. All other outcomes, such as refusals and those of multi-command writes,
+are saved in a second table, the *bulk* table, whose total size is bounded in bytes.
+
+When either table is full and one tenant dominates it, that tenant loses its own entries, so it
+cannot evict those of other tenants. If one identity in turn dominates that tenant's entries, only
+that identity loses entries. The module ``tenants`` defines tenants.
 
 Invariants:
 
@@ -65,7 +68,7 @@ _DOMINANT_SHARE: Final = 8
 
 Below that share, the oldest entries of all parties are old enough to be evicted.
 """
-_BULK_WRITE: Final = 8
+_BULK_WRITE_OUTCOMES: Final = 8
 """The overhead of saving one multi-command write, measured in outcomes.
 
 Each saved write counts toward ``BULK_MAX`` with its number of outcomes plus this overhead.
@@ -91,8 +94,10 @@ may be evicted earlier.
 FIELDS: Final = 3
 """The number of items that one write has in a ``Window``."""
 _SEQ: Final = 0
+"""The position of the sequence number within a triple. ``_REVISION`` is that of the revision."""
 _REVISION: Final = 1
 _FULL: Final = WRITES_PER_CLIENT * FIELDS
+"""The length of a full window. Appending to it discards its oldest write."""
 _Key = TypeVar("_Key")
 Run = Callable[[list[Command], str], list[Outcome]]
 """A function that applies one write. Its arguments are the commands and the protocol name."""
@@ -128,7 +133,7 @@ class Origins:
         During that time, a client's list of recent writes must be copied before it is modified.
         """
         self.mark: Revision = 0
-        """The revision of the last expiry. Earlier writes expire next time."""
+        """The revision of the last call of ``expire``. The next call forgets earlier writes."""
         self._clients_max = clients_max
         self._bulk_max = bulk_max
         self._windows: dict[str, Window] = {}
@@ -138,7 +143,10 @@ class Origins:
         This dict and ``_windows`` are pruned independently, so outcomes may remain here after their
         client has been removed from ``_windows``.
         """
-        self._bulk_count = self._bulk_size = 0
+        self._bulk_count = 0
+        """The number of outcomes in ``_bulk``, with overhead. ``_bulk_max`` limits it."""
+        self._bulk_size = 0
+        """The number of bytes in ``_bulk``, with overhead. ``BULK_BYTES_MAX`` limits it."""
         self._bulk_bytes: Counter[str] = Counter()
         """The size of the entries in ``_bulk``, by identity."""
 
@@ -250,6 +258,7 @@ class Origins:
         fields = list(self._windows.get(client, ()))
         seqs = cast("list[int]", fields[::FIELDS])
 
+        # A duplicate receives the saved outcomes.
         if seq in seqs:
             start = FIELDS * seqs.index(seq)
             _, revision, outcome = fields[start : start + FIELDS]
@@ -261,6 +270,7 @@ class Origins:
             _, packed = retained
             return cast("Revision", revision), _decode_outcomes(packed)
 
+        # The write is older than the whole window, so it may already have been applied.
         if len(fields) == _FULL and seq < seqs[0]:
             return index, _too_old(origin, part)
 
@@ -277,7 +287,7 @@ class Origins:
         return index, results
 
     def _save(self, client: str, seq: int, outcomes: list[Outcome]) -> int | None:
-        """Return the outcome to store in the window, or save the outcomes separately.
+        """Return a single numeric outcome for the window, or save to ``_bulk`` and return None.
 
         Long refusals are shortened in place, so that a retry receives the same response.
         """
@@ -299,7 +309,7 @@ class Origins:
         if (client, seq) in self._bulk:
             self._drop_bulk((client, seq))
         self._bulk[client, seq] = count, packed
-        self._bulk_count += count + _BULK_WRITE
+        self._bulk_count += count + _BULK_WRITE_OUTCOMES
         self._bulk_size += len(packed) + _BULK_WRITE_BYTES
         self._bulk_bytes[_identity_of(client)] += len(packed) + _BULK_WRITE_BYTES
 
@@ -307,7 +317,7 @@ class Origins:
         client, _ = write
         count, packed = self._bulk.pop(write)
         size = len(packed) + _BULK_WRITE_BYTES
-        self._bulk_count -= count + _BULK_WRITE
+        self._bulk_count -= count + _BULK_WRITE_OUTCOMES
         self._bulk_size -= size
         add_count(self._bulk_bytes, _identity_of(client), -size)
 
@@ -318,6 +328,7 @@ class Origins:
 
 
 def _column(window: Window, field: int) -> Iterator[int]:
+    """Iterate over one field, ``_SEQ`` or ``_REVISION``, of each write in a window."""
     return cast("Iterator[int]", islice(window, field, None, FIELDS))
 
 

@@ -59,8 +59,11 @@ class Draft:
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._changed: dict[str, Pair | None] = {}
+        """The staged state of each changed key. None marks a deleted key."""
         self._steps: list[Pair | DropKey] = []
+        """The writes and deletions that ``commit`` replays, in order."""
         self._room = READ_BYTES_MAX
+        """The number of bytes that the transaction's results may still contain."""
 
     def operate(self, operation: KeyOperation) -> list[Pair] | Miss:
         """Run one operation and return the affected key-value pairs, or a ``Miss`` if it fails.
@@ -121,7 +124,16 @@ class Draft:
         key = command.key
         lock_sessions = self._catalog.lock_sessions
         before = self._find(key)
-        old = before or Pair(key, b"", 0, 0, "", created=self._catalog.revision, revision=0)
+        old = before or Pair(
+            key,
+            value=b"",
+            flags=0,
+            lock_index=0,
+            holder="",
+            created=self._catalog.revision,
+            revision=0,
+        )
+        # ``cas`` is the revision that the key must have. A negative value sets no condition.
         if command.cas >= 0 and command.cas != old.revision:
             return Miss("stale")
 
@@ -177,12 +189,15 @@ class Draft:
 
         stored = self._find(operation.key)
         if stored is None:
-            empty = Pair(operation.key, b"", 0, 0, "", created=0, revision=0)
+            empty = Pair(
+                operation.key, value=b"", flags=0, lock_index=0, holder="", created=0, revision=0
+            )
             return [empty] if operation.may_miss else Miss("missing")
         return [stored] if len(stored.value) <= room else Miss("too-large")
 
 
 def put_key(catalog: Catalog, command: PutKey) -> Outcome:
+    """Write a key. The outcome is 1 on success, and 0 if a condition or the lock prevented it."""
     draft = Draft(catalog)
     result = draft.put(command)
     if isinstance(result, Miss):
@@ -192,6 +207,7 @@ def put_key(catalog: Catalog, command: PutKey) -> Outcome:
 
 
 def drop_key(catalog: Catalog, command: DropKey) -> Outcome:
+    """Delete a key or a prefix. The outcome is 0 if the condition ``cas`` failed, or else 1."""
     draft = Draft(catalog)
     if isinstance(draft.operate(command), Miss):
         return 0
@@ -200,6 +216,7 @@ def drop_key(catalog: Catalog, command: DropKey) -> Outcome:
 
 
 def _checked(found: Pair | None, operation: CheckKey) -> list[Pair] | Miss:
+    """Test a key's revision or holder. An operation with neither requires a missing key."""
     if operation.revision < 0 and operation.holder is None:
         return [] if found is None else Miss("exists")
     if found is None:

@@ -45,6 +45,7 @@ class Census:
         self._counts = Counter[tuple[str | None, bool]]()
         """The number of instances, by their version and by whether they are silent."""
         self._largest_heard: tuple[int, float] | None = None
+        """The largest ``_share_of`` a heard instance, or None if no instance is heard."""
         self.size = 0
 
     def add(self, record: Record) -> None:
@@ -60,6 +61,7 @@ class Census:
         return self._largest_heard is not None
 
     def is_half_heard(self, record: Record) -> bool:
+        """Return True if at least half of the instances of the record's version are heard."""
         version = self._version_of(record)
         heard = self._counts[version, False]
         silent = self._counts[version, True]

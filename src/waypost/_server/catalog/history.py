@@ -135,10 +135,16 @@ class History:
         self.latest: list[EntryChanges] = []
         """The entries that have not been compressed into a block yet."""
         self._changes_max = changes_max
-        self._count = self._size = 0
+        self._count = 0
+        """The number of changes in ``blocks``."""
+        self._size = 0
+        """The uncompressed size of ``blocks`` in bytes."""
         self._latest_count = 0
+        """The number of changes in ``latest``."""
         self._latest_packed = bytearray(_LIST_HEAD.size)
+        """``latest`` in MessagePack, after room for the array header that ``_close_block`` sets."""
         self._latest_services: dict[ServiceName, None] = {}
+        """The services that ``latest`` changes."""
         self._compress = zstandard.ZstdCompressor(level=1).compress
 
     def __len__(self) -> int:
@@ -155,7 +161,7 @@ class History:
         assert entry.revision > self.revision
         self.revision = entry.revision
         self.latest.append(entry)
-        _pack_into(entry, self._latest_packed, -1)
+        _pack_into(entry, self._latest_packed, -1)  # The offset -1 appends.
         self._latest_services |= services
         self._latest_count += len(entry.changes)
 
@@ -167,14 +173,14 @@ class History:
     def _close_block(self) -> None:
         _LIST_HEAD.pack_into(self._latest_packed, 0, _ARRAY_32, len(self.latest))
         block = Block(
-            self.revision,
-            self.latest[-1].at_ms,
-            self._latest_count,
-            len(self._latest_packed),
-            _checksums(self._latest_services),
+            revision=self.revision,
+            at_ms=self.latest[-1].at_ms,
+            count=self._latest_count,
+            size=len(self._latest_packed),
+            services=_checksums(self._latest_services),
             # Copy the result to free unused memory, because the compressor allocates its output
             # buffer for the worst case.
-            bytes(memoryview(self._compress(self._latest_packed))),
+            entries=bytes(memoryview(self._compress(self._latest_packed))),
         )
 
         self.latest = []
@@ -253,7 +259,7 @@ class History:
         of other services may be omitted.
         """
         blocks = list(self.blocks)
-        checksum = _checksums([service]) if service else b""
+        checksum = _checksums([service]) if service else b""  # Every block contains b"".
         yield from (entry for entry in self.latest[::-1] if entry.revision < before)
 
         newest = bisect_left(blocks, before, key=attrgetter("revision"))
@@ -268,7 +274,7 @@ class History:
 
     def blocks_after(self, revision: Revision, service: ServiceName = "") -> list[Block]:
         """Return the blocks that may have changes after a revision, for one service or for all."""
-        checksum = _checksums([service]) if service else b""
+        checksum = _checksums([service]) if service else b""  # Every block contains b"".
         later = takewhile(lambda block: block.revision > revision, reversed(self.blocks))
         newest_first = [block for block in later if checksum in block.services]
         return newest_first[::-1]

@@ -7,7 +7,14 @@ was revoked. A write that follows a revocation in the log never takes effect.
 An expired token authenticates nobody, but is retained for a while, so that nodes can distinguish
 an expiry from a revocation. A revocation also deletes the expired tokens.
 
-The trust rules share the identities and tokens by the rule in ``tenants``.
+A *workload* is an identity that a login under a trust rule has created. The numbers of identities
+and tokens are limited, and ``tenants.fair_room`` divides them among the rules. A *holder* is a
+machine that has obtained its own token of an identity. Other tokens are called *ordinary*.
+
+An identity's *generation* is the version number that writes record. Its *stamp* is a value in its
+certificates for mutual TLS, so a new stamp ends all of those certificates.
+
+Most commands have the outcome 0 on success. The docstrings name the exceptions.
 
 Invariants:
 
@@ -90,12 +97,14 @@ TOO_MANY: Final = Refused(
 
 
 def act_for(_: Catalog, command: ActFor) -> Outcome:
+    """Refuse a misplaced ``ActFor``. ``apply`` consumes the one at the start of a write."""
     return Refused(
         Invalid.code, f"ActFor is allowed only as the first command of a write: {command}."
     )
 
 
 def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
+    """Create or change an identity. The outcome is 1, or 0 if nothing had to change."""
     before = catalog.identities.by_name.get(command.name)
     if before is None:
         return _create_identity(catalog, command)
@@ -214,6 +223,7 @@ def _end_of(catalog: Catalog, lifetime_ms: int) -> int:
 
 
 def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
+    """Rotate an identity's token. Earlier ordinary tokens last ``others_live_ms`` at most."""
     table = catalog.identities
     before = table.by_name.get(command.name)
     if before is None or command.name in WITHOUT_TOKEN:
@@ -221,7 +231,7 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
 
     latest = before.credentials[-1] if before.credentials else None
     if latest is not None and latest.sha256 == command.sha256 and not latest.holder:
-        return 0
+        return 0  # The token has already been added.
     if refused := _duplicate_token(catalog, command.sha256, expired_of=command.name):
         return refused
 
@@ -235,7 +245,8 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
     credentials = (*of_holders, *ordinary[-CREDENTIALS_MAX:])
 
     generation = catalog.next_serial()
-    stamp = before.stamp if older else catalog.stamp()  # The certificates end with all old tokens.
+    # If no earlier token remains, a new stamp also ends the certificates that were issued so far.
+    stamp = before.stamp if older else catalog.stamp()
     table.put(
         replace(
             before, generation=generation, credentials=credentials, expired=expired, stamp=stamp
@@ -249,7 +260,11 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
 def _after_rotation(
     catalog: Catalog, command: AddCredential, tokens: tuple[Credential, ...]
 ) -> tuple[Credential, ...]:
-    """Return the earlier tokens that remain. Those without a holder end with the overlap."""
+    """Return the earlier tokens that remain after a rotation.
+
+    If ``others_live_ms`` is 0, none remains. Otherwise, the ordinary tokens expire after that time
+    at the latest, and the tokens of holders are unchanged.
+    """
     if not command.others_live_ms:
         return ()
 
@@ -259,6 +274,7 @@ def _after_rotation(
 
 
 def obtain_token(catalog: Catalog, command: ObtainToken) -> Outcome:
+    """Add a holder's token to an identity, replacing the token that it obtained before."""
     table = catalog.identities
     name = command.name
     author = catalog.services.author.name
@@ -303,8 +319,8 @@ def obtain_token(catalog: Catalog, command: ObtainToken) -> Outcome:
 
     until_ms = _end_of(catalog, before.lifetime_ms)
     token = Credential(command.sha256, until_ms, holder=command.holder, is_delegated=is_delegated)
-    # The last place belongs to the latest ordinary token. The stamp stays, because a holder must
-    # not be able to end the certificates of the others.
+    # The new token goes first, because ``credentials[-1]`` must remain the latest ordinary token.
+    # The stamp stays, because a holder must not be able to end the certificates of the others.
     credentials = (token, *others.credentials)
     table.put(replace(others, generation=catalog.next_serial(), credentials=credentials))
     access_changed(catalog)
@@ -321,6 +337,7 @@ def ending_by(credential: Credential, end_ms: int) -> Credential:
 
 
 def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
+    """Delete an identity. The outcome is the number of instances that were removed with it."""
     table = catalog.identities
     name = command.name
     if name not in table.by_name:
@@ -371,6 +388,7 @@ def end_resources(catalog: Catalog, name: str, resources: list[Resource]) -> Non
 
 
 def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
+    """Expire the overdue tokens. The outcome is their number."""
     table = catalog.identities
     count = 0
     room = EXPIRY_TOKENS_MAX
@@ -378,7 +396,7 @@ def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
     for name in due:
         before = table.by_name[name]
         if rule_name_of(name):
-            if room <= 0:
+            if room <= 0:  # A later expiry handles this workload.
                 continue
             room -= _IDENTITY_TOKENS + len(before.credentials) + len(before.expired)
         after = with_expiry(catalog, before)
@@ -397,25 +415,31 @@ def with_expiry(catalog: Catalog, identity: Identity) -> Identity:
     of_rule = table.expired_by_rule[rule_name_of(identity.name)]
     is_crowded = not fair_room(_TOKENS_MAX - len(table.by_expired_hash), of_rule)
 
-    left = tuple(token for token in identity.credentials if not 0 < token.until_ms <= now_ms)
+    # A token whose ``until_ms`` is 0 never expires.
+    valid = tuple(token for token in identity.credentials if not 0 < token.until_ms <= now_ms)
     due = [token for token in identity.credentials if 0 < token.until_ms <= now_ms]
 
+    # Decide how many expired tokens to retain. Keep only one if the rule has used up its share.
     if is_crowded:
         limit = 1
-    elif left:
+    elif valid:
         limit = EXPIRED_MAX
     else:
         limit = WORKLOAD_TOKENS_MAX
     expired = _retained(identity.name, [*identity.expired, *due], limit, now_ms)
 
     generation = catalog.next_serial() if due else identity.generation
-    return replace(identity, generation=generation, credentials=left, expired=expired)
+    return replace(identity, generation=generation, credentials=valid, expired=expired)
 
 
 def _retained(
     name: str, expired: list[Credential], limit: int, now_ms: int
 ) -> tuple[Credential, ...]:
-    """Return the ``limit`` latest expired tokens, and those that only downtime has expired."""
+    """Return the expired tokens to retain, which are the ``limit`` latest of the recent ones.
+
+    An older token is also retained if a correction of the wall clock could make it valid again (see
+    ``Credential.latest_ms``).
+    """
     since_ms = now_ms - retained_ms(name)
     recent = [token for token in expired if not token.is_logged_out and since_ms < token.latest_ms]
     restorable = [token for token in recent[:-limit] if token.latest_ms > now_ms]
@@ -430,7 +454,7 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
         return Refused(Unavailable.code, "The trust rule changed during the login. Try again.")
     if name in table.revoked:
         return Refused(Unavailable.code, "The identity is still being revoked. Try again.")
-    if table.by_token_hash.get(command.sha256) == name:
+    if table.by_token_hash.get(command.sha256) == name:  # This login has already been applied.
         return 0
     if table.by_expired_hash.get(command.sha256) == name:
         return Refused(Unavailable.code, "The login took longer than its token lasts. Try again.")
@@ -458,6 +482,7 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
     table.revision = catalog.revision
     table.next_end_ms = min(table.next_end_ms or command.until_ms, command.until_ms)
 
+    # Attribute the login, with its outcome 0, to the identity that it has created or renewed.
     author = ActFor(name, generation, catalog.services.author.protocol, command.address)
     catalog.applied.attributed.append((author, [command], [0]))
     return 0
@@ -470,7 +495,8 @@ def login_shortage(table: IdentityTable, name: str, token: Credential) -> str:
     if identity is None:
         return identity_shortage(table, rule)
 
-    # The kinds are counted apart, so that forgotten tokens leave room for a shared one.
+    # Shared and unshared tokens have separate limits. Unshared tokens that clients have abandoned
+    # therefore cannot prevent a shared one.
     same_kind = [stored for stored in identity.credentials if stored.is_shared == token.is_shared]
     if len(same_kind) >= WORKLOAD_TOKENS_MAX:
         return (
@@ -478,7 +504,8 @@ def login_shortage(table: IdentityTable, name: str, token: Credential) -> str:
             "revoke the identity."
         )
 
-    # An identity with few shared tokens can still renew, so other subjects cannot lock it out.
+    # An identity with few shared tokens may renew even if its rule has used up its share of tokens.
+    # Otherwise, the rule's other identities could lock it out.
     alike = [stored for stored in same_kind if bool(stored.claims) == bool(token.claims)]
     if token.is_shared and len(alike) < CREDENTIALS_MAX:
         return ""
@@ -499,7 +526,8 @@ def identity_shortage(table: IdentityTable, rule: str) -> str:
 def token_shortage(table: IdentityTable, rule: str) -> str:
     """Return the reason why a trust rule cannot have another token, or "" if it can."""
     count = table.tokens_by_rule[rule]
-    # Renewals can exceed a rule's share, which must not reduce the shares of the others.
+    # Renewals can take a rule beyond its share. Count each rule with at most half of the limit,
+    # which is the largest possible share, so that the excess does not reduce the other shares.
     used = sum(min(tokens, _TOKENS_MAX // 2) for tokens in table.tokens_by_rule.values())
     if fair_room(_TOKENS_MAX - used, count):
         return ""
@@ -561,7 +589,7 @@ def log_out(catalog: Catalog, command: LogOut) -> Outcome:
 def set_access(catalog: Catalog, command: SetAccess) -> Outcome:
     table = catalog.identities
     if command.is_first:
-        if table.revision:
+        if table.revision:  # The command applies only if access has never been changed.
             return 0
     elif command.is_enforced and catalog.trust.is_reopened:
         return Refused(
@@ -600,11 +628,16 @@ def _duplicate_token(catalog: Catalog, sha256: bytes, *, expired_of: str = "") -
 
 
 def last_admin(table: IdentityTable, old: Collection[str], new: Iterable[Identity] = ()) -> str:
-    """Return an admin whose loss would lock everyone out if ``new`` replaced ``old``, or ""."""
+    """Check whether a change would leave an enforced registry without a lasting admin.
+
+    The change removes the identities named in ``old``, and adds those in ``new``. Return the name
+    of an admin that it would remove in that case, or "" if the change is safe.
+    """
     if not table.is_enforced or any(map(is_lasting_admin, new)):
         return ""
     admins = [identity.name for identity in table.by_name.values() if is_lasting_admin(identity)]
-    return min(admins, default="") if all(name in old for name in admins) else ""
+    loses_all = all(name in old for name in admins)
+    return min(admins, default="") if loses_all else ""
 
 
 def only_admin(name: str) -> Refused:

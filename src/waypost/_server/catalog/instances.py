@@ -1,5 +1,8 @@
 """Apply the commands that register, update, take over and deregister instances.
 
+An *incarnation* is a number that distinguishes the processes that use the same instance id. The
+higher one supersedes the lower one, and 0 in a registration asks the catalog to choose.
+
 Instance incarnations and session attachments come from one counter, as ``max(serial + 1, index)``.
 The result is usually the index of the log entry and is never reused. After a data loss, clients
 request incarnations that the counter has not reached. In an open registry, such a request raises
@@ -102,7 +105,7 @@ def _register(catalog: Catalog, command: Register) -> Outcome:
     incarnation = instance.incarnation
     if incarnation == 0:
         incarnation = catalog.next_serial()
-    elif not 0 < incarnation <= catalog.serial:
+    elif not 0 < incarnation <= catalog.serial:  # The counter has not reached this number.
         if not 0 < incarnation <= INCARNATION_MAX:
             return _invalid_incarnation(incarnation)
         _accept_requested(catalog, incarnation)
@@ -112,17 +115,18 @@ def _register(catalog: Catalog, command: Register) -> Outcome:
     why = command.why
     silence = None
     if instance.node:
-        instance_moved(catalog, instance, "")
+        instance_moved(catalog, instance, left="")
         key = service.name, instance.id
         health, why = catalog.checks.declare(key, instance.node, health, why)
         silence = catalog.checks.silence_of(key)
 
+    is_suspect = bool(silence)
     record = Record(
         instance,
         health,
         catalog.now_ms,
         why,
-        bool(silence),
+        is_suspect,
         command.session,
         catalog.revision,
         silence,
@@ -140,13 +144,14 @@ def _register(catalog: Catalog, command: Register) -> Outcome:
 def _register_again(
     catalog: Catalog, command: Register, service: ServiceEntry, before: Record
 ) -> Outcome:
+    """Update or take over the registered instance ``before``, and return its incarnation."""
     instance = command.instance
     stored = before.instance
 
     session_id = command.session
     session = None
     is_same_session = session_id == before.session
-    # The session of the stored record is known to be open.
+    # Look up only a new session, because the session of the stored record is known to be open.
     if not is_same_session and session_id:
         session = catalog.sessions.find(session_id)
         if session is None:
@@ -155,7 +160,8 @@ def _register_again(
     incarnation = instance.incarnation
     if incarnation == 0:
         incarnation = stored.incarnation
-        # Two processes share a session if both are permanent, or if both register over HTTP.
+        # A new session indicates a new process. So does a new address, because two processes have
+        # the same session id if both are permanent, or if both register over HTTP.
         has_moved = instance.port != stored.port or instance.host != stored.host
         if has_moved or not is_same_session:
             incarnation = max(catalog.next_serial(), incarnation + 1)
@@ -202,12 +208,14 @@ def _register_again(
 
     if not is_same_session and before.session:
         catalog.applied.superseded.append((overrides.as_provided(catalog, before), incarnation))
+
+    is_suspect = bool(silence)
     record = Record(
         instance,
         health,
         since_ms,
         why,
-        bool(silence),
+        is_suspect,
         session_id,
         catalog.revision,
         silence,
@@ -254,6 +262,8 @@ def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
     if values is not None:
         registration = overridden(registration, values)
 
+    # Register with the check results already included, so that the record never shows a better
+    # health. ``set_checked`` then stores the declared health. Silent checks do not count.
     of_node = checks.of_node(instance.node)
     heard = (state for state in (*states, *of_node) if not state.is_silent)
     health, why = worst(registration.health, registration.why, heard)

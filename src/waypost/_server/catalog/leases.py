@@ -67,9 +67,12 @@ def suspect(catalog: Catalog, command: Suspect) -> Outcome:
     if session is None:
         return 0
 
-    # A lease with a grace period has two deadlines, like Nacos's. Two leases give the second one.
-    has_two = session.id.startswith(LEASE_PREFIX) and 0 < session.grace_ms < session.ttl_ms
-    lease_ms = session.ttl_ms // 2 if has_two else session.ttl_ms
+    # As in Nacos, a lease with a grace period turns suspect at one deadline and ends at a second,
+    # its TTL. ``eviction`` waits for two leases, so report half of the TTL as the lease.
+    has_two_deadlines = (
+        session.id.startswith(LEASE_PREFIX) and 0 < session.grace_ms < session.ttl_ms
+    )
+    lease_ms = session.ttl_ms // 2 if has_two_deadlines else session.ttl_ms
     silence = Silence("session", catalog.now_ms - command.silent_ms, lease_ms)
 
     records = [record for record in catalog.held(session) if not has_silent_session(record)]
@@ -134,6 +137,10 @@ def _attached(catalog: Catalog, command: Suspect | Expire) -> Session | None:
 
 
 def _trust(catalog: Catalog, session: Session) -> None:
+    """End the silence of a session's instances after its client has attached again.
+
+    An instance from a restored backup stays unconfirmed, unless the session is a lease.
+    """
     is_lease = session.id.startswith(LEASE_PREFIX)
     for record in catalog.held(session):
         if record.suspect and (is_lease or not is_unconfirmed(record)):

@@ -49,6 +49,7 @@ def session_of(lock_session_id: str) -> SessionId:
 
 
 def open_lock_session(catalog: Catalog, command: OpenLockSession) -> Outcome:
+    """Open a lock session. The outcome is the revision at which it was created."""
     table = catalog.lock_sessions
     revision = catalog.revision
     lost = [

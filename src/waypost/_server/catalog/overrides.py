@@ -3,9 +3,13 @@
 A record always holds the combined values, so readers need not know about overrides. The model is
 the instance metadata of Nacos 2, which also outlives its instance for a short time.
 
-The weight and the maintenance of a default id are copied to its secondary ids, because their
-records lead to the same address. No quota covers a copy, so it has no metadata, and ends with its
-instance. For the same reason, a drain that is inherited from a host ends with its instance.
+A ``Layer`` stores the operator's values together with the *provided* values, which the instance's
+provider last sent.
+
+A *secondary id* is a generated instance id with a suffix (see ``generated_ids``). Its record leads
+to the same address as that of the id without the suffix, so an override's weight and maintenance
+are copied to it. No quota covers such a copy, so it has no metadata and is deleted with its
+instance. For the same reason, a drain that an instance inherits from its host is deleted with it.
 """
 
 from itertools import islice
@@ -89,7 +93,8 @@ def _override(catalog: Catalog, command: Override) -> Outcome:
         return 0
 
     provided = _provided(catalog, before)
-    # A registration that was built from the record can arrive after the maintenance has ended.
+    # A registration that was built from the record can put the maintenance into the provided
+    # values. Ending a maintenance or a drain must therefore also reset the provided health.
     ends_maintenance = "enabled" in command.reset and is_maintenance(provided.cause)
     ends_drain = command.values.enabled and overridden(provided, values).health == "draining"
     if ends_maintenance or ends_drain:
@@ -113,11 +118,12 @@ def _provided(catalog: Catalog, record: Record) -> Register:
     health, why = catalog.declared(record)
     layer = catalog.overrides.layers.get(key_of(record))
     if layer is not None and layer.provided is not None:
-        # A drain outlasts a repeated registration, so the layer may not contain it.
+        # Registering again keeps the record draining, but stores the new health in the layer. In
+        # that case, only the record still shows the drain.
         if health == "draining" and layer.values.enabled is not False:
             return replace(layer.provided, health=health, why=why, cause=record.cause)
         return layer.provided
-    return Register(record.instance, "", health, why, record.cause)
+    return Register(record.instance, session="", health=health, why=why, cause=record.cause)
 
 
 def values_for(catalog: Catalog, command: Register) -> OperatorValues | None:
@@ -156,6 +162,7 @@ def _without_inherited(values: OperatorValues) -> OperatorValues:
 
 
 def _stored_values(catalog: Catalog, key: InstanceKey) -> OperatorValues | None:
+    """Return an instance's own override, or else that of its primary id without the metadata."""
     service, instance_id = key
     if (layer := catalog.overrides.layers.get(key)) is not None:
         return layer.values
@@ -206,6 +213,7 @@ def as_provided(catalog: Catalog, record: Record) -> Record:
 def expire(catalog: Catalog) -> None:
     """Free the overrides whose instances have been gone for too long."""
     gone = catalog.overrides.gone
+    # An open registry also frees the oldest overrides that exceed ``GONE_MAX``.
     excess = 0 if catalog.isolates_tenants else len(gone) - GONE_MAX
     due = list[InstanceKey]()
     for key, gone_ms in islice(gone.items(), _EXPIRED_PER_ENTRY):
@@ -241,6 +249,10 @@ def drop_unused(catalog: Catalog, resources: list[Resource]) -> None:
 def _store(
     catalog: Catalog, key: InstanceKey, values: OperatorValues, provided: Register | None
 ) -> None:
+    """Store an override, or delete it if ``values`` is ``NO_VALUES``.
+
+    If ``provided`` is None, the existing layer keeps its provided values.
+    """
     table = catalog.overrides
     if values == NO_VALUES:
         table.layers.pop(key, None)

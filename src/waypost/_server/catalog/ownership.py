@@ -5,8 +5,12 @@ of that identity's tenant. Admins have no quota and never take over ownership, s
 resources that they create. A command that does not increase the tenant's usage is never refused, so
 a tenant at its limit can still renew, update and delete its resources.
 
-Nodes and the catalog operations of transactions also count. Their effect is only known afterward,
-so they are refused once the quota has been exceeded.
+A ``Share`` is the quota usage of one resource. A command's *charges* are the shares that its
+resources will have if it succeeds. They are compared with the quota before the command runs.
+
+A *setting* is a write of a node or its check, or a transaction's "set" of a node, service or check.
+Its usage can only be measured after it has run, so it is refused only if the quota is already
+exceeded.
 
 The registry also limits its total numbers of checks, lock sessions and nodes. A few full quotas
 would reach those limits, so each tenant gets only its share of them.
@@ -80,7 +84,7 @@ _LOCK_SESSION_BYTES: Final = 8 << 10
 The amount is deliberately higher than the real size. A tenant therefore reaches its quota long
 before it has its share of the registry's lock sessions.
 """
-_UNCAPPED: Final = frozenset((Register, Attach))
+_WITHOUT_REGISTRY_LIMIT: Final = frozenset((Register, Attach))
 """The frequent commands that add no check, key, lock session or node."""
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -100,7 +104,7 @@ def run_as_owner(
         instance = command.instance
         resource = (instance.service, instance.id)
         share = _share_of(acts_for.name, instance)
-        if owners.owned.get(resource) == share:
+        if owners.owned.get(resource) == share:  # Neither the owner nor the usage changes.
             return run(catalog, command)
         if resource in catalog.checks.instances:
             _add_checks(share, [state.check for state in catalog.checks.own(resource)])
@@ -108,12 +112,12 @@ def run_as_owner(
     else:
         charges = _charges(catalog, acts_for.name, command)
 
-    if acts_for.quota is None:
+    if acts_for.quota is None:  # The writer is an admin.
         charges = _without_takeovers(catalog, charges)
     elif charges and (refused := owners.excess(charges, acts_for.quota)):
         return refused
 
-    if type(command) not in _UNCAPPED:
+    if type(command) not in _WITHOUT_REGISTRY_LIMIT:
         return _run_within_shares(catalog, acts_for, command, run, charges)
     outcome = run(catalog, command)
     if type(outcome) is not Refused:
@@ -156,7 +160,7 @@ def _run_within_shares(
     for setting in settings:
         _charge_setting(catalog, acts_for, setting)
     if isinstance(command, DropCheck):
-        _recount(catalog, (NODE, command.node), "")
+        _recount(catalog, (NODE, command.node), owner="")
     return outcome
 
 
@@ -231,6 +235,8 @@ def _charge_setting(
     catalog: Catalog, acts_for: ActFor, setting: OnNode | OnService | OnCheck
 ) -> None:
     """Update the usage of the resource that an operation has set, unless the operation failed."""
+    # An admin has no quota and takes nothing over. With "", the resource keeps its owner.
+    # A resource was written by this log entry if it has the catalog's revision.
     writer = "" if acts_for.quota is None else acts_for.name
     if isinstance(setting, OnService):
         if (instance := setting.instance) is not None:
@@ -244,7 +250,7 @@ def _charge_setting(
             _recount(catalog, (NODE, entry.name), writer)
     elif state := catalog.check_on(setting.node, setting.check.id):
         if not state.node:  # Reporting on an instance does not make the reporter its owner.
-            _recount(catalog, (state.service, state.id), "")
+            _recount(catalog, (state.service, state.id), owner="")
         elif state.revision == catalog.revision:
             _recount(catalog, (NODE, state.node), writer)
 
@@ -305,7 +311,8 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Resource, Sh
         case SetRouting(service, rule) if rule is not None:
             active = catalog.rule_of(service).active_rollout
             # Pausing or aborting a rollout must succeed even if the identity has reached its quota.
-            # The start has paid for the plan. Only the verdict and its witnesses are added later.
+            # The plan was charged when the rollout started. Only the verdict and its witnesses are
+            # added later.
             if rule.rollout and active and rule.rollout.plan == active.plan:
                 return {}
             size = len(_encode((service, rule_after(catalog, command))))
@@ -320,12 +327,17 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Resource, Sh
 
 
 def _share_of(name: str, instance: Instance) -> Share:
+    """Return the quota usage of an instance without its checks."""
     size = _ROW_BYTES + len(_encode(replace(instance, port=0, incarnation=0)))
-    return Share(name, 1, 0, size)
+    return Share(name, instances=1, bytes=size)
 
 
 def _add_checks(share: Share, checks: Sequence[Check]) -> None:
-    """Count an instance's checks with their longest output, because probes have no quota."""
+    """Add an instance's checks to its share.
+
+    Each check counts with the longest possible output, because the results of probes are written
+    without a quota check.
+    """
     share.checks += len(checks)
     for check in checks:
         share.bytes += len(_encode(check)) + OUTPUT_BYTES_MAX

@@ -3,6 +3,14 @@
 Any command or request without a rule requires an admin. A rule depends only on the grants and the
 command, so it gives the same result on every node. If a command does not name the services or keys
 that it affects, the grant must cover all of them.
+
+The prefix of a session id determines who may use the session:
+
+- ``by:IDENTITY:ID`` is a client's session, which only that identity may use.
+- ``lease:SERVICE/ID`` keeps one instance alive. It needs the grant to register the service.
+- ``holder:ID`` belongs to a lock session, and needs the right to use that lock session.
+
+An alias check *mirrors* the health of another instance, so it needs the right to see that service.
 """
 
 import re
@@ -121,12 +129,14 @@ def lock_session_id_of(identity: str, random: bytes) -> str:
     """
     assert len(random) == 10
     digits = random.hex()
+    # A random UUID has the version digit 4, and its fourth group starts with 8, 9, a or b.
     variant = "89ab"[int(digits[16], 16) % 4]
     head = f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-{variant}{digits[17:]}-"
     return head + _seal(identity, head)
 
 
 def _seal(identity: str, head: str) -> str:
+    """Return the last group of a lock session id, which hashes its owner and the other groups."""
     return sha256(f"lock session of {identity}: {head}".encode()).hexdigest()[:_SEAL_DIGITS]
 
 
@@ -218,6 +228,7 @@ def denied_command(identity: Identity, command: Command) -> OperationDenied:
     """Build the error for a forbidden command."""
     what = what_it_does(command)
     grants = identity.grants
+    # The pattern "*" covers one namespace. Say so if a grant for all of them would be enough.
     wider = replace(grants, operate=(EVERYTHING,))
     if "*" in grants.operate and may(replace(identity, grants=wider), command):
         what += f", which needs a grant for other namespaces, such as --operate '{EVERYTHING}'"
@@ -233,6 +244,7 @@ def what_it_does(command: Command) -> str:
 
 
 def _target_of(command: Command) -> str:
+    """Name the key, the services or the node that a command affects, for a rule's ``action``."""
     if isinstance(command, PutKey | DropKey):
         is_prefix = isinstance(command, DropKey) and command.is_prefix
         return f"the {'keys under' if is_prefix else 'key'} {quoted_key(command.key)}"
@@ -315,7 +327,8 @@ def _may_override(identity: Identity, command: Override) -> bool:
     meta = command.values.meta
     if not meta:
         return _may_change(grants, command.service)
-    # These keys can publish the instance under another name, which depends on the provider's keys.
+    # The alias keys can publish the instance under another name. That name also depends on the
+    # provider's metadata, which the command does not contain, so the grant must cover all services.
     if not _ALIASES.isdisjoint(meta):
         return EVERYTHING in grants.register
     return may_register(grants, command.service)
@@ -343,6 +356,7 @@ def _may_apply(identity: Identity, command: Apply) -> bool:
 
 
 def _aliases(instance: Instance) -> list[str]:
+    """Return the other service names under which an instance's metadata publishes it."""
     texts = [instance.meta.get(key, "") for key in sorted(_ALIASES)]
     # Eureka clients compare addresses in uppercase, and an address may have a namespace.
     aliases = ",".join(texts).upper().lower().split(",")
@@ -361,6 +375,7 @@ def _may_use_session(identity: Identity, session: str) -> bool:
     if session.startswith(_LOCK_SESSION):
         return _may_use_lock_session(identity, session.removeprefix(_LOCK_SESSION))
     is_own = session.startswith(session_of(identity.name, ""))
+    # Clients without a token share one identity, which needs a grant to register to use sessions.
     return is_own and (identity.name not in WITHOUT_TOKEN or bool(identity.grants.register))
 
 
@@ -388,7 +403,8 @@ def _may_set_check(identity: Identity, command: PutCheck | DropCheck | ReportChe
 
 
 def _may_change_node(grants: Grants, node: NodeName) -> bool:
-    # A node affects every service on it, so only its agent needs no grant for all services.
+    # A change to a node affects every service on it. It therefore needs a grant for all services,
+    # unless the identity is that node's agent.
     return covers(grants.agent, node) or EVERYTHING in grants.operate
 
 
@@ -398,6 +414,7 @@ def _may_mirror(identity: Identity, command: Command) -> bool:
 
 
 def _mirrored(command: Command) -> list[ServiceName]:
+    """Return the services whose health the command's alias checks would reveal."""
     if not isinstance(command, PutCheck | RegisterChecked):
         return []
     checks = (command.check,) if isinstance(command, PutCheck) else command.checks
@@ -412,8 +429,8 @@ def _may_do_on_node(identity: Identity, operation: OnNode | OnService | OnCheck)
     contain passwords.
     """
     grants = identity.grants
-    is_open = operation.verb == "get" and not isinstance(operation, OnCheck)
-    return EVERYTHING in (grants.lookups if is_open else grants.operate)
+    is_plain_read = operation.verb == "get" and not isinstance(operation, OnCheck)
+    return EVERYTHING in (grants.lookups if is_plain_read else grants.operate)
 
 
 # Keys

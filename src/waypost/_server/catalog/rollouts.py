@@ -35,7 +35,8 @@ def after_registration(
 ) -> list[RoutingRule]:
     """Return the rules to store, in order, when a new version registers its first instance."""
     if running and all(other in rule.rejected for other in running):
-        # The team has kept these versions. Without a baseline, one instance would get all calls.
+        # Only rejected versions are running, so the team has chosen to keep them. Accept them
+        # first, or the first instance of the new version would get all calls.
         rule = accepting(rule, running)
         return [rule, *after_registration(rule, version, running, declared, now_ms)]
 
@@ -43,7 +44,8 @@ def after_registration(
     if rollout is not None and rollout.version == version:
         return [begun(rule, running, now_ms)]
 
-    # A version can run for so long that the rule has forgotten it.
+    # A version that is already running needs no canary. It only looks new, because it has run for
+    # so long that the rule has forgotten it.
     can_have_canary = declared.automatic and bool(running) and not rule.shares
     if not can_have_canary or version in running:
         rule = accepting(rule, [version])

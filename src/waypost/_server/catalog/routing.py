@@ -35,9 +35,11 @@ Each new version costs a scan of the service. No deploy brings this many version
 provider could also avoid its canary by omitting the version.
 """
 _THE_NODE: Final = ActFor("", 0)
+"""The author of the changes that the registry makes by itself. It has no identity."""
 
 
 def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
+    """Store or remove a rule. The outcome is 1, or 0 if there was nothing to remove."""
     service = command.service
     rules = catalog.routing_rules
     author = catalog.services.author
@@ -77,7 +79,11 @@ def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
 
 
 def rule_after(catalog: Catalog, command: SetRouting) -> RoutingRule | None:
-    """Return the rule that a command would leave."""
+    """Return the rule that a command would leave, or None if the service would have no rule.
+
+    A command with ``cas``, the expected revision, replaces the whole rule. Any other command only
+    sets or removes the shares.
+    """
     if command.cas is not None:
         return command.rule
 
@@ -85,14 +91,14 @@ def rule_after(catalog: Catalog, command: SetRouting) -> RoutingRule | None:
     before = catalog.rule_of(service)
     if command.rule is not None:
         return replace(before, shares=command.rule.shares)
-    is_needed = before.rollout is not None and service in catalog.services.by_name
-    if is_needed or catalog.declarations.of(service).automatic:
+    keeps_rollout = before.rollout is not None and service in catalog.services.by_name
+    if keeps_rollout or catalog.declarations.of(service).automatic:
         return replace(before, shares={})
     return None
 
 
 def note_declared(catalog: Catalog, service: ServiceName) -> None:
-    """Follow a declaration that the current write has added, changed or removed."""
+    """Update a service's rule after the current write has changed or removed its declaration."""
     rule = catalog.routing_rules.get(service)
     if catalog.declarations.of(service).automatic:
         rule = catalog.rule_of(service)
@@ -150,6 +156,7 @@ def review_canaries(catalog: Catalog) -> None:
 
 
 def _running(catalog: Catalog, service: ServiceName, without: InstanceId = "") -> rollouts.Running:
+    """Count the healthy instances of each running version, ignoring the instance ``without``."""
     running = Counter[str]()
     for record in catalog.records(service):
         if record.health != "draining" and record.instance.id != without:
@@ -159,6 +166,10 @@ def _running(catalog: Catalog, service: ServiceName, without: InstanceId = "") -
 
 
 def _store(catalog: Catalog, service: ServiceName, rule: RoutingRule | None, by: Author) -> None:
+    """Store a rule, or remove it if ``rule`` is None. Announce the change and record it.
+
+    An empty ``Author()`` means that the registry has made the change by itself.
+    """
     rules = catalog.routing_rules
     applied = catalog.applied
     before = catalog.rule_of(service).for_history()
@@ -179,6 +190,7 @@ def _store(catalog: Catalog, service: ServiceName, rule: RoutingRule | None, by:
     recorded = None if rule is None else after
     catalog.rule_history.add(RuleChange(catalog.revision, time_ms, service, by, recorded))
     if by.is_node:
+        # Report the change like a write of one command, whose outcome 1 means "changed".
         applied.attributed.append((_THE_NODE, [SetRouting(service, recorded)], [1]))
 
 

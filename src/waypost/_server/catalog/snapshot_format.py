@@ -5,7 +5,7 @@ payload``. The checksum is the CRC-32 of the payload, seeded with the checksum o
 previous frame, so missing, repeated and reordered frames are detected as well as damaged ones. A
 payload is a positional MessagePack array whose first element is the frame kind:
 
-    0 Head      [0, "waypost catalog", 9, cluster version, revision, now_ms, wall_ms, serial,
+    0 Head      [0, "waypost catalog", FORMAT, cluster version, revision, now_ms, wall_ms, serial,
                  services, instances, sessions, clients, has keyspace, table rows, checks revision,
                  nodes revision, revision at which windows last expired]
     1 Sessions  [1, [[id, node, attachment, ttl_ms, grace_ms], ...]]
@@ -373,7 +373,10 @@ _PLAIN_TABLES: Final[dict[type[_TableFrame], tuple[Callable[[Catalog], dict[Any,
     _Runs: (lambda catalog: catalog.declarations.runs, _PROGRAMS_PER_FRAME),
     _Applications: (lambda catalog: catalog.applications, 1),  # A record can exceed a chunk.
 }
-"""The dict and the rows per frame of each table without an index, in the order of a snapshot."""
+"""The tables that are plain dicts without a derived index, in the order of a snapshot.
+
+Each frame type maps to a function that returns the table, and to the number of rows per frame.
+"""
 
 _KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
 _AccessFrame = _Access | _Identities | _Logouts | _Trusted | _Owned
@@ -432,9 +435,10 @@ def load(chunks: Iterable[bytes], *, changes_max: int = CHANGES_MAX) -> Catalog:
 
 
 def _dump(catalog: Catalog, chunk_bytes: int, *, with_history: bool) -> Iterator[bytes]:
-    captured = catalog.capture()
+    """Yield b"" once the state has been captured, and then the chunks of the snapshot."""
+    services, sessions = catalog.capture()
     try:
-        payloads = _captured(catalog, *captured, with_history)
+        payloads = _captured(catalog, services, sessions, with_history)
         yield b""
 
         frames: list[bytes] = []
@@ -456,7 +460,7 @@ def _dump(catalog: Catalog, chunk_bytes: int, *, with_history: bool) -> Iterator
         if frames:
             yield b"".join(frames)
     finally:
-        catalog.release(*captured)
+        catalog.release(services, sessions)
 
 
 def _captured(
@@ -491,22 +495,22 @@ def _captured(
         plain_tables.append(map(frame, _batches(table.items(), rows_per_frame)))
 
     head = _SnapshotHead(
-        MAGIC,
-        FORMAT,
-        catalog.version,
-        catalog.revision,
-        catalog.now_ms,
-        catalog.wall_ms,
-        catalog.serial,
-        len(catalog.services),
-        catalog.services.instance_count,
-        len(catalog.sessions),
-        len(origins),
-        has_keyspace,
-        table_rows,
-        checks.revision,
-        nodes.revision,
-        origins.mark,
+        magic=MAGIC,
+        format=FORMAT,
+        cluster_version=catalog.version,
+        revision=catalog.revision,
+        now_ms=catalog.now_ms,
+        wall_ms=catalog.wall_ms,
+        serial=catalog.serial,
+        services=len(catalog.services),
+        instances=catalog.services.instance_count,
+        sessions=len(catalog.sessions),
+        clients=len(origins),
+        has_keyspace=has_keyspace,
+        table_rows=table_rows,
+        checks_revision=checks.revision,
+        nodes_revision=nodes.revision,
+        expiry_revision=origins.mark,
     )
 
     return chain(
@@ -539,7 +543,13 @@ def _access_frames(catalog: Catalog) -> Iterable[_Payload]:
     table = catalog.identities
     identities = list(table.by_name.values())
     owned = catalog.owners.owned.copy()
-    head = _Access(table.revision, table.is_enforced, len(identities), catalog.trust, len(owned))
+    head = _Access(
+        revision=table.revision,
+        is_enforced=table.is_enforced,
+        identities=len(identities),
+        trust=catalog.trust,
+        owned=len(owned),
+    )
     return chain(
         [head],
         map(_Identities, _batches(identities)),
@@ -556,20 +566,26 @@ def _keyspace_frames(catalog: Catalog) -> Iterable[_Payload]:
     delays = catalog.lock_sessions.delays(catalog.now_ms)
     tombstones = keys.tombstones()
     head = _Keyspace(
-        keys.revision,
-        keys.forgotten,
-        catalog.lock_sessions.revision,
-        events.count,
-        len(keys),
-        len(lock_sessions) + len(delays) + len(tombstones),
-        list(events.latest),
+        revision=keys.revision,
+        forgotten=keys.forgotten,
+        lock_sessions_revision=catalog.lock_sessions.revision,
+        events_fired=events.count,
+        pairs=len(keys),
+        rows=len(lock_sessions) + len(delays) + len(tombstones),
+        events=list(events.latest),
     )
 
     return chain(
         [head],
-        (_KeyspaceRows(rows, [], []) for rows in _batches(lock_sessions)),
-        (_KeyspaceRows([], rows, []) for rows in _batches(delays)),
-        (_KeyspaceRows([], [], rows) for rows in _batches(tombstones)),
+        (
+            _KeyspaceRows(lock_sessions=rows, delays=[], tombstones=[])
+            for rows in _batches(lock_sessions)
+        ),
+        (_KeyspaceRows(lock_sessions=[], delays=rows, tombstones=[]) for rows in _batches(delays)),
+        (
+            _KeyspaceRows(lock_sessions=[], delays=[], tombstones=rows)
+            for rows in _batches(tombstones)
+        ),
         map(_Pairs, _split(chain.from_iterable(keys.chunks()), _pair_sizes)),
     )
 
@@ -643,7 +659,7 @@ def _array(rows: Collection[bytes]) -> Any:
 def _split(
     rows: Iterable[_Row], sizes_of: Callable[[list[_Row]], Iterable[int]]
 ) -> Iterator[list[_Row]]:
-    """Group rows whose sizes are known without encoding them."""
+    """Group rows into frames with the limits of ``_batches``, using ``sizes_of`` to measure."""
     left = iter(rows)
     while batch := list(islice(left, _ROWS_PER_FRAME)):
         while sum(sizes_of(batch)) > _BYTES_PER_FRAME:
@@ -667,8 +683,8 @@ def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
     """Split a stream of chunks into frames, verify their checksums, and decode them."""
     checksum = 0
     number = 0
-    rest = bytearray()
-    needed = 0
+    rest = bytearray()  # The start of a frame whose end has not arrived yet.
+    needed = 0  # The total size of that frame, or 0 if it is unknown.
     for chunk in chunks:
         # Collect the chunks of a large frame first, so that each byte is copied only a few times.
         if len(rest) + len(chunk) < needed:
@@ -726,7 +742,11 @@ def _require_format(first_frame: memoryview) -> None:
 
 
 class _Loader:
-    """Rebuilds a catalog from snapshot frames."""
+    """Rebuilds a catalog from snapshot frames.
+
+    ``_head``, ``_keyspace`` and ``_access`` keep the frames that declare counts. ``finish``
+    compares those counts with what has arrived, such as ``_table_rows`` and ``_keyspace_rows``.
+    """
 
     def __init__(self, changes_max: int) -> None:
         self._catalog = Catalog(History(changes_max=changes_max))
@@ -738,6 +758,7 @@ class _Loader:
         self._access: _Access | None = None
         self._table_rows = 0
         self._silent: dict[InstanceKey, None] = {}
+        """The suspect instances, which become ``ServiceTable.silent``."""
 
     def take(self, payload: _Payload) -> None:
         """Add the contents of one frame to the catalog."""

@@ -123,6 +123,9 @@ class Catalog:
     - A record's session is open and lists the record in ``held``.
     - ``serial`` increases with every incarnation or attachment that the catalog assigns.
     - A lock session that holds a key is open.
+
+    ``spans_sites``, ``granted_as`` and the ``shows`` methods have fixed results here. They exist
+    for the views that stand in for a catalog and filter its services or merge in other sites.
     """
 
     spans_sites = False
@@ -297,16 +300,18 @@ class Catalog:
     def check_on(
         self, node: NodeName, check_id: str, among: Callable[[ServiceName], bool] | None = None
     ) -> CheckState | None:
-        """Find a check by id among the checks of a node, and then of its instances by rank.
+        """Find a check by id among the checks of a node, and then among those of its instances.
 
+        If several instances have the check, the one with the lowest ``NodeTable.rank`` is chosen.
         ``among`` selects the services to consider. It receives "" for the node's own checks.
         """
-        of_node = self.checks.find(("", ""), node, check_id)
+        no_instance = ("", "")
+        of_node = self.checks.find(no_instance, node, check_id)
         if of_node is not None and (among is None or among("")):
             return of_node
 
         keys = self.checks.owners(node, check_id)
-        services = filter(among, {service for service, _ in keys})
+        services = filter(among, {service for service, _ in keys})  # None keeps all services.
         ranks = {service: self.nodes.rank(node, service) for service in services}
         candidates = [(service, instance_id) for service, instance_id in keys if service in ranks]
         ranked = sorted(

@@ -93,14 +93,14 @@ def is_read(operation: Operation) -> bool:
 def transact(catalog: Catalog, command: Transact) -> Outcome:
     operations = command.operations
     if len(operations) > OPERATIONS_MAX:
-        return _encoder.encode(Transacted([], [(OPERATIONS_MAX, Miss("too-large"))]))
+        return _encoder.encode(Transacted(pairs=[], missed=[(OPERATIONS_MAX, Miss("too-large"))]))
 
     draft, transacted = _attempt(catalog, operations)
     if not transacted.missed:
         draft.commit()
         for operation in operations:
             if isinstance(operation, CatalogOperation):
-                result = _operate(catalog, operation, 0)
+                result = _operate(catalog, operation, pairs_before=0)
                 assert not isinstance(result, Miss), (operation, result)
     return _encoder.encode(transacted)
 
@@ -145,6 +145,7 @@ def _attempt(catalog: Catalog, operations: list[Operation]) -> tuple[Draft, Tran
 def _operate(
     catalog: Catalog, operation: CatalogOperation, pairs_before: int
 ) -> TransactionEntry | Miss | None:
+    """Run a node, service or check operation. A deletion that succeeds returns None."""
     match operation:
         case OnNode():
             entry = _on_node(catalog, operation)
@@ -229,6 +230,8 @@ def _on_check(catalog: Catalog, operation: OnCheck) -> CheckState | Miss | None:
 
     if not _has_node(catalog, node, is_server=operation.is_server):
         return Miss("no-node")
+
+    # The owner is (service, instance id, node). It is the node unless the operation has ids.
     owner = "", "", node
     if operation.ids:
         record = _held_on(catalog, node, operation.ids)
@@ -275,7 +278,7 @@ def _is_stale(operation: CatalogOperation, before: NodeEntry | Record | CheckSta
 
     A revision of 0 means that the object does not exist, in which case a conditional delete fails.
     """
-    if operation.cas < 0:
+    if operation.cas < 0:  # The operation has no condition.
         return False
     revision = 0 if before is None else before.revision
     deletes_nothing = operation.verb == "delete" and not revision
@@ -283,4 +286,5 @@ def _is_stale(operation: CatalogOperation, before: NodeEntry | Record | CheckSta
 
 
 def _missed(outcome: Outcome) -> Miss | None:
+    """Convert a refusal to a ``Miss``. Return None if the command has succeeded."""
     return Miss("full", outcome.message) if isinstance(outcome, Refused) else None

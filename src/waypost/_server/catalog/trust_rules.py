@@ -1,5 +1,8 @@
 """Apply the commands that add, change and remove trust rules.
 
+A trust rule lets a program log in with a JWT whose claims match the rule. Each such program gets an
+identity named ``NAME@RULE``, which is called a *workload* or a *subject* of the rule.
+
 A rule can have thousands of identities, which own too much to remove in one log entry. A command
 therefore ends all of their tokens at once, marks them as revoked, and leaves most of their
 resources to ``PurgeRevoked``.
@@ -48,6 +51,7 @@ PURGE_MAX: Final = 500
 
 
 def put_trust_rule(catalog: Catalog, command: PutTrustRule) -> Outcome:
+    """Add or replace a trust rule. The outcome is 1, or 0 if the same rule already exists."""
     rules = catalog.identities.rules
     rule = command.trust_rule
     before = rules.get(rule.name)
@@ -121,6 +125,7 @@ def remove_rule(catalog: Catalog, name: str) -> None:
 
 
 def purge_revoked(catalog: Catalog, _: PurgeRevoked) -> Outcome:
+    """Remove up to ``PURGE_MAX`` revoked identities and resources of such identities."""
     table = catalog.identities
     room = PURGE_MAX
     purged = set[str]()
@@ -140,7 +145,9 @@ def purge_revoked(catalog: Catalog, _: PurgeRevoked) -> Outcome:
             break
 
     catalog.origins.drop_outcomes(purged)
-    if purged and not table.revoked:  # This scans all connections, so do it only once.
+    # A change of access makes each node scan all of its connections, so announce it only after the
+    # last revoked identity has been removed.
+    if purged and not table.revoked:
         access_changed(catalog)
     return 0
 
@@ -211,7 +218,8 @@ def _under_new_rule(
             return _revoked(catalog, identity)
 
     generation = catalog.next_serial()
-    # A subject that the rule no longer accepts may have a certificate, even without a stored token.
+    # If the old rule may have accepted more than the new one, a new stamp ends all certificates.
+    # A subject that is no longer accepted may have a certificate even without a stored token.
     stamp = catalog.stamp() if may_widen(rule, before) else identity.stamp
     changed = Identity(identity.name, grants, generation, valid, expired, stamp=stamp)
     has_ended = any(token.until_ms <= catalog.now_ms for token in valid)
@@ -221,7 +229,11 @@ def _under_new_rule(
 def _verdict(
     rule: TrustRule, name: str, claims: Claims
 ) -> Literal["accepted", "refused", "unknown"]:
-    """Compare a token's claims with a rule that may need others, or other items of a list."""
+    """Decide whether a changed rule accepts a token's stored claims for the subject ``name``.
+
+    A token stores only the claims and list items that the earlier rule has accepted. A mismatch is
+    therefore certain only if the claim is stored as a single string, and is otherwise "unknown".
+    """
     match match_claims(rule, claims):
         case Match(new_name):
             return "accepted" if new_name == name else "refused"

@@ -46,6 +46,7 @@ _STAGED: Final = "staged-"
 _RETIRED: Final = "retired-"
 _NODE: Final = "node.pem"
 _OPTIONAL: Final = "reopened"
+"""The name of an empty file that exists while ``NodeKeys.is_optional`` is True."""
 _ANY_FINGERPRINT: Final = "?" * 32
 """The glob pattern of a fingerprint. It does not match the longer name of a temporary file."""
 
@@ -89,9 +90,11 @@ class NodeKeys:
         self.dials: dict[str, Any] = {}
         """The TLS arguments to pass to ``create_connection`` when connecting to a peer."""
         self._by_server_name: dict[str | None, ssl.SSLContext] = {}
+        """Two server contexts per secret. Peers ask for its peer name, clients its fingerprint."""
         self._for_unknown_names: ssl.SSLContext | None = None
         self._own_operator_key = secrets.token_bytes()
-        self._changed()
+        """The key that signs operator tokens while there is no cluster secret."""
+        self._rebuild_contexts()
 
     @property
     def operator_keys(self) -> list[bytes]:
@@ -144,7 +147,7 @@ class NodeKeys:
             # A switch to another secret discards all staged secrets, including this one.
             if self.fingerprint == before:
                 self.staged[secret.fingerprint] = secret
-                self._changed()
+                self._rebuild_contexts()
 
     def use(self, secret: ClusterSecret, previous: ClusterSecret | None = None) -> None:
         """Make ``secret`` the current cluster secret of a node that is starting.
@@ -178,7 +181,7 @@ class NodeKeys:
             # If this fails, the next start deletes the file again.
             self._in_thread(lambda: self._remove(_PREVIOUS))
             self.previous = None
-            self._changed()
+            self._rebuild_contexts()
 
     async def set_optional(self, is_optional: bool) -> None:
         def store() -> None:
@@ -193,6 +196,7 @@ class NodeKeys:
     async def flush(self) -> None:
         """Wait until all earlier changes have been written, or have failed."""
         if self._disk is not None:
+            # The thread works in order, so this empty job ends after all earlier ones.
             await asyncio.wrap_future(self._in_thread(lambda: None))
 
     async def close(self) -> None:
@@ -208,7 +212,7 @@ class NodeKeys:
         self.present = secret
         self.previous = previous
         self.staged = {}
-        self._changed()
+        self._rebuild_contexts()
 
     def _store_switch(self, secret: ClusterSecret, previous: ClusterSecret | None) -> None:
         if previous is not None:
@@ -242,7 +246,8 @@ class NodeKeys:
 
     # TLS
 
-    def _changed(self) -> None:
+    def _rebuild_contexts(self) -> None:
+        """Build the TLS contexts for the current secrets, and call the ``on_change`` listeners."""
         self._by_server_name = {}
         for secret in filter(None, (*self.trusted, self.previous)):
             self._by_server_name[secret.peer_name] = self._server_context(secret, self.trusted)
@@ -252,8 +257,9 @@ class NodeKeys:
             # parse.
             self._by_server_name[secret.fingerprint] = self._server_context(secret, [])
 
-        # The first two contexts are those of the first secret, for peers and for clients. Start
-        # each handshake with the one for clients, which most need, because a switch is slow.
+        # The first two contexts are those of the first secret, for peers and for clients. Each
+        # handshake starts with the one for clients. Most connections come from clients, and
+        # switching to another context in ``_choose_certificate`` is slow.
         contexts = iter(self._by_server_name.values())
         self._for_unknown_names = next(contexts, None)
         self.accepts = next(contexts, None)

@@ -119,7 +119,7 @@ class SignedByRegistry:
         if previous is not None:
             chain.append(registry_certificate(present.registry_key, previous.registry_key))
         pem = b"".join(link.public_bytes(Encoding.PEM) for link in chain)
-        return Shown(key_pem(key), pem, names, now_s, now_s + LIFETIME_S)
+        return Shown(key_pem(key), pem, names, begins_s=now_s, ends_s=now_s + LIFETIME_S)
 
 
 class UsersFiles:
@@ -153,7 +153,9 @@ class UsersFiles:
             ) from None
         begins = first.not_valid_before_utc
         ends = first.not_valid_after_utc
-        return Shown(key, chain, frozenset(), begins.timestamp(), ends.timestamp())
+        return Shown(
+            key, chain, names=frozenset(), begins_s=begins.timestamp(), ends_s=ends.timestamp()
+        )
 
 
 class ServerCertificate:
@@ -170,6 +172,7 @@ class ServerCertificate:
         self._refreshed_s = now()
         self._last_error = ""
         self._contexts: dict[tuple[str, bool], ssl.SSLContext] = {}
+        """The cached contexts, by ALPN name and by whether ``prepare`` was applied to them."""
         self._show(source.newest(None, self._refreshed_s))
 
     def shown(self) -> Shown:
@@ -226,10 +229,12 @@ class ServerCertificate:
         self._take_newest(self._shown)
 
     def _show(self, shown: Shown) -> None:
+        """Use a certificate for new connections, or raise ``Invalid`` if it cannot be loaded."""
         self._contexts = {(_HTTP, False): _context(shown, _HTTP)}
         self._shown = shown
 
     def _take_newest(self, before: Shown | None) -> None:
+        """Switch to the source's newest certificate. Passing None forces a new one."""
         try:
             shown = self._source.newest(before, self._now())
             if shown is not before:

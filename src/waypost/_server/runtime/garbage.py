@@ -86,11 +86,14 @@ class Collector:
         """``connections`` returns the number of open connections."""
         self._connections = connections
         self._counts = deque[int](maxlen=_PEAK_CHECKS)
+        """The number of open connections at each recent check of the heap."""
         self._young_cpu_s = thread_time()
         self._young_count = 0
+        """The number of young collections since the heap was checked at ``_checked_s``."""
         self._checked_s = monotonic()
         self._full_blocks = sys.getallocatedblocks()
         self._full_s = 0.0
+        """The CPU time of the last full collection, which left ``_full_blocks`` blocks."""
         self._full_at_s = monotonic()
         scheduler().on_measured = self._collect_if_due
 

@@ -87,8 +87,11 @@ class Problems:
         self._filtered: list[FilteredSource] = []
         self._log_at_ns = now_ns + STARTING_NS
         self._seen: set[tuple[str, str, str]] = set()
+        """The (kind, subject, service) of each problem that the previous check found."""
         self._logged: dict[tuple[str, str, str], NodeProblem] = {}
+        """The problems whose beginning has been logged, but not yet their end."""
         self._recent: deque[tuple[int, bool, NodeProblem]] = deque(maxlen=RECENT_MAX)
+        """The time of each logged event, whether it resolved its problem, and the problem."""
 
     def add(self, source: Source, *, is_private: bool = False) -> None:
         """Add a source of errors and warnings.
@@ -179,6 +182,7 @@ class Problems:
             return
         self._log_at_ns = now_ns + LOG_EVERY_NS
 
+        # The order is reversed, so that the most severe of the problems with one key remains.
         current = {
             (problem.kind, problem.subject, problem.service): problem
             for problem in reversed(self.current())
@@ -190,7 +194,9 @@ class Problems:
                 step = f" Run: {problem.command}" if problem.command else ""
                 log.warning("%s: %s%s", problem.kind, problem.message, step)
 
-        for key in self._logged.keys() - current.keys() - self._seen:
+        # A problem has ended once both this check and the previous one have not found it.
+        ended = self._logged.keys() - current.keys() - self._seen
+        for key in ended:
             problem = self._logged.pop(key)
             self._recent.append((now_ns, True, problem))
             subject = problem.service or problem.subject

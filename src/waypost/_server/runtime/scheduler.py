@@ -63,19 +63,22 @@ class Scheduler:
     def __init__(self) -> None:
         self._queues = [FairQueue[Callback]() for _ in Priority]
         self._together: list[Callback] = []
+        """The callbacks from ``call_together`` that have not run yet."""
         self._is_scheduled = False
         """True if ``_iterate`` will run in the next iteration."""
         self._is_spent = False
         """True once the current slice has ended."""
         self._until_cpu_s = 0.0
+        """The thread's CPU time at which the current slice ends."""
         self._check_at_s = 0.0
         """The earliest wall-clock time at which the slice can end.
 
         Reading the CPU time is a system call, which is too slow to make for every request.
         """
         self._iterated_cpu_s: float | None = None
+        """The thread's CPU time at the last measurement, or None before the first one."""
         self._stall_s = 0.0
-        """The longest iteration of the current window."""
+        """The longest iteration (a *stall*) in the current window of ``STALL_WINDOW_S``."""
         self._previous_stall_s = 0.0
         self._window_end_s = 0.0
         self.on_measured: Callable[[float], None] | None = None
@@ -161,6 +164,7 @@ class Scheduler:
         self._check_at_s = perf_counter() + TIME_SLICE_S
 
     def _iterate(self) -> None:
+        """Give each queue with work one slice, and then begin the slice of sockets and timers."""
         self.measure()
         self._is_scheduled = False
         if self.is_busy:
@@ -217,6 +221,7 @@ class Wakeup(asyncio.Future[None]):
         self._account = ACCOUNT.get()
         self._is_queued = False
         self._resume: tuple[Callable[[Any], object], Context] | None = None
+        """The awaiting task's callback and context. ``_run`` calls it instead of the loop."""
 
     def wake(self) -> "Wakeup":
         """Queue the task to be resumed, unless it is already queued, and return this future."""

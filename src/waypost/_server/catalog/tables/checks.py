@@ -1,4 +1,13 @@
-"""The table of health checks, indexed by instance and by node."""
+"""The table of health checks, indexed by instance and by node.
+
+A *node* is a machine that instances run on, and its checks apply to all of those instances. An
+instance's *declared* health is what its provider or an operator has set. Its *effective* health is
+the worst of the declared health and the results of the checks.
+
+A check is *silent* if it is critical only because nothing has arrived, such as a TTL check that was
+not renewed. A silent check first makes the instance suspect, and does not affect its health. It
+counts as critical only once the instance has been *evicted* (see ``catalog.eviction``).
+"""
 
 from collections.abc import Iterable
 
@@ -47,7 +56,7 @@ class CheckTable:
     __slots__ = (
         "_owners",
         "_reported",
-        "_reported_at",
+        "_reported_revision",
         "changed",
         "count",
         "instances",
@@ -67,31 +76,40 @@ class CheckTable:
         """For each service, the revision of the latest change to its checks or nodes."""
         self.count = 0
         self.timed_out: dict[ServiceName, dict[InstanceId, bool]] = {}
-        """A derived index of the instances that have a check with ``has_timed_out``."""
+        """A derived index of the instances that have a check with ``has_timed_out``.
+
+        The inner dicts are used as sets, here and in ``_owners``. Their values are always True.
+        """
         self.changed: dict[InstanceKey | NodeName, None] | None = None
         """The instances and nodes whose checks have changed, or None if tracking is disabled.
 
-        Assign an empty dict to enable tracking.
+        ``features.checks.roster`` reads the keys, and then assigns an empty dict. Its first
+        assignment enables tracking.
         """
         self.versions: dict[NodeName, bytes] = {}
-        """Values that a reader attaches to nodes with checks, and that are not replicated.
+        """A cache for ``features.agents.sessions``, which stores a random version per node here.
 
-        A change to a node's checks, its instances or their checks removes the node's value.
+        The table only invalidates the cache. It removes a node's version when the node's checks,
+        its instances or their checks change. The cache is not replicated.
         """
         self._owners: dict[tuple[NodeName, str], dict[InstanceKey, bool]] = {}
         """A derived index from (node, check id) to the instances that have such a check."""
         self._reported: dict[CheckKey, bool] = {}
-        self._reported_at: Revision = 0
+        """The dict that ``reported_at`` returns for the revision ``_reported_revision``."""
+        self._reported_revision: Revision = 0
 
     def reported_at(self, revision: Revision) -> dict[CheckKey, bool]:
         """Return the checks that were reported or redefined by the log entry at ``revision``.
 
         Each check maps to True if it was redefined, and to False if a result was reported for it.
-        Only the latest log entry is tracked, and the data is not part of the replicated state.
+        The command handlers add to the returned dict, and the check runner reads it afterward.
+
+        Only one log entry is tracked, so a call with another revision discards the stored dict and
+        starts an empty one. The data is not part of the replicated state.
         """
-        if self._reported_at != revision:
+        if self._reported_revision != revision:
             self._reported = {}
-            self._reported_at = revision
+            self._reported_revision = revision
         return self._reported
 
     def revision_of(self, service: ServiceName) -> Revision:
@@ -120,6 +138,7 @@ class CheckTable:
         return self._owners.get((node, check_id), {})
 
     def overlaid(self) -> "CheckTable":
+        """Return a copy-on-write view of the table for the dry run of a transaction."""
         copy = CheckTable()
         copy.instances = overlay(self.instances)
         copy.nodes = overlay(self.nodes)
@@ -134,32 +153,41 @@ class CheckTable:
         self, key: InstanceKey, node: NodeName, health: Health, why: str
     ) -> tuple[Health, str]:
         """Store an instance's declared health, and return its effective health and reason."""
-        if key not in self.instances and node not in self.nodes:
+        if key not in self.instances and node not in self.nodes:  # No check applies.
             return health, why
         return self.put(key, node, CheckedInstance(health, why, self.own(key)))
 
     def put(self, key: InstanceKey, node: NodeName, checked: CheckedInstance) -> tuple[Health, str]:
-        """Store an instance's declared health and checks, and return its effective health."""
-        of_node = self.nodes.get(node, ()) if node else ()
-        if not checked.checks and not of_node:
+        """Store an instance's declared health and checks. Return its effective health and reason.
+
+        The entry is removed instead if neither the instance nor its node has a check.
+        """
+        node_checks = self.nodes.get(node, ()) if node else ()
+        if not checked.checks and not node_checks:
             self.store(key, None)
             return checked.declared, checked.why
 
-        states = (*checked.checks, *of_node)
+        states = (*checked.checks, *node_checks)
+        not_silent = [state for state in states if not state.is_silent]
+        has_silent_check = len(not_silent) < len(states)
+
+        # An eviction lasts for as long as any check is silent.
         before = self.instances.get(key)
-        heard = [state for state in states if not state.is_silent]
         was_evicted = checked.is_evicted or (before is not None and before.is_evicted)
-        is_evicted = was_evicted and len(heard) < len(states)
+        is_evicted = was_evicted and has_silent_check
         self.store(key, replace(checked, node=node, is_evicted=is_evicted))
-        return worst(checked.declared, checked.why, states if is_evicted else heard)
+
+        counted = states if is_evicted else not_silent
+        return worst(checked.declared, checked.why, counted)
 
     def silence_of(self, key: InstanceKey) -> Silence | None:
-        """Return the silence that an instance's checks report, unless it has been evicted."""
+        """Return why an instance is suspect, or None if no check is silent or it was evicted."""
         checked = self.instances.get(key)
         if checked is None or checked.is_evicted:
             return None
 
-        # The node's checks come first, because a silent agent explains the others.
+        # Look at the node's checks first. If the node's agent is silent, that is also the likely
+        # reason why the instance's own checks are silent.
         for state in (*self.of_node(checked.node), *checked.checks):
             if state.is_silent:
                 return self._silence_from(state, checked.node)
@@ -168,16 +196,19 @@ class CheckTable:
     def _silence_from(self, state: CheckState, node: NodeName) -> Silence:
         """Return the silence that one silent check reports for an instance on ``node``."""
         check = state.check
+        # A check turns silent one TTL, or one interval and probe timeout, after it was last heard.
         lease_ms = check.ttl_ms or (check.interval_ms + check.probe_timeout_ms)
-        is_ttl = check.kind == "ttl" and not state.node
         heard_ms = state.since_ms - lease_ms
-        if is_ttl and (session := agent_session(self.of_node(node))):
-            # The provider could not renew before its agent returned.
+
+        is_instance_ttl = check.kind == "ttl" and not state.node
+        if is_instance_ttl and (session := agent_session(self.of_node(node))):
+            # The provider renews this check through the node's agent, which it cannot do while the
+            # agent is away. Count the silence from the agent's return at the earliest.
             heard_ms = max(heard_ms, session.since_ms)
 
         if state.has_timed_out:
             return Silence("timeout", heard_ms, lease_ms)
-        return Silence("ttl" if is_ttl else "check", heard_ms, lease_ms)
+        return Silence("ttl" if is_instance_ttl else "check", heard_ms, lease_ms)
 
     def store(self, key: InstanceKey, checked: CheckedInstance | None) -> None:
         """Replace an instance's entry, or remove it if ``checked`` is None."""
@@ -186,12 +217,12 @@ class CheckTable:
             self.changed[key] = None
 
         before = self.instances.get(key)
-        if before is not None:
+        if before is not None:  # Take the old entry out of the count and the indexes.
             self.versions.pop(before.node, None)
             self.count -= len(before.checks)
             discard_from(self.timed_out, *key)
-            for place in _places(before):
-                discard_from(self._owners, place, key)
+            for index_key in _owner_index_keys(before):
+                discard_from(self._owners, index_key, key)
 
         if checked is not None:
             self.versions.pop(checked.node, None)
@@ -200,8 +231,8 @@ class CheckTable:
             if any(state.has_timed_out for state in checked.checks):
                 service, instance_id = key
                 self.timed_out.setdefault(service, {})[instance_id] = True
-            for place in _places(checked):
-                self._owners.setdefault(place, {})[key] = True
+            for index_key in _owner_index_keys(checked):
+                self._owners.setdefault(index_key, {})[key] = True
         elif before is not None:
             del self.instances[key]
 
@@ -217,7 +248,7 @@ class CheckTable:
             self.nodes.pop(node, None)
 
 
-def _places(checked: CheckedInstance) -> list[tuple[NodeName, str]]:
+def _owner_index_keys(checked: CheckedInstance) -> list[tuple[NodeName, str]]:
     """Return the keys under which the index ``_owners`` lists an instance."""
     if not checked.node:
         return []

@@ -60,6 +60,7 @@ class IdentityTable:
     def __init__(self) -> None:
         self.by_name: dict[str, Identity] = {}
         self.by_token_hash: dict[bytes, str] = {}
+        """The identity of each valid token. ``by_expired_hash`` has those of the expired tokens."""
         self.by_expired_hash: dict[bytes, str] = {}
         self._ends_ms: dict[str, int] = {}
         """The time at which the first token of each identity expires, if one does."""
@@ -73,6 +74,7 @@ class IdentityTable:
         self.identities_by_rule: Counter[str] = Counter()
         self.tokens_by_rule: Counter[str] = Counter()
         self.expired_by_rule: Counter[str] = Counter()
+        """With the two counters above, each trust rule's identities, valid and expired tokens."""
         self.is_enforced = False
         self.revision: Revision = 0
         """The revision of the latest change, or 0 if no identity has ever existed."""
@@ -83,7 +85,11 @@ class IdentityTable:
         self.next_forget_ms = 0
         """The cluster time at which the next expired token is forgotten, or 0 if there is none."""
         self.callers_version = object()
-        """A value that is replaced when the ``calls_of`` an identity or its stamp change."""
+        """A marker that lets readers detect that the permitted callers may have changed.
+
+        It is replaced with a new object when an identity is added or removed, and when its stamp or
+        the result of ``calls_of`` changes.
+        """
         self.logouts: dict[str, tuple[ConsoleSession, ...]] = {}
         """The console sessions that each identity has ended, oldest first."""
 
@@ -104,7 +110,7 @@ class IdentityTable:
     def put(self, identity: Identity) -> None:
         """Add an identity, replacing any identity with the same name."""
         before = self.by_name.get(identity.name)
-        version = self.callers_version
+        version = self.callers_version  # ``drop`` replaces it, even if no call is affected.
         self.drop(identity.name)
         has_same_calls = (
             before is not None
@@ -203,7 +209,8 @@ class IdentityTable:
 
 def calls_of(identity: Identity) -> tuple[str, ...]:
     """Return the patterns of the services that an identity may call now."""
-    # A workload stays until its identity is deleted, because every token expires in an outage.
+    # A workload, which is an identity of a trust rule, may call even without a valid token. All of
+    # its tokens expire during an outage of the registry, and that must not stop its calls.
     is_valid = identity.credentials or identity.name in WITHOUT_TOKEN or rule_name_of(identity.name)
     return identity.grants.calls if is_valid and identity.stamp else ()
 
@@ -214,6 +221,7 @@ def retained_ms(name: str) -> int:
 
 
 def is_lasting_admin(identity: Identity) -> bool:
+    """Return True if the identity is an admin and has a token that never expires."""
     return identity.grants.admin and any(
         not credential.until_ms for credential in identity.credentials
     )

@@ -60,6 +60,7 @@ class Pair(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lock_index: int
     """The number of times that the key has been locked. Clients can use it as a fencing token."""
     holder: str
+    """The id of the lock session that holds the key, or "" if the key is not locked."""
     created: Revision
     revision: Revision
 
@@ -94,11 +95,14 @@ class KeyTable:
         """
         self._by_key: dict[str, Pair] = {}
         self._starts: list[str] = []
+        """The lower bound of each chunk's keys. After a deletion, that key may no longer exist."""
         self._chunks: list[list[Pair]] = []
         self._held: dict[str, dict[str, None]] = {}
+        """The locked keys, by the id of the lock session that holds them."""
         self._tombstones: dict[str, Revision] = {}
         """The tombstones of deleted keys and prefixes, oldest first."""
         self._tombstone_keys: list[str] = []
+        """The keys of ``_tombstones`` in sorted order, for searches by prefix."""
 
     def __len__(self) -> int:
         return len(self._by_key)
@@ -117,7 +121,7 @@ class KeyTable:
             chunk = self._chunks[number]
             low, high = _range_under(chunk, prefix)
             parts.append(chunk[low:high])
-            if high < len(chunk):
+            if high < len(chunk):  # A key beyond the prefix follows, so no later chunk matches.
                 break
         return parts
 
@@ -128,9 +132,9 @@ class KeyTable:
     def revision_under(self, prefix: str) -> Revision:
         """Return the revision of the latest change under a prefix."""
         latest = max(map(_revision_of, self.under(prefix)), default=0) if prefix else 0
-        if not latest:
+        if not latest:  # The prefix covers all keys or none.
             return self.revision
-        return max(latest, self._buried_under(prefix), self.forgotten)
+        return max(latest, self._latest_tombstone_under(prefix), self.forgotten)
 
     def has_changed_under(self, prefix: str, revision: Revision) -> bool:
         """Return True if any key under a prefix may have changed after the given revision."""
@@ -138,7 +142,8 @@ class KeyTable:
 
     def nearest(self, prefix: str) -> str:
         """Return the longest leading part of ``prefix`` that is a prefix of an existing key."""
-        # The answer is shared with a neighbor of ``prefix`` in the order of the keys.
+        # In sorted order, the key with the longest common prefix is directly before or after
+        # ``prefix``. The one after it may be the first key of the next chunk.
         number = self._first_chunk_for(prefix)
         beside = [chunk[0] for chunk in self._chunks[number : number + 2]]
         if number < len(self._chunks):
@@ -151,7 +156,7 @@ class KeyTable:
         """Return the number of the first chunk that can have keys under a prefix."""
         return max(0, bisect_right(self._starts, prefix) - 1)
 
-    def _buried_under(self, prefix: str) -> Revision:
+    def _latest_tombstone_under(self, prefix: str) -> Revision:
         """Return the revision of the latest tombstone under a prefix, or 0 if there is none."""
         latest = 0
         for at in range(bisect_left(self._tombstone_keys, prefix), len(self._tombstone_keys)):
@@ -170,14 +175,14 @@ class KeyTable:
         self.size += _size(pair)
 
         number = bisect_right(self._starts, key) - 1
-        if number < 0:
+        if number < 0:  # The key precedes all chunks, so it extends the first one.
             if not self._chunks:
                 self._chunks.append([])
                 self._starts.append(key)
             number = 0
             self._starts[0] = key
 
-        chunk = self._own(number)
+        chunk = self._writable_chunk(number)
         at = bisect_left(chunk, key, key=_key_of)
         if at < len(chunk) and chunk[at].key == key:
             self._forget(chunk[at])
@@ -242,7 +247,7 @@ class KeyTable:
                 del chunks[number]
                 del starts[number]
 
-            if high < len(chunk):
+            if high < len(chunk):  # A key beyond the prefix follows, so no later chunk matches.
                 break
 
         for pair in gone:
@@ -251,18 +256,19 @@ class KeyTable:
 
     def _take_out(self, key: str) -> None:
         number = bisect_right(self._starts, key) - 1
-        chunk = self._own(number)
+        chunk = self._writable_chunk(number)
         self._forget(chunk.pop(bisect_left(chunk, key, key=_key_of)))
         if not chunk:
             del self._chunks[number], self._starts[number]
 
-    def _own(self, number: int) -> list[Pair]:
+    def _writable_chunk(self, number: int) -> list[Pair]:
         """Return a chunk for modification, copying it first if a snapshot is in progress."""
         if self.is_read:
             self._chunks[number] = self._chunks[number].copy()
         return self._chunks[number]
 
     def _forget(self, pair: Pair) -> None:
+        """Remove a pair from ``size`` and the indexes. The caller updates its chunk."""
         self.size -= _size(pair)
         del self._by_key[pair.key]
         if pair.holder:

@@ -47,7 +47,9 @@ class NodeTable:
         """The revision of the latest change to any node entry, including removals."""
         self.arrivals: dict[NodeName, Arrivals] = {}
         self._on: dict[NodeName, dict[InstanceId, tuple[ServiceName, ...]]] = {}
+        """For each node and instance id, the sorted services that have such an instance there."""
         self._by_id: dict[str, dict[NodeName, None]] = {}
+        """The names of the entries that have each node id."""
         self._capitalised: dict[NodeName, dict[NodeName, None]] = {}
         """An index for case-insensitive lookups, from a lowercase name to its mixed-case spellings.
         """
@@ -117,6 +119,7 @@ class NodeTable:
         return sorted(known, key=self._seniority)
 
     def _seniority(self, name: NodeName) -> Revision:
+        """Return a sort key that puts registered nodes first, and then the others by age."""
         return -1 if name in self.entries else self.arrivals.get(name, _UNRECORDED).revision
 
     def note_name(self, name: NodeName) -> None:
@@ -128,6 +131,7 @@ class NodeTable:
                 discard_from(self._capitalised, folded, name)
 
     def overlaid(self) -> "NodeTable":
+        """Return a copy-on-write view of the table for the dry run of a transaction."""
         copy = NodeTable()
         copy.entries = overlay(self.entries)
         copy.revision = self.revision

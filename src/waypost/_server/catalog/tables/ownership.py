@@ -1,4 +1,8 @@
-"""The table of resource owners and their quota usage."""
+"""The table of resource owners and their quota usage.
+
+A quota applies to a *tenant*, which is a single identity or a trust rule. The identities of a trust
+rule are its *subjects*. They divide its quota among them by ``tenants.fair_room``.
+"""
 
 from collections import Counter
 from typing import Final
@@ -17,7 +21,7 @@ Resource = tuple[str, str]
 """The identifier of a resource that counts toward a quota.
 
 An instance is identified by (service, instance id). A key, node, session or lock session is
-identified by (kind, id).
+identified by (kind, id). Each kind starts with a NUL character, so it cannot be a service name.
 """
 NODE: Final = "\0node"
 """The kind of a node, whose usage includes its entry and its own checks."""
@@ -58,6 +62,7 @@ class Share(msgspec.Struct, array_like=True, gc=False):
 
 
 _NOTHING: Final = Share("")
+"""The usage of a resource that has no owner. It is compared by identity, and never modified."""
 
 
 class OwnerTable:
@@ -72,6 +77,7 @@ class OwnerTable:
         Do not mutate the values, because a snapshot may be reading them.
         """
         self.totals: dict[str, Share] = {}
+        """The total usage of each identity that owns a resource."""
         self._resources: dict[str, dict[Resource, None]] = {}
         """The resources of each identity, in the same order as in ``owned``."""
         self._rule_totals: dict[str, Share] = {}
@@ -167,7 +173,8 @@ class OwnerTable:
             limit = getattr(quota, what)
             if has > limit:
                 return _refusal(tenant, f"{has} {what}", what, limit)
-            # The subject must have had room for its last unit.
+            # A subject is over its share if it would not have had room for the last unit that it
+            # uses. Test this with that unit moved from its usage back to the free amount.
             if tenant != name and not fair_room(limit - has + 1, getattr(own, what) - 1):
                 return _refusal(name, f"{getattr(own, what)} {what}", what, limit)
         return None
@@ -177,6 +184,7 @@ class OwnerTable:
 
         All entries in ``charges`` must have the same owner.
         """
+        # Sum up by how much the command increases the tenant's usage.
         owner = ""
         instances = 0
         checks = 0

@@ -63,6 +63,7 @@ class ServiceEntry(Mapping[InstanceId, Record]):
         return copy
 
     def overlaid(self) -> "ServiceEntry":
+        """Return a copy-on-write view of the rows."""
         copy = ServiceEntry(self.name)
         copy.rows = overlay(self.rows)
         return copy
@@ -87,6 +88,7 @@ class ServiceTable:
         """An index of the suspect instances."""
         self.instance_count = sum(map(len, self.by_name.values()))
         self.captures: list[Capture[ServiceName, ServiceEntry]] = []
+        """The snapshots in progress, which need a copy of a service before it changes."""
         self.changes = EntryChanges().changes
         """The changes made so far by the log entry being applied."""
         self.changed: dict[ServiceName, None] = {}
@@ -95,6 +97,7 @@ class ServiceTable:
         """The author of the write being applied. Each write has its own object."""
 
     def overlaid(self) -> "ServiceTable":
+        """Return a copy-on-write view of the table for the dry run of a transaction."""
         copy = ServiceTable()
         copy.by_name = overlay(self.by_name, ServiceEntry.overlaid)
         return copy
@@ -149,7 +152,7 @@ class ServiceTable:
         newest_first = range(len(changes) - 2, -1, -1)  # The last change has replaced ``before``.
         for index in newest_first[:COMMANDS_PER_WRITE_MAX]:
             name, kind, author, earlier = changes[index]
-            if author is not self.author:
+            if author is not self.author:  # This change belongs to an earlier write.
                 return
             if earlier == row:
                 changes.pop()

@@ -66,6 +66,7 @@ class Session(Struct, frozen=True, gc=False):
     needs 290.
     """
     held_room: int
+    """The length of ``held`` above which its stale entries are pruned."""
 
 
 class _SharedValues(dict[str | int, Any]):
@@ -84,8 +85,10 @@ class SessionTable:
         self.shards: list[dict[SessionId, Session]] = [{} for _ in range(SHARDS)]
         self.captures: list[Capture[int, list[Session]]] = []
         self._by_node: dict[str, list[dict[SessionId, None]]] = {}
+        """For each node, the ids of its sessions in each shard."""
         self._count = 0
         self.shared = _SharedValues().__getitem__
+        """A function that returns an equal node name or duration that sessions can share."""
 
     def __len__(self) -> int:
         return self._count
@@ -152,6 +155,7 @@ class SessionTable:
             yield from [shard[session_id] for session_id in of_node]
 
     def _shard_to_change(self, session_id: SessionId) -> int:
+        """Return the number of a session's shard, after saving it for any snapshot in progress."""
         number = shard_of(session_id)
         for capture in self.captures:
             capture.keep(number)

@@ -133,11 +133,17 @@ class EtcdClient:
         self._credentials = _credentials(settings)
         self._channels: dict[int, grpc.Channel] = {}
         self._current = 0
+        """The position of the endpoint in use. Methods call such a position ``number``."""
         self._token = ""
         self._login: asyncio.Task[str] | None = None
+        """The latest login, which all callers without a token wait for."""
         self._failed_logins = 0
+        """The number of recent logins that failed, or whose token may not have lasted."""
         self._logged_in_s = math.inf
-        self._slowest_s = self._slowest_at_s = 0.0
+        """The loop time at which the latest login succeeded, or infinity if it has not."""
+        self._slowest_s = 0.0
+        """The duration of the slowest recent call, as of the loop time ``_slowest_at_s``."""
+        self._slowest_at_s = 0.0
         self.read_s = READ_S
         self.cluster_id = 0
         """The expected etcd cluster id, or 0 to adopt the id from the first response."""
@@ -167,13 +173,13 @@ class EtcdClient:
         """
         encoded = rpc.txn(compares, success, list(failure))
         response = rpc.parse_txn(await self._call(rpc.TXN, encoded))
-        self._check(response.header)
+        self._check_cluster_id(response.header)
         return response
 
     async def range(self, request: bytes) -> rpc.RangeResponse:
         """Read a range of keys, retrying on other endpoints for up to ``read_s`` seconds."""
         response = rpc.parse_range(await self._call_with_retries(rpc.RANGE, request))
-        self._check(response.header)
+        self._check_cluster_id(response.header)
         return response
 
     async def snapshot_of(self, operations: list[bytes]) -> rpc.TxnResponse:
@@ -181,7 +187,7 @@ class EtcdClient:
         response = rpc.parse_txn(
             await self._call_with_retries(rpc.TXN, rpc.txn([], operations, []))
         )
-        self._check(response.header)
+        self._check_cluster_id(response.header)
         return response
 
     async def delete(self, key: bytes, end: bytes = b"") -> None:
@@ -246,14 +252,14 @@ class EtcdClient:
             async with contextlib.aclosing(_messages_of(call)) as messages:
                 async for encoded in messages:
                     response = rpc.parse_watch(encoded)
-                    self._check(response.header)
+                    self._check_cluster_id(response.header)
                     if response.compact_revision:
                         raise Compacted
                     if response.canceled:
                         self._token = ""
                         raise Unavailable(f"etcd canceled the watch ({response.cancel_reason}).")
                     yield response
-            self._is_token_refused(call, token)  # This discards a token that etcd has refused.
+            self._discard_refused_token(call, token)
             raise self._translate_error(call, number)
         finally:
             call.cancel()
@@ -282,7 +288,7 @@ class EtcdClient:
             call, response = await self._attempt(number, method, request, token)
             if call.code().name == "OK":
                 return response
-            if is_last or not self._is_token_refused(call, token):
+            if is_last or not self._discard_refused_token(call, token):
                 break
         raise self._translate_error(call, number)
 
@@ -301,6 +307,11 @@ class EtcdClient:
         return login.result()
 
     async def _log_in(self) -> str:
+        """Obtain a new token, after a backoff that grows with ``_failed_logins``.
+
+        Even a login that succeeds counts as failed at first. The next login resets the count if the
+        token has lasted for ``_TOKEN_LASTS_S``.
+        """
         loop = asyncio.get_running_loop()
         settings = self._settings
         if loop.time() - self._logged_in_s > _TOKEN_LASTS_S:
@@ -322,12 +333,12 @@ class EtcdClient:
         self._logged_in_s = loop.time()
         return self._token
 
-    def _is_token_refused(self, call: "grpc.Call", token: str) -> bool:
-        """Return True if the call failed because etcd rejected the auth token.
+    def _discard_refused_token(self, call: "grpc.Call", token: str) -> bool:
+        """Discard the auth token if etcd has rejected it, and return True in that case.
 
-        A rejected token is also discarded, so that the next call fetches a new token. The same
-        happens after a timeout. A token contains a Raft index, and etcd blocks the call until it
-        has applied that index, which may never happen after a restore has reset the index.
+        The token is also discarded after a timeout, but the result is then False. A token contains
+        a Raft index, and etcd blocks the call until it has applied that index, which may never
+        happen after a restore has reset the index.
         """
         message = call.details() or ""
         is_refused = "invalid auth token" in message or "auth store is old" in message
@@ -373,6 +384,7 @@ class EtcdClient:
         return call, response
 
     def _recent_slowest_s(self, now_s: float) -> float:
+        """Return ``_slowest_s``, halved for each ``_CALL_HALF_LIFE_S`` since it was recorded."""
         return self._slowest_s * math.exp2((self._slowest_at_s - now_s) / _CALL_HALF_LIFE_S)
 
     async def _channel(self, number: int) -> "grpc.Channel":
@@ -416,7 +428,7 @@ class EtcdClient:
     def _shown(self, number: int) -> str:
         return f"etcd at {self._settings.endpoints[number]}"
 
-    def _check(self, header: rpc.ResponseHeader) -> None:
+    def _check_cluster_id(self, header: rpc.ResponseHeader) -> None:
         if not self.cluster_id:
             self.cluster_id = header.cluster_id
         elif header.cluster_id != self.cluster_id:
@@ -496,7 +508,7 @@ async def _messages_of(call: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
             except grpc.RpcError:
                 pass  # The caller reads the error from the call object.
             finally:
-                loop.call_soon_threadsafe(messages.put_nowait, None)
+                loop.call_soon_threadsafe(messages.put_nowait, None)  # The stream has ended.
 
     threading.Thread(target=read, name="waypost-etcd-watch", daemon=True).start()
     try:
@@ -504,7 +516,7 @@ async def _messages_of(call: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
             room.release()
             yield message
     finally:
-        room.release()
+        room.release()  # The thread may be waiting for room, and could otherwise never exit.
 
 
 def _metadata(token: str) -> _Metadata:
@@ -520,6 +532,7 @@ def _grpc_target(addresses: Sequence[str], port: int) -> str:
 
 
 def _target(endpoint: str) -> tuple[str, int, bool]:
+    """Return an endpoint's host, its port and whether it uses TLS."""
     parts = urlsplit(endpoint)
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/"):
         raise Invalid(

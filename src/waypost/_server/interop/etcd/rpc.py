@@ -24,8 +24,10 @@ STATUS: Final = "/etcdserverpb.Maintenance/Status"
 ALARM: Final = "/etcdserverpb.Maintenance/Alarm"
 AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"
 
+# The operators of a comparison, which are the values of its field 1.
 _EQUAL = 0
 _GREATER = 1
+# The properties of a key that can be compared, which are the values of field 2.
 _VERSION = 0
 _CREATE = 1
 _MOD = 2
