@@ -152,6 +152,7 @@ class Driver:
         self._request_ids: dict[Index, RequestId] = {}
         self._loading: SnapshotMeta | None = None
         self._backlog: deque[Step] = deque()
+        """The steps whose entries and results must wait until a snapshot has been loaded."""
 
     @property
     def is_loading(self) -> bool:
@@ -243,6 +244,7 @@ class Driver:
             self._environment.read_failed(request_id)
 
     def _respond(self, done: Done) -> None:
+        """Report a result. The result of a committed batch waits until its entry is applied."""
         if done.request_id < 0:
             self._environment.change_completed(done)
         elif done.what == "committed":
@@ -253,6 +255,7 @@ class Driver:
 
     def _apply_entry(self, entry: Entry) -> None:
         request_id = self._request_ids.pop(entry.index, 0)
+        # Seals, no-ops and empty batches do not change the state.
         if entry.kind == KIND_BATCH and (payload := entry.payload):
             self._machine.committed(entry.index, payload, request_id)
         self.applied = entry.index

@@ -1,8 +1,8 @@
 """A core for epochs whose log is stored in an external system, such as etcd.
 
 This core runs no consensus protocol and is independent of the external system. An adapter collects
-proposals from ``asked``, submits them to the external log, and passes committed entries back to
-``entry`` in order. The core keeps a copy of the log in memory, and on disk if the node has one.
+proposals from ``take_requests``, submits them to the external log, and passes committed entries
+to ``entry`` in order. The core keeps a copy of the log in memory, and on disk if the node has one.
 Indexes, ballots and checksums are identical on all members, so the next epoch can continue from
 this copy as it would from any other log.
 
@@ -70,10 +70,15 @@ class _PendingRequest(msgspec.Struct, frozen=True, gc=False):
     is_read: bool
     size: int
     until: Ns
+    """The time at which the request is rejected unless the adapter has taken it."""
 
 
 class ExternalCore:
-    """A core that mirrors an external log instead of running consensus itself."""
+    """A core that mirrors an external log instead of running consensus itself.
+
+    Each proposal or read gets a request number. The request is in ``_outbox`` until the adapter
+    takes it, and in ``_pending`` until ``_settle`` reports its result.
+    """
 
     def __init__(self, me: Nid, epoch: Epoch, boot: Boot, *, now: Ns, settings: Settings) -> None:
         assert me in epoch.members, f"Node {me:#x} is not a member of epoch {epoch.number}."
@@ -86,7 +91,7 @@ class ExternalCore:
         """
         self._others = tuple(sorted(nid for nid in epoch.members if nid != me))
 
-        self._ballot = Ballot(epoch.number, 1, 0)
+        self._ballot = Ballot(epoch.number, round=1, node=0)
         self._settings = settings
         self._now = now
         self._hard = boot.hard
@@ -115,14 +120,14 @@ class ExternalCore:
         self._has_space = True
         self._fresh: Ns = 0
         self._matches: dict[Nid, Index] = {}
-        self._next_beat = now
+        self._next_beat = now  # The time of the next progress broadcast.
 
         self._send: list[tuple[Nid, Message]] = []
         self._done: list[Done] = []
         self._reads: list[tuple[RequestId, Index]] = []
         self._reads_failed: list[RequestId] = []
         self._status_is_due = True
-        self._handed: Index = boot.snap.index
+        self._handed: Index = boot.snap.index  # The last index reported as committed.
 
     # Interface for the external log adapter
 
@@ -208,6 +213,7 @@ class ExternalCore:
     def _settle(
         self, number: int, what: Outcome, index: Index = 0, why: WaypostError | None = None
     ) -> None:
+        """Report the result of request ``number``, unless it is no longer pending."""
         request = self._pending.pop(number, None)
         if request is None:
             return
@@ -249,7 +255,7 @@ class ExternalCore:
         log = self._log
         return Status(
             role="leader",
-            ballot=Ballot(self._ballot.epoch, 1, self._me),
+            ballot=Ballot(self._ballot.epoch, round=1, node=self._me),
             leader=self._me,
             last=log.last,
             durable=self._durable,
@@ -266,7 +272,9 @@ class ExternalCore:
             self._next_beat = now + self._settings.election // 2
             # This ack is a progress report, not a response to a heartbeat. Its heartbeat round
             # number is therefore 0.
-            ack = Ack(self._ballot, True, self._durable, self._log.last, 0, sent=now)
+            ack = Ack(
+                self._ballot, ok=True, match=self._durable, held=self._log.last, round=0, sent=now
+            )
             self._send += [(nid, ack) for nid in self._others]
             if self._log.last < self._first and not self._opening:
                 # The epoch's first entry is still missing. Report the status again, which prompts
@@ -298,6 +306,7 @@ class ExternalCore:
     def _send_request(
         self, now: Ns, kind: int | None, payload: bytes, request_id: RequestId
     ) -> None:
+        """Queue a request for the adapter, or reject it. ``kind`` is None for a read."""
         self._set_time(now)
 
         size = len(payload)
@@ -311,14 +320,14 @@ class ExternalCore:
             return
         accepts_writes = self._has_space and not is_full and not self._log.seal
         if not is_read and not accepts_writes:
-            self._done.append(Done(request_id, "refused", 0, self._me))
+            self._done.append(Done(request_id, "refused", hint=self._me))
             return
 
         is_opening = kind == KIND_BATCH and not payload
         if is_opening and (self._opening or self._log.last >= self._first):
             # An empty batch is only used as the first entry of an epoch. That entry is already
             # pending or committed, so reject this duplicate.
-            self._done.append(Done(request_id, "refused", 0, self._me))
+            self._done.append(Done(request_id, "refused", hint=self._me))
             return
 
         self._last_number += 1
@@ -426,7 +435,7 @@ class ExternalCore:
             return None
 
         ready = Ready(
-            log.last,
+            commit=log.last,
             send=tuple(self._send),
             write=write,
             done=tuple(self._done),

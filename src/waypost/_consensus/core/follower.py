@@ -43,6 +43,7 @@ class Follower:
         self.last_contact: Ns = state.now
         """The time at which the last ``Append`` message from the leader arrived."""
         self.leader_is_connected = True
+        """False if the leader has reported that it lacks a quorum, or has probably exited."""
         self.is_synchronised = False
         """True if this follower may acknowledge entries.
 
@@ -52,14 +53,16 @@ class Follower:
         # The leader has every committed entry. The two logs therefore match at least up to this
         # node's commit index.
         self.verified: Index = state.commit
+        # Request numbers start at a random value, so responses from before a restart are ignored.
         self.pending_reads = FollowerReads(int(state.random() * (1 << 52)))
 
-        self._round = 0
-        self._acked: Index = 0
+        self._round = 0  # The leader's latest heartbeat round.
+        self._acked: Index = 0  # The match index in the last ack.
         self._is_ack_due = False
         self._is_ack_urgent = False  # If True, the ack does not wait for disk writes.
         self._is_probed = False  # True while the leader is searching for a common entry.
         self._hint: Index | None = None
+        """The index from which the leader should retry, or None if no rejection is pending."""
 
     def on_append(self, message: Append) -> None:
         """Process the heartbeat fields of an ``Append`` message.

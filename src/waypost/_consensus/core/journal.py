@@ -65,6 +65,7 @@ class Journal:
         """
         self.accepted = hard.accepted
         self.suspect = hard.suspect
+        """True if the disk may have lost votes or acknowledged entries."""
 
         self.seq: Seq = 0
         """The sequence number of the last write returned by ``take``."""
@@ -194,7 +195,7 @@ class Journal:
         hard = None
         if self._hard_state_is_due:
             hard = HardState(self.promised, self.accepted, min(commit, last), self.suspect)
-        write = Write(self.seq, hard, self._truncate, entries, self._snap)
+        write = Write(self.seq, hard, truncate=self._truncate, entries=entries, snap=self._snap)
 
         self._written = last
         self._pending.append(_PendingWrite(self.seq, last, now))

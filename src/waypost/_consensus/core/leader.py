@@ -5,6 +5,9 @@ last index of the log that the leader took over (Paxos). ``counts_from`` is the 
 may be committed by counting acks (Raft, section 5.4.2, allows this only for entries of the leader's
 own term).
 
+Heartbeats are numbered in *rounds*, and a round is *confirmed* once a quorum has acknowledged it
+(see ``reads``). A *probe* is an append that searches for the last entry that two logs share.
+
 A new ``Leader`` is created for each ballot, so no state carries over from an earlier leadership.
 Only durable entries count toward a quorum, even on the leader itself.
 """
@@ -68,7 +71,7 @@ class Leader:
     ) -> None:
         now = state.now
         self._state = state
-        self._confirmed_when = now
+        self._confirmed_when = now  # The time at which the last round was confirmed.
         self.ballot = ballot
         self.barrier = barrier
         """The lowest log index at which this leader may serve a read.
@@ -83,7 +86,8 @@ class Leader:
         self.target: Nid = 0
         """The target of the current leadership transfer, or 0 if no transfer is in progress."""
         self.target_until: Ns = 0
-        self._handed_over = False
+        """The time at which the leader abandons the transfer."""
+        self._handed_over = False  # True if a Handoff was sent since the last heartbeat.
         self._was_connected = True  # The value of is_connected at the last flush.
         self.retry_space: Ns = 0
         """The earliest time at which a leader with a full disk retries the leadership transfer."""
@@ -134,6 +138,7 @@ class Leader:
                     self._confirm()
 
         if peer.snapshot:
+            # Keep waiting for the snapshot while the peer still needs compacted entries.
             if max(ack.match, ack.held) < self._state.log.base:
                 return False
             peer.probe(ack.held + 1)
@@ -145,13 +150,13 @@ class Leader:
         peer.match = max(peer.match, ack.match)
         # The peer rejected the append. Use its hint to skip all conflicting entries in one step
         # (Raft, section 5.3), and always move back by at least one entry.
-        meeting = self._state.log.hint(ack.hint, ack.hint_ballot)
-        refused = peer.next
-        peer.probe(min(refused - 1, meeting + 1))
+        possible_match = self._state.log.hint(ack.hint, ack.hint_ballot)
+        refused_next = peer.next
+        peer.probe(min(refused_next - 1, possible_match + 1))
         # If ``peer.next`` did not decrease, the peer has rejected entries that it acknowledged
         # earlier. This happens while a peer recovers lost entries. Wait for the next heartbeat
         # instead of retrying in a tight loop.
-        peer.is_paused = peer.next >= refused
+        peer.is_paused = peer.next >= refused_next
         return peer.match > previous_match
 
     def forget(self, src: Nid, hello: LogHello) -> None:
@@ -185,6 +190,8 @@ class Leader:
         self.next_heartbeat = now + state.settings.heartbeat
         for peer in self._peers.values():
             peer.is_paused = False
+            # Give up on a snapshot that was not acknowledged in time. ``resume`` is 0 while the
+            # snapshot is still being sent.
             if peer.snapshot and 0 < peer.resume <= now:
                 peer.probe(peer.next)
         self._begin_round()
@@ -202,6 +209,7 @@ class Leader:
         # the stall continues. If no peer has a faster disk, a new leader would not help.
         stalled = state.journal.waited(now)
         if stalled > 2 * election and (successor := self._peer_with_faster_disk(stalled)):
+            # This is the length of the stall at which the transfer was first attempted.
             transfer_began = max(2 * election, _FASTER_DISK * successor.disk)
             if stalled > transfer_began + election // 2:
                 return False
@@ -250,6 +258,7 @@ class Leader:
         return max(faster, key=lambda peer: (peer.match, -peer.disk, peer.nid), default=None)
 
     def _hand_over_to_anyone(self) -> None:
+        """Transfer leadership to the peer with the most entries, unless a transfer is running."""
         if self._peers and not self.target:
             best = max(
                 self._peers.values(), key=lambda peer: (peer.match, peer.last_contact, peer.nid)
@@ -289,12 +298,17 @@ class Leader:
             state.reads_failed.append(request_id)
 
     def _begin_round(self) -> None:
+        """Start a heartbeat round, which the next ``flush`` sends to every peer."""
         self._rounds.begin(self._state.now, self._state.commit)
         for peer in self._peers.values():
             peer.is_due = True
         self._confirm()
 
     def _confirm(self) -> None:
+        """Confirm the newest round that a quorum has acknowledged, counting this leader.
+
+        This also updates the election timeout and the time as of which this node is up to date.
+        """
         state = self._state
         rounds = self._rounds
         acked = [peer.acked_round for peer in self._peers.values()]
@@ -333,6 +347,7 @@ class Leader:
                 state.send(peer.nid, Handoff(self.ballot))
 
     def _stream(self, peer: Progress, last: Index) -> None:
+        """Send a peer the entries that it lacks, as far as its window allows, or a snapshot."""
         state = self._state
         settings = state.settings
         if peer.next <= state.log.base:
@@ -359,6 +374,8 @@ class Leader:
         rounds = self._rounds
         log = state.log
         prev = max(peer.next - 1, log.base)
+        # The leader can state the age of its commit index only after a quorum has confirmed a round
+        # and the entries of earlier leaders are committed.
         knows_time = rounds.confirmed > 0 and state.commit >= self.barrier
 
         peer.is_due = False
@@ -381,7 +398,6 @@ class Leader:
 
     def snapshot_sent(self, to: Nid, index: Index, *, ok: bool) -> None:
         """Schedule a retry in case the peer never acknowledges the snapshot."""
-
         state = self._state
         peer = self._peers.get(to)
         if peer is not None and peer.snapshot == index:

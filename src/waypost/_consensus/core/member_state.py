@@ -106,6 +106,7 @@ class MemberState:
         """The highest ballot that this node has seen. A new election must use a higher ballot."""
         self.has_space = True
         self.has_reserve = False
+        """True if proposals still fit in allocated log space although the disk is full."""
         self.proposals = PendingProposals(me)
         self.freshness = Freshness()
 
@@ -216,6 +217,7 @@ class MemberState:
         if snap.index <= self.visible:
             return False
 
+        # Check whether the local log has the same entry as the snapshot's last entry.
         is_same = (
             snap.index <= self.commit
             or log.holds(snap.index, snap.ballot)
@@ -263,10 +265,9 @@ class MemberState:
 
 def _in_epoch(hard: HardState, epoch: Epoch) -> HardState:
     """Return ``hard`` with its ballots raised to at least the initial ballots of ``epoch``."""
-
     return HardState(
         max(hard.promised, epoch.first_ballot),
-        max(hard.accepted, Ballot(epoch.number, 0, 0)),
+        max(hard.accepted, Ballot(epoch.number, round=0, node=0)),
         hard.commit,
         hard.suspect,
     )

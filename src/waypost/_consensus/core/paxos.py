@@ -42,7 +42,10 @@ class PaxosCore(ReplicatedCore):
         state = self._state
         ballot = message.ballot
         if not self._admits(ballot) or (not message.force and self._is_loyal_against(src)):
-            refusal = Promise(state.journal.promised, message.pre, False, *self._credentials())
+            accepted, last = self._credentials()
+            refusal = Promise(
+                state.journal.promised, message.pre, ok=False, accepted=accepted, last=last
+            )
             state.send(src, refusal)
             return
 
@@ -51,7 +54,10 @@ class PaxosCore(ReplicatedCore):
             # Reject the pre-vote if this node has newer entries that it cannot send to the
             # candidate. This node can then win the election instead.
             is_useful = not promise.withheld
-            state.send(src, Promise(ballot, True, is_useful, promise.accepted, promise.last))
+            pre_vote = Promise(
+                ballot, pre=True, ok=is_useful, accepted=promise.accepted, last=promise.last
+            )
+            state.send(src, pre_vote)
             return
 
         if ballot > state.journal.promised:
@@ -64,7 +70,11 @@ class PaxosCore(ReplicatedCore):
         state.journal.hold(src, promise)
 
     def _promise(self, message: Prepare) -> Promise:
-        """Build the promise (1b), including the log suffix if the local log is more recent."""
+        """Build the promise (1b), including the log suffix if the local log is more recent.
+
+        If that suffix is compacted, damaged or too large to send, the promise is marked
+        ``withheld``.
+        """
         log = self._state.log
         accepted, last = self._credentials()
         first = message.commit + 1
@@ -105,7 +115,7 @@ class PaxosCore(ReplicatedCore):
         # Ignore voters that have newer entries but did not send them. If their promises were
         # counted, the new leader could be missing committed entries.
         counted = [promise for promise in promises if (promise.accepted, promise.last) <= best]
-        if len(counted) + 1 < state.quorum:
+        if len(counted) + 1 < state.quorum:  # The candidate counts as one vote.
             return
 
         if best_promise is not None:

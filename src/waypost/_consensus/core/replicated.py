@@ -78,6 +78,7 @@ class ReplicatedCore(Roles):
 
         match message:
             case Append():
+                # Ignore an older leader's append while this candidate is storing its own vote.
                 if self._admits(message.ballot) or not self._is_storing_own_vote:
                     self._on_append(src, message)
             case Ack():
@@ -133,6 +134,7 @@ class ReplicatedCore(Roles):
         )
         is_disk_full = not (state.has_space or state.has_reserve)
 
+        # Each refusal names the node on which the caller should retry.
         if leader is None:
             proposals.refuse(request_id, self._follower.leader)
         elif leader.target:
@@ -153,7 +155,7 @@ class ReplicatedCore(Roles):
         if self._state.sealed:
             self._state.reads_failed.append(request_id)
         elif self._leader is not None:
-            self._leader.read(0, request_id)
+            self._leader.read(requester=0, request_id=request_id)
         else:
             self._follower.read(request_id)
 
@@ -295,15 +297,15 @@ class ReplicatedCore(Roles):
             return None
 
         ready = Ready(
-            visible,
-            tuple(state.outbox),
-            write,
-            tuple(state.proposals.done),
-            tuple(state.reads),
-            tuple(state.reads_failed),
-            tuple(state.send_snapshot),
-            state.restore,
-            self.status if self._status_is_due else None,
+            commit=visible,
+            send=tuple(state.outbox),
+            write=write,
+            done=tuple(state.proposals.done),
+            reads=tuple(state.reads),
+            reads_failed=tuple(state.reads_failed),
+            send_snapshot=tuple(state.send_snapshot),
+            restore=state.restore,
+            status=self.status if self._status_is_due else None,
         )
 
         state.drained()

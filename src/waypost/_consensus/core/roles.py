@@ -1,5 +1,6 @@
 """Elections and the transitions between follower, candidate and leader.
 
+A *ballot* identifies one attempt to lead (a term in Raft), and a *promise* is a vote for a ballot.
 A member never has both a ``_leader`` and a ``_campaign``. A candidate durably promises its own
 ballot before it requests votes for that ballot.
 
@@ -45,7 +46,12 @@ from waypost._consensus.core.settings import Settings
 
 
 class Roles(ABC):
-    """Manages a member's current role and the transitions between roles."""
+    """Manages a member's current role and the transitions between roles.
+
+    The member leads while ``_leader`` is set, and is a candidate while ``_campaign`` is set.
+    Otherwise, it is a follower. ``_follower`` exists in every role, and its leader is 0 while the
+    member follows no one.
+    """
 
     def __init__(
         self,
@@ -62,18 +68,20 @@ class Roles(ABC):
         self._state = state
         self._leader: Leader | None = None
         self._campaign: Campaign | None = None
-        self._follower = Follower(state, state.journal.promised, 0)
+        self._follower = Follower(state, state.journal.promised, leader=0)
         self._repair = DiskRepair(state)
-        self._last_visible: Index = 0
+        self._last_visible: Index = 0  # The commit index in the last ``Ready``.
         self._status_is_due = True
         self._peers_write_until: Ns = 0
+        """The time until which the peers are probably still writing their promises to disk."""
 
+        # If no leader has been promised in this epoch, there is no need to wait for its heartbeat.
         election = settings.election
         is_new = state.journal.promised.round == 0
         wait = int(random() * election)
         self._election_at: Ns = now + (wait if is_new else election + wait)
 
-        is_first = state.journal.promised == Ballot(epoch.number, 1, me)
+        is_first = state.journal.promised == Ballot(epoch.number, round=1, node=me)
         # The node designated as the first leader may skip the election only if the epoch has no
         # entries yet. If there are entries, the epoch has already had a leader.
         if may_lead_first and is_first and state.log.last < epoch.first and not self._is_damaged:
@@ -140,6 +148,7 @@ class Roles(ABC):
         )
 
     def _set_time(self, now: Ns) -> None:
+        """Advance the clock, and postpone the timeouts if the process was paused."""
         state = self._state
         half = state.settings.election // 2
         if now - state.now > half and now - self.deadline > half:
@@ -183,11 +192,13 @@ class Roles(ABC):
 
     @property
     def _is_damaged(self) -> bool:
+        """True if the disk may have lost data, or if a damaged entry is not fully repaired."""
         state = self._state
         return state.journal.suspect or bool(state.log.faulty) or state.repaired_from > 0
 
     @property
     def _is_stalled(self) -> bool:
+        """True if a disk write has been in flight for at least the election timeout."""
         state = self._state
         return state.journal.waited(state.now) >= state.settings.election
 
@@ -238,12 +249,18 @@ class Roles(ABC):
             self._start_campaign(is_pre=True)
 
     def _start_campaign(self, *, is_pre: bool, force: bool = False) -> None:
+        """Start a pre-vote or an election in a new ballot.
+
+        ``force`` marks a leadership transfer, which voters accept even if they have a healthy
+        leader.
+        """
         state = self._state
         journal = state.journal
         highest_round = max(state.seen.round, journal.promised.round)
         ballot = Ballot(state.epoch, highest_round + 1, state.me)
         earlier = self._campaign
         self._campaign = Campaign(ballot, state.commit, state.now, is_pre=is_pre)
+        # Keep the last real election, because its late promises can still win it.
         if is_pre and earlier is not None:
             self._campaign.overdue = earlier.overdue if earlier.is_pre else earlier
         self._status_is_due = True
@@ -266,6 +283,7 @@ class Roles(ABC):
         self._count_promises()
 
     def _on_promise(self, src: Nid, message: Promise) -> None:
+        """Count a promise toward the current campaign, or toward the election that timed out."""
         if not message.ok:
             self._state.note_ballot(message.ballot)
         campaign = self._campaign
@@ -288,6 +306,7 @@ class Roles(ABC):
             self._status_is_due = True
 
     def _count_promises(self) -> None:
+        """If a quorum has promised, go from pre-vote to election, or from election to leading."""
         campaign = self._campaign
         state = self._state
         assert campaign is not None
@@ -300,15 +319,16 @@ class Roles(ABC):
             state.election_timeout.note_pause(state.now - campaign.began, state.now)
             self._elected(campaign)
         elif campaign.ballot.round > state.journal.promised.round:
-            # Otherwise, this member has voted since the pre-vote began, and awaits the result.
+            # The condition is false if this member has voted for another candidate since the
+            # pre-vote began. It then waits for the result of that election.
             self._start_campaign(is_pre=False)
 
     def _on_handoff(self, src: Nid, message: Handoff) -> None:
         """Start an election immediately, because leadership is being transferred to this node."""
         follower = self._follower
         state = self._state
-        is_ours = follower.leader == src and follower.ballot == message.ballot
-        if is_ours and self._leader is None and state.has_space and self._may_campaign:
+        is_from_leader = follower.leader == src and follower.ballot == message.ballot
+        if is_from_leader and self._leader is None and state.has_space and self._may_campaign:
             self._start_campaign(is_pre=False, force=True)
 
     # Leading
@@ -381,6 +401,7 @@ class Roles(ABC):
             self._state.send(src, ReadAt(message.ballot, message.number, ok=False, index=0))
 
     def _on_hello(self, src: Nid, message: LogHello) -> None:
+        """Answer a peer that may have lost data and asks for the state of this member."""
         leader = self._leader
         state = self._state
         if leader is not None:
@@ -454,7 +475,7 @@ class Roles(ABC):
         self._status_is_due = True
         state.proposals.orphan(leader.ballot, state.now + 2 * state.settings.election)
 
-        self._follower = Follower(state, leader.ballot, 0)
+        self._follower = Follower(state, leader.ballot, leader=0)
         self._reset_election_timer()
         if soon:
             self._election_at = state.now + int(state.random() * state.settings.stagger)

@@ -60,7 +60,7 @@ class SoloCore:
         self._snap = boot.snap
         self._log = list(boot.entries)  # The contiguous entries after _snap.
         self._chain = self._log[-1].chain if self._log else boot.snap.chain
-        self._seal = self._find_seal()
+        self._seal = self._find_seal()  # This is 0 until the log contains a Seal.
         self._last = boot.snap.index + len(self._log)
         self._durable = self._last
         self._commit = self._seal or self._last
@@ -144,7 +144,7 @@ class SoloCore:
         waiting = self._uncommitted_bytes
         is_backlog_full = waiting > 0 and waiting + size > self._uncommitted_bytes_max
         if self._seal or not self._has_space or is_backlog_full:
-            self._done.append(Done(request_id, "refused", 0, self._me))
+            self._done.append(Done(request_id, "refused", hint=self._me))
             return
 
         entry = encode(self._last + 1, self._ballot, kind, payload, self._chain)
@@ -266,7 +266,7 @@ class SoloCore:
             return None
 
         ready = Ready(
-            self._commit,
+            commit=self._commit,
             write=write,
             done=tuple(self._done),
             reads=tuple(self._reads),

@@ -33,7 +33,7 @@ class CatchUp:
         self._election = election
         self._random = random
         self._targets: tuple[Nid, ...] = ()
-        self._position = 0
+        self._position = 0  # Selects the current peer from ``_targets``, modulo its length.
         self._sent: Ns = -1  # The time of the latest request, or -1 if there was none.
         self.deadline: Ns = FOREVER
         """The time at which to send or retry the next ``Fetch`` request."""
@@ -90,7 +90,14 @@ class CatchUp:
         self.deadline = now + self._election
         known = log.known
         commit = log.learner_log.commit
-        fetch = Fetch(known.lineage, known.number, commit, now, log.may_have_voted, known.coming)
+        fetch = Fetch(
+            known.lineage,
+            known.number,
+            commit,
+            sent=now,
+            has_voted=log.may_have_voted,
+            epoch=known.coming,
+        )
         self._outbox.send(self._target, fetch)
 
     def on_fetched(self, now: Ns, src: Nid, message: Fetched) -> None:
@@ -109,7 +116,7 @@ class CatchUp:
             new_frames = message.frames[previous_commit - message.after :]
             log.take([parse(frame) for frame in new_frames])
         if log.learner_log is None:
-            return
+            return  # The new entries started an epoch in which this node is a member.
 
         if message.number == known.number and message.leader != self.leader:
             self.leader = message.leader

@@ -32,6 +32,7 @@ class Learner(msgspec.Struct):
     commit: Index
     """The index of the last committed entry that the learner has."""
     echo: Ns
+    """The timestamp of the learner's latest request, which the response repeats."""
     number: int
     """The newest epoch number that the learner reported."""
     has_voted: bool
@@ -52,7 +53,7 @@ class CatchUpSource:
         self._outbox = outbox
         self._heartbeat = heartbeat
         self._forget_after = FORGOTTEN_AFTER_ELECTIONS * election
-        self._served: Index = 0
+        self._served: Index = 0  # The last delivered index when ``send_entries`` last ran.
         self.learners: dict[Nid, Learner] = {}
 
     @property
@@ -72,7 +73,12 @@ class CatchUpSource:
         due = now + self._heartbeat
         if learner is None:
             self.learners[nid] = Learner(
-                fetch.commit, fetch.sent, fetch.number, fetch.has_voted, now, due
+                commit=fetch.commit,
+                echo=fetch.sent,
+                number=fetch.number,
+                has_voted=fetch.has_voted,
+                last_contact=now,
+                due=due,
             )
             return
 

@@ -6,6 +6,10 @@ learner log. Once that log contains everything up to the Seal before the newest 
 *starts* the newest epoch. One atomic write truncates the rest of the old epoch and records the new
 epoch. If the node is a member of the new epoch, it then creates a new core.
 
+A *core* runs the consensus protocol of one epoch. A *Seal* is the log entry that ends an epoch and
+describes the next one. An epoch is *released* once a quorum of its members has all earlier entries,
+so that the members of earlier epochs are no longer needed.
+
 Invariants:
 
 * A node has either a core or a learner log, never both.
@@ -62,7 +66,18 @@ The last argument is True if the node may become the first leader without an ele
 
 
 class Handover:
-    """Manages a node's transitions between epochs, and holds the current consensus core and log."""
+    """Manages a node's transitions between epochs, and holds the current consensus core and log.
+
+    A node that knows an epoch is in one of three states:
+
+    * It is a member of ``known.started``, and runs ``core``.
+    * It is not a member of ``known.started``, and copies committed entries into ``learner_log``.
+    * It has left its epoch for ``known.coming``, and fetches the entries that precede that epoch
+      into ``learner_log``.
+
+    In each state, an entry is first committed (``commit``), then handed to the driver in a ``Step``
+    (``handed``), and finally applied to the state machine (``applied``).
+    """
 
     def __init__(
         self,
@@ -83,18 +98,26 @@ class Handover:
         self._now: Ns = 0
 
         self.snap = boot.snap
+        """The latest snapshot. The log continues after it."""
         self.hard = boot.hard
-        self.commit: Index = boot.snap.index  # The last index that may be applied.
+        """The hard state (ballots and commit index) as of the latest write."""
+        self.commit: Index = boot.snap.index
+        """The last index that may be applied."""
         self.handed: Index = applied
+        """The last index that was passed to the driver, as an entry or within a snapshot."""
         self.applied: Index = applied
+        """The last index that the driver has reported as applied."""
         self.has_space = True
+        """False while the disk is full. The value is kept here so that a new core can be told."""
 
         self.core: Core | None = None
         self.learner_log: LearnerLog | None = None
         self._seq_offset: Seq = 0  # The number of writes before the core's first write.
+
         # The next two attributes are only used while this node is a learner (a non-voting node).
         self._durable: Index = boot.snap.index + len(boot.entries)
         self._writing: deque[tuple[Seq, Index]] = deque()  # Writes in flight, as (seq, last index).
+
         self._active_members: set[Nid] = set()  # Members that have sent a message in this epoch.
         # The next epoch, or None until this node receives the Seal entry that ends the current
         # epoch.
@@ -115,8 +138,8 @@ class Handover:
         self._now = now
         known = self.known
         epoch = self.known.started
-        is_lost = known.newest is None and bool(boot.entries)
-        if is_lost:
+        is_epoch_lost = known.newest is None and bool(boot.entries)
+        if is_epoch_lost:
             # The log has entries, but the record of the current epoch is unreadable. This node
             # cannot determine which of its earlier votes still apply, so treat the disk as having
             # lost data.
@@ -128,16 +151,24 @@ class Handover:
         if known.coming is None and epoch is not None and known.is_member(epoch):
             self._run_core(epoch, boot, may_lead_first=False)
         else:
-            # If the record that started the next epoch is damaged, the commit index can lie in that
-            # epoch. Starting it again discards its entries, so they must not count as committed.
-            end = boot.snap.index + count_before(boot.entries, epoch, None)
-            if known.coming is not None:
-                end = known.coming.first - 1
-            commit = boot.snap.index if is_lost else min(boot.hard.commit, end)
+            if is_epoch_lost:
+                commit = boot.snap.index
+            else:
+                # If the record that started the next epoch is damaged, the stored commit index can
+                # lie in that epoch. Starting the epoch again discards its entries, so only the
+                # entries before it may count as committed.
+                commit = min(boot.hard.commit, self._last_before_next_epoch(boot))
             self.learner_log = LearnerLog(boot.snap, boot.entries, commit, boot.faulty)
             self.commit = self.learner_log.commit
             if known.coming is not None:
                 self._try_start()
+
+    def _last_before_next_epoch(self, boot: Boot) -> Index:
+        """Return the index at which the current epoch ends, or the log's last index if unknown."""
+        coming = self.known.coming
+        if coming is not None:
+            return coming.first - 1
+        return boot.snap.index + count_before(boot.entries, self.known.started, coming=None)
 
     # Status
 
@@ -189,19 +220,19 @@ class Handover:
         core = self.core
         ready = core.ready() if core is not None else None
         if core is not None and ready is not None:
-            self._outbox.step(self._step_of(core, ready))
+            self._outbox.step(self._process_ready(core, ready))
         elif self.handed < self.commit:
-            self._outbox.step(self._step_of_new_entries())
+            self._outbox.step(self._take_new_entries())
         self._leave_if_sealed()
 
-    def _step_of(self, core: Core, ready: Ready) -> Step:
-        """Convert the core's output into a ``Step`` for the driver.
+    def _process_ready(self, core: Core, ready: Ready) -> Step:
+        """Update this object and the pending requests from the core's output.
 
-        Each new core numbers its disk writes from 1, but the driver expects one continuous
-        sequence. The write's sequence number is therefore adjusted.
+        Return the ``Step`` that passes this output on to the driver.
         """
         write = ready.write
         if write is not None:
+            # Each new core numbers its writes from 1, but the driver expects one sequence.
             seq = self._seq_offset + write.seq
             self._outbox.seq = seq
             if self._seq_offset:
@@ -222,13 +253,18 @@ class Handover:
             requests.confirmed(ready.reads)
         done = requests.take_results(core, self._now, ready.done) if ready.done else ()
         entries = self._hand_out() if self.handed < self.commit else ()
+
+        # The outbox holds the messages back until the start of the epoch is durable.
+        send = self._outbox.pass_gate(self._wrap(ready.send)) if ready.send else ()
+        reads = requests.take_reads(self.handed) if requests.has_confirmed else ()
+        reads_failed = requests.failed(ready.reads_failed) if ready.reads_failed else ()
         return Step(
-            send=self._outbox.pass_gate(self._wrap(ready.send)) if ready.send else (),
+            send=send,
             write=write,
             entries=entries,
             done=done,
-            reads=requests.take_reads(self.handed) if requests.has_confirmed else (),
-            reads_failed=requests.failed(ready.reads_failed) if ready.reads_failed else (),
+            reads=reads,
+            reads_failed=reads_failed,
             send_snapshot=ready.send_snapshot,
             restore=ready.restore,
         )
@@ -278,7 +314,8 @@ class Handover:
 
     # Delivering committed entries
 
-    def _step_of_new_entries(self) -> Step:
+    def _take_new_entries(self) -> Step:
+        """Hand out the newly committed entries in a step, with the reads that waited for them."""
         return Step(entries=self._hand_out(), reads=self._requests.take_reads(self.handed))
 
     def _hand_out(self) -> tuple[Entry, ...]:
@@ -335,15 +372,17 @@ class Handover:
         self.known.validate_lineage(epoch)
         if is_released:
             self.release(epoch.number)
-        if epoch.number > self.known.number and not self._waits_for_seal(epoch):
+        if epoch.number > self.known.number and not self._maybe_wait_for_seal(epoch):
             self._leave_for(epoch)
 
-    def _waits_for_seal(self, epoch: Epoch) -> bool:
+    def _maybe_wait_for_seal(self, epoch: Epoch) -> bool:
         """Return True if this node should delay its move to ``epoch``, which a peer has announced.
 
         With an external log, the outcome of the writes in flight is known only once the Seal entry
         that ends the current epoch arrives. The node therefore waits up to ``SEAL_TIMEOUT`` for
         that entry. Waiting is safe because the node has not started the next epoch yet.
+
+        The first call that returns True starts the wait, by setting ``deadline``.
         """
         started = self.known.started
         if started is None or epoch.number != started.number + 1:
@@ -367,6 +406,11 @@ class Handover:
             self.learn(self._awaited)
 
     def _leave_for(self, epoch: Epoch) -> None:
+        """Leave the current epoch, and start ``epoch`` if the log has all earlier entries.
+
+        Otherwise, record on disk that the node has left, so that it does not return to the old
+        epoch after a restart.
+        """
         self._awaited = None
         self.deadline = FOREVER
         self.known.coming = epoch
@@ -383,20 +427,20 @@ class Handover:
             return
 
         while (ready := core.ready()) is not None:
-            self._outbox.step(self._step_of(core, ready))
+            self._outbox.step(self._process_ready(core, ready))
         if self.handed < self.commit:
-            self._outbox.step(self._step_of_new_entries())
+            self._outbox.step(self._take_new_entries())
         self._sealed_by = None  # Clear the pending epoch switch, which is already in progress.
 
         status = core.status
         entries = core.entries(self.snap.index + 1, status.last)
-        self.learner_log = LearnerLog(
-            self.snap, entries, self.handed, unreadable(entries, self.handed)
-        )
+        faulty = unreadable(entries, above=self.handed)
+        self.learner_log = LearnerLog(self.snap, entries, commit=self.handed, faulty=faulty)
 
         self.core = None
         self.commit = self.handed
         self._durable = status.durable
+        # The whole log is durable once the core's last write has finished.
         self._writing.append((self._outbox.seq, self.learner_log.last))
 
     # Starting an epoch
@@ -412,27 +456,39 @@ class Handover:
 
         cut = learner_log.end_before(epoch.first)
         self.commit = learner_log.commit
-        hard = learner_log.with_commit(self.hard)
         if self.known.is_member(epoch):
-            accepted = Ballot(epoch.number, 0, 0)
-            hard = HardState(epoch.first_ballot, accepted, learner_log.commit, self.hard.suspect)
+            # A member replaces the ballots of the old epoch with the initial ones of the new epoch.
+            hard = HardState(
+                promised=epoch.first_ballot,
+                accepted=Ballot(epoch=epoch.number, round=0, node=0),
+                commit=learner_log.commit,
+                suspect=self.hard.suspect,
+            )
+        else:
+            hard = learner_log.with_commit(self.hard)
 
         self.known.started = epoch
         self.known.coming = None
         self._outbox.status_is_due = True
-        self._write(Write(self._next_seq, hard, cut, epoch=epoch))
+        self._write(Write(self._next_seq, hard=hard, truncate=cut, epoch=epoch))
+        # Hold back the new core's messages until this write is durable.
         self._outbox.close_gate()
         self._maybe_release(epoch)
 
         if self.known.is_member(epoch):
             boot = Boot(
-                hard, learner_log.snap, tuple(learner_log.entries), learner_log.faulty, epoch
+                hard=hard,
+                snap=learner_log.snap,
+                entries=tuple(learner_log.entries),
+                faulty=learner_log.faulty,
+                epoch=epoch,
             )
             may_lead = epoch.first_leader == self._me and not hard.suspect
             self._run_core(epoch, boot, may_lead_first=may_lead)
         return True
 
     def _run_core(self, epoch: Epoch, boot: Boot, *, may_lead_first: bool) -> None:
+        """Create the core of ``epoch``, and tell it the disk space and the applied index."""
         self.core = core = self._make_core(epoch, boot, may_lead_first)
         self.learner_log = None
         self._seq_offset = self._outbox.seq
@@ -468,7 +524,8 @@ class Handover:
             part = entries[:count]
             entries = entries[count:]
             cut, new_entries = learner_log.take(part)
-            self._write(Write(self._next_seq, learner_log.with_commit(self.hard), cut, new_entries))
+            hard = learner_log.with_commit(self.hard)
+            self._write(Write(self._next_seq, hard=hard, truncate=cut, entries=new_entries))
             self._log_grew(learner_log)
 
     def install(self, src: Nid, snap: SnapshotMeta, epoch: Epoch) -> None:
@@ -477,6 +534,7 @@ class Handover:
         ``epoch`` is the epoch recorded in the snapshot.
         """
         self.known.validate_lineage(epoch)
+        # A snapshot covers only committed entries, and a committed entry releases its epoch.
         if snap.index >= epoch.first:
             self.release(epoch.number)
         if epoch.number > self.known.number:
@@ -494,16 +552,15 @@ class Handover:
         cut = learner_log.install(snap)
         self.snap = snap
         self.handed = snap.index
-        self._write(
-            Write(self._next_seq, learner_log.with_commit(self.hard), cut, snap=snap), restore=snap
-        )
+        hard = learner_log.with_commit(self.hard)
+        self._write(Write(self._next_seq, hard=hard, truncate=cut, snap=snap), restore=snap)
         self._log_grew(learner_log)
 
     def _log_grew(self, learner_log: LearnerLog) -> None:
         """Deliver newly fetched entries to the driver, and start the next epoch if possible."""
         self.commit = learner_log.commit
         if self.handed < self.commit:
-            self._outbox.step(self._step_of_new_entries())
+            self._outbox.step(self._take_new_entries())
 
         coming = self.known.coming
         if coming is not None:
@@ -540,5 +597,4 @@ class Handover:
     @property
     def _next_seq(self) -> Seq:
         """The sequence number of the next write."""
-
         return self._outbox.seq + 1

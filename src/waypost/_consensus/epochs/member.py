@@ -114,6 +114,7 @@ class Member:
         """The epoch number and whether a core was running, as of the last call to ``_follow_up``.
         """
         self._is_retired = False
+        """True once a step has reported this node's removal, which is reported only once."""
         self._living = LivePeers(2 * settings.election)
 
         self._log.boot(now, boot)
@@ -166,7 +167,7 @@ class Member:
             role=role,
             ballot=ballot,
             leader=leader,
-            epoch=known.newest or Epoch(known.lineage, 0, "", {}, 1),
+            epoch=known.newest or _no_epoch(known.lineage),
             started=known.started is not None and known.coming is None,
             released=known.is_released,
             last=last,
@@ -212,7 +213,7 @@ class Member:
         """Send the newest epoch to a newly connected peer, or request it if none is known."""
         self._set_time(now)
         if self._known.newest is None:
-            self._outbox.send(nid, EpochRequest(self._lineage, 0))
+            self._outbox.send(nid, EpochRequest(self._lineage, number=0))
         else:
             self._announce_to(nid)
 
@@ -229,6 +230,7 @@ class Member:
         """
         self._set_time(now)
         core = self._log.core
+        # A learner refuses the batch and names the leader. With a core, the hint is unused.
         hint = self._leader if core is None else 0
         self._requests.append(core, now, payload, request_id, hint)
 
@@ -243,6 +245,7 @@ class Member:
             self._requests.read(core, now, request_id)
         else:
             leader = self._leader
+            # A learner cannot ask itself, so it then treats the leader as unknown (0).
             self._read_index.request(now, leader if leader != self._me else 0, request_id)
 
     def change(
@@ -263,7 +266,7 @@ class Member:
         core = self._log.core
         epoch = self._known.started
         if core is None or epoch is None or (status := core.status).role != "leader":
-            self._outbox.done.append(Done(request_id, "refused", 0, self._leader))
+            self._outbox.done.append(Done(request_id, "refused", hint=self._leader))
             return
 
         validate_next_epoch(epoch, engine, members, first_leader)
@@ -271,15 +274,19 @@ class Member:
         require_ready_majority(
             epoch,
             members,
-            self._me,
-            status.last,
-            dict(status.matches),
-            self._source.learners,
-            self._living.at(now),
+            me=self._me,
+            last=status.last,
+            matches=dict(status.matches),
+            learners=self._source.learners,
+            living=self._living.at(now),
         )
 
         proposed = Proposed(
-            epoch.number + 1, engine, dict(sorted(members.items())), first_leader, dict(settings)
+            number=epoch.number + 1,
+            engine=engine,
+            members=dict(sorted(members.items())),
+            first_leader=first_leader,
+            settings=dict(settings),
         )
         self._requests.seal(core, now, encode_proposed(proposed), request_id)
 
@@ -336,6 +343,7 @@ class Member:
     def snapshot_sent(self, now: Ns, to: Nid, index: Index, *, ok: bool) -> None:
         """Report the result of a transfer requested by ``Step.send_snapshot``."""
         self._set_time(now)
+        # The transfer was requested either for a learner or by the core.
         if not self._source.snapshot_sent(to, ok=ok):
             self._log.snapshot_sent(to, index, ok=ok)
 
@@ -382,12 +390,13 @@ class Member:
         if self._requests.has_confirmed:
             outbox.reads += self._requests.take_reads(self._log.handed)
         if not outbox.status_is_due:
-            return outbox.last_step(None, is_retired=False)
+            return outbox.last_step(status=None, is_retired=False)
 
         outbox.status_is_due = False
-        is_retired = not self._is_retired and self._log.is_removed
-        self._is_retired = self._is_retired or is_retired
-        return outbox.last_step(self.status, is_retired=is_retired)
+        is_newly_retired = not self._is_retired and self._log.is_removed
+        if is_newly_retired:
+            self._is_retired = True
+        return outbox.last_step(self.status, is_retired=is_newly_retired)
 
     def _follow_up(self) -> None:
         """Update the background activities after the log or the epoch has changed.
@@ -495,3 +504,8 @@ class Member:
     def _set_time(self, now: Ns) -> None:
         self._now = now
         self._log.set_time(now)
+
+
+def _no_epoch(lineage: int) -> Epoch:
+    """Return the placeholder that a node reports until it knows an epoch."""
+    return Epoch(lineage, number=0, engine="", members={}, first=1)

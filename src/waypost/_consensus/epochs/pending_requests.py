@@ -22,6 +22,8 @@ _FIRST_REMOTE: RequestId = 1 << 62
 
 The value is large enough to never collide with the ids of local requests.
 """
+_REJECTED: Index = 0
+"""The read index that tells a learner that its request was rejected."""
 
 
 class PendingRequests:
@@ -38,7 +40,7 @@ class PendingRequests:
         # The learner and its request number, for each read that is made on behalf of a learner.
         self._remote: dict[RequestId, tuple[Nid, int]] = {}
         self._last_remote = _FIRST_REMOTE
-        self._seal: RequestId | None = None
+        self._seal: RequestId | None = None  # The request id of this node's pending Seal.
         self._held: list[tuple[bytes, RequestId]] = []
         self._held_bytes = 0
 
@@ -60,12 +62,12 @@ class PendingRequests:
         The batch is rejected if this node has no core or too much data is already held back.
         """
         if core is None:
-            self._outbox.done.append(Done(request_id, "refused", 0, hint))
+            self._outbox.done.append(Done(request_id, "refused", hint=hint))
         elif self._seal is None:
             self._proposed[request_id] = None
             core.propose(now, payload, request_id)
         elif self._held_bytes + len(payload) > HELD_BYTES_MAX:
-            self._outbox.done.append(Done(request_id, "refused", 0, self._me))
+            self._outbox.done.append(Done(request_id, "refused", hint=self._me))
         else:
             self._held.append((payload, request_id))
             self._held_bytes += len(payload)
@@ -87,7 +89,7 @@ class PendingRequests:
         The request is rejected if this node is not the leader.
         """
         if core is None or core.status.role != "leader":
-            self._outbox.send(nid, IndexAt(self._lineage, number, 0))
+            self._outbox.send(nid, IndexAt(self._lineage, number, index=_REJECTED))
             return
 
         self._last_remote += 1
@@ -103,6 +105,7 @@ class PendingRequests:
         The result of the empty entry that starts an epoch is omitted, because the driver did not
         propose that entry.
         """
+        # This is a shortcut for the usual case of a single ordinary result.
         if len(done) == 1 and done[0].request_id != OPENING_ENTRY and self._seal is None:
             del self._proposed[done[0].request_id]
             return done
@@ -118,7 +121,7 @@ class PendingRequests:
             results.append(result)
 
         if has_seal_failed:
-            self._release_held(core, now, 0)
+            self._release_held(core, now, hint=0)
         return tuple(results)
 
     def confirmed(self, reads: tuple[tuple[RequestId, Index], ...]) -> None:
@@ -148,7 +151,7 @@ class PendingRequests:
             del self._reading[request_id]
             if request_id in self._remote:
                 nid, number = self._remote.pop(request_id)
-                self._outbox.send(nid, IndexAt(self._lineage, number, 0))
+                self._outbox.send(nid, IndexAt(self._lineage, number, index=_REJECTED))
             else:
                 local_reads.append(request_id)
         return tuple(local_reads)

@@ -55,6 +55,7 @@ KIND_EPOCH = LOCAL_KINDS + 4
 KIND_LEFT = LOCAL_KINDS + 5
 
 _SUSPECT = 1
+"""The flag in a hard state frame that stores ``HardState.suspect``."""
 
 FILLER = memoryview(b"\xa5" * SECTOR)
 _FILLER_BYTES = bytes(FILLER)
@@ -62,7 +63,9 @@ _FILLER_BYTES = bytes(FILLER)
 _BATCH_MAGIC = 0x48425057  # The ASCII bytes "WPBH" in little-endian order.
 _BATCH = struct.Struct("<IIQQIIQQII")
 _BATCH_TAIL = struct.Struct("<QQIIQQII")
+"""The fields of a batch header after its magic number and its checksum."""
 _ACCEPTED = struct.Struct("<QQII")
+"""The payload of a hard state frame: the accepted ballot and four unused bytes."""
 
 
 class BatchHeader(msgspec.Struct, frozen=True, gc=False):
@@ -264,7 +267,7 @@ def body_at(data: bytes, start: int, end: int) -> list[Frame | Gap]:
     """
     parts: list[Frame | Gap] = []
     at = start
-    lost_from: int | None = None
+    lost_from: int | None = None  # The start of the damaged range that is being skipped.
     while at < end:
         header = header_at(data, at)
         if header is not None and at + header.frame_bytes <= end:
@@ -299,15 +302,21 @@ def _record(data: bytes, offset: int, header: FrameHeader, *, is_whole: bool) ->
     if not is_whole:
         return None
 
+    # A local record stores its values in the header fields, as in the ``encode_`` functions.
     record: Record | None = None
     if kind == KIND_HARD and header.length == _ACCEPTED.size:
         epoch, round_, node, _ = _ACCEPTED.unpack_from(data, offset + HEADER_BYTES)
         is_suspect = bool(header.flags & _SUSPECT)
-        record = HardState(header.ballot, Ballot(epoch, round_, node), header.index, is_suspect)
+        record = HardState(
+            promised=header.ballot,
+            accepted=Ballot(epoch, round_, node),
+            commit=header.index,
+            suspect=is_suspect,
+        )
     elif kind == KIND_TRUNCATE:
         record = Truncate(header.index)
     elif kind == KIND_SNAPMARK:
-        record = SnapshotMeta(header.index, header.ballot, header.flags, header.prev)
+        record = SnapshotMeta(header.index, header.ballot, kind=header.flags, chain=header.prev)
     elif kind == KIND_HOLE:
         record = Hole(header.index)
     elif kind in (KIND_EPOCH, KIND_LEFT):

@@ -116,6 +116,7 @@ def _replay_segment(log: ReplayedLog, segment: Segment) -> None:
         if damaged:
             where = Damage(file, damaged[0].offset, f"A batch of {header.frames} frames is corrupt")
         else:
+            # An intact batch can still contain the placeholder of an unreadable entry.
             where = Damage(file, at, "The entry was already unreadable at an earlier start")
         log.apply(parts, header, where, is_damaged=bool(damaged))
         at = header.end
@@ -161,7 +162,7 @@ def _salvage(log: ReplayedLog, segment: Segment, at: int, durable_end: int) -> i
     end = durable_end if following is None else min(following.offset, durable_end)
     parts = body_at(segment.data.ljust(end, b"\0"), at + BATCH_HEADER_BYTES, end)
     where = Damage(segment.file, at, "A batch header is corrupt")
-    log.apply(parts, None, where, is_damaged=True)
+    log.apply(parts, header=None, where=where, is_damaged=True)
     return end
 
 
@@ -174,7 +175,7 @@ def _judge_end(log: ReplayedLog, segment: Segment, at: int) -> None:
     if not sector_is_missing(segment.data, at, at + SECTOR):
         what = "The data is neither a batch nor a torn write, so acknowledged writes may be lost"
         log.suspicion = Damage(segment.file, at, what)
-    elif segment.data.count(b"\0", at) < len(segment.data) - at:
+    elif segment.data.count(b"\0", at) < len(segment.data) - at:  # Some bytes are nonzero.
         log.notes.append(Damage(segment.file, at, "A torn batch was discarded"))
 
 
@@ -186,7 +187,6 @@ def _judge_tail(
     If the damage looks like an interrupted write, discard the batch. Otherwise, record that
     acknowledged writes may have been lost.
     """
-
     if any(sector_is_missing(segment.data, part.offset, part.end) for part in damaged):
         log.notes.append(Damage(segment.file, header.offset, "A torn batch was discarded"))
     else:

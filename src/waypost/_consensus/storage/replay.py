@@ -60,7 +60,14 @@ class _DoubtfulEntries(msgspec.Struct, frozen=True):
 
 
 class ReplayedLog:
-    """The log replayed so far, with its latest hard state and snapshot marker."""
+    """The log replayed so far, with its latest hard state and snapshot marker.
+
+    The caller invokes ``begin`` for each segment, ``apply`` for each batch, and ``finish`` at the
+    end. Unreadable bytes may have held any record, so they raise three doubts: about the
+    uncommitted entries (``_replaced``), the hard state (``_promises_lost``) and the epoch
+    (``_epoch_lost``). Later intact records can clear each doubt. Otherwise, the first doubt marks
+    the entries as ``faulty``, and the other two set ``suspicion``.
+    """
 
     def __init__(self) -> None:
         self.first: Index = 1
@@ -68,8 +75,10 @@ class ReplayedLog:
         self.faulty: dict[Index, Damage] = {}
         self.hard = HardState()
         self.mark = NO_SNAPSHOT
+        """The latest snapshot that the log has recorded."""
         self.epoch: Epoch | None = None
         self.left: Epoch | None = None
+        """The epoch of the latest ``EpochLeft`` record, or None."""
         self.suspicion: Damage | None = None
         """The damage that may have caused votes or acknowledged writes to be lost, or None."""
         self.notes: list[Damage] = []
@@ -77,8 +86,7 @@ class ReplayedLog:
         self.low: Index = 1
         """The lowest log index that was written or truncated in the newest segment."""
         self.is_restarted = False
-        """True if the newest segment discards all entries of the older segments.
-        """
+        """True if the newest segment discards all entries of the older segments."""
         self.tail: BatchHeader | None = None
         """The header of the last batch in the newest segment, or None if it has no batch."""
         self._chain = 0  # The checksum of entry self.first - 1, or 0 if unknown.
@@ -91,7 +99,7 @@ class ReplayedLog:
         self._promises_damaged: Damage | None = None  # A hard state record with a corrupt payload.
         # The location of unreadable bytes that may have contained an ``EpochStarted`` record.
         self._epoch_lost: Damage | None = None
-        self._epoch_damaged: Damage | None = None
+        self._epoch_damaged: Damage | None = None  # An ``EpochStarted`` record that is corrupt.
 
     @property
     def last(self) -> Index:
@@ -115,6 +123,7 @@ class ReplayedLog:
             self._restart(head.first, head.chain)
         else:
             self._settle(head.first - 1, Damage(file, 0, "Entries before this segment are lost"))
+            # A matching checksum proves that the last entry was not replaced.
             if head.chain and head.chain == self.chain_at(self.last):
                 self._replaced = None
             self._distrust()
@@ -144,6 +153,7 @@ class ReplayedLog:
         for part in parts:
             if isinstance(part, Frame) and part.is_note:
                 self._notes_seen += 1
+        # If the counts agree, no note was lost, and any unreadable bytes held only entries.
         has_all_notes = header is not None and header.notes == self._notes_seen
         if has_all_notes:
             self._replaced = self._promises_lost = self._epoch_lost = None
@@ -181,13 +191,14 @@ class ReplayedLog:
             self.suspicion = Damage(lost.file, lost.offset, f"{lost.what}, so an epoch may be lost")
 
     def _take(self, frame: Frame, where: Damage) -> None:
+        """Apply one frame. Its record is None if it is a note that cannot be decoded."""
         match frame.record:
             case Entry() as entry:
                 self._put(entry, frame.header.prev, where)
                 if not frame.is_whole:
                     self.faulty[entry.index] = where
             case Hole(index):
-                self._put(_hole(index), 0, where)
+                self._put(_hole(index), prev=0, where=where)
                 self.faulty[index] = where
             case Truncate(start):
                 self._truncate(start)
@@ -215,11 +226,12 @@ class ReplayedLog:
                 self._promises_damaged = where
 
     def _put(self, entry: Entry, prev: int, where: Damage) -> None:
+        """Append ``entry`` at its index. ``prev`` is the checksum that it expects before it."""
         index = entry.index
         self._settle(index - 1, where)
-        known = self.chain_at(index - 1)
+        known = self.chain_at(index - 1)  # This is 0 if the previous entry is unreadable.
         if known and prev == known:
-            self._replaced = None
+            self._replaced = None  # The checksum proves that no earlier entry was replaced.
         elif known and entry.frame and self._replaced is None:
             what = f"Entry {index} does not follow the previous entry"
             where = Damage(where.file, where.offset, what)
@@ -241,7 +253,7 @@ class ReplayedLog:
         if missing > self._lost_bytes // HEADER_BYTES:
             # The unreadable region is too small to have held all missing entries. It must instead
             # have held a snapshot record, after which the log continued at a higher index.
-            self._restart(last + 1, 0)
+            self._restart(last + 1, chain=0)
             return
 
         for index in range(self.last + 1, last + 1):
@@ -273,7 +285,7 @@ class ReplayedLog:
         if start > self.last:
             return
         if start < self.first:
-            self._restart(start, 0)
+            self._restart(start, chain=0)
             return
 
         del self.entries[start - self.first :]
@@ -281,6 +293,7 @@ class ReplayedLog:
         self._keep_faulty(0, start - 1)
 
     def _restart(self, first: Index, chain: int) -> None:
+        """Empty the log and continue at index ``first``, after an entry with checksum ``chain``."""
         self.first = first
         self.entries = []
         self.faulty = {}
@@ -303,4 +316,5 @@ class ReplayedLog:
 
 
 def _hole(index: Index) -> Entry:
+    """Return a placeholder for an entry that is completely unreadable."""
     return Entry(index, NO_BALLOT, 0, b"")

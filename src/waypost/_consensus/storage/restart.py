@@ -38,7 +38,7 @@ NEWEST = "newest-"
 Without this file, a log that lacks its newest segment would look like a shorter, intact log.
 """
 _SEGMENT = re.compile(r"wal-[0-9a-f]{16}\.log")
-_CHUNK = bytes(1 << 20)
+_ZERO_CHUNK = bytes(1 << 20)
 _BATCH_BYTES = 4 << 20
 """The approximate size of each batch when a segment is copied at startup.
 
@@ -74,6 +74,7 @@ class RecoveredDirectory(msgspec.Struct, frozen=True):
     number: int
     """The highest segment number used so far."""
     notes: tuple[str, ...]
+    """Warnings about the damage that was found."""
     marker: str
     """The name of the ``NEWEST`` file, or "" if there is none."""
 
@@ -95,9 +96,12 @@ def recover_directory(
 ) -> RecoveredDirectory:
     """Recover the log. Raise ``CorruptData`` if it has damage that cannot be repaired."""
     files, marker = _segment_files(disk)
+    # The name that the newest segment should have, or "" if no file records it.
     expected = f"{marker.removeprefix(NEWEST)}.log" if marker else ""
     heads = _read_heads(disk, files, cluster, node)
 
+    # Collect the doubts, which are findings that suggest lost writes. Missing or unreadable
+    # segments come first.
     doubts: list[Damage] = []
     if files and files[-1] not in heads:
         doubts.append(Damage(files[-1], 0, "Both copies of the segment header are unreadable"))
@@ -114,10 +118,12 @@ def recover_directory(
     if doubts and not accept_data_loss:
         raise _refusal(doubts[0], snap.index + 1)  # Peers cannot repair this kind of damage.
 
-    doubts += _join(log, snap, newest, has_peers=has_peers)
-    reach = max(log.last, snap.index)
+    doubts += _align_with_snapshot(log, snap, newest, has_peers=has_peers)
+    reach = max(log.last, snap.index)  # The last index in the log or the snapshot.
     doubts += _signs_of_lost_writes(log, newest, reach)
 
+    # Damaged entries matter only if the snapshot does not cover them. A node with peers can repair
+    # them. Otherwise, the node starts only if the operator accepts the loss.
     faulty = sorted(index for index in log.faulty if index > snap.index)
     notes = tuple(str(damage) for damage in (*log.notes, *doubts))
     if accept_data_loss:
@@ -144,8 +150,16 @@ def recover_directory(
 
     entries = tuple(log.entries[snap.index + 1 - log.first :])
     numbers = [_segment_number(file) for file in (*files, expected) if file]
+    boot = Boot(
+        hard=log.hard,
+        snap=snap,
+        entries=entries,
+        faulty=tuple(faulty),
+        epoch=log.epoch,
+        left=_left(log, snap_epoch),
+    )
     return RecoveredDirectory(
-        boot=Boot(log.hard, snap, entries, tuple(faulty), log.epoch, _left(log, snap_epoch)),
+        boot=boot,
         log=log,
         chain=tuple((file, heads[file]) for file in chain),
         stale=tuple(file for file in files if file not in chain),
@@ -304,14 +318,16 @@ def _read_used(disk: Disk, file: File) -> tuple[bytes, int]:
     trailing bytes as zeros.
     """
     used = offset = 0
-    while chunk := disk.read(file, offset, len(_CHUNK)):
+    while chunk := disk.read(file, offset, len(_ZERO_CHUNK)):
         offset += len(chunk)
-        if chunk != _CHUNK[: len(chunk)]:
+        if chunk != _ZERO_CHUNK[: len(chunk)]:
             used = offset
     return disk.read(file, 0, used), offset
 
 
-def _join(log: ReplayedLog, snap: SnapshotMeta, file: str, *, has_peers: bool) -> list[Damage]:
+def _align_with_snapshot(
+    log: ReplayedLog, snap: SnapshotMeta, file: str, *, has_peers: bool
+) -> list[Damage]:
     """Align the log with the snapshot, and return any inconsistencies between the two."""
     if log.last < snap.index:
         what = f"The log ends at {log.last}, before the snapshot at {snap.index}"

@@ -1,5 +1,8 @@
 """Manage the log's segment files: the sealed segments, the active segment and a spare.
 
+Batches are appended to the *active* segment. A *sealed* segment is an older one that is complete,
+and the *spare* is the file that will become the next active segment.
+
 Segments are preallocated, so a full disk is detected while the next segment is prepared and never
 in the middle of a batch. A segment is renamed into place only after its header is durable, and no
 further batch is written until the rename is durable.
@@ -45,8 +48,10 @@ class LogPosition(msgspec.Struct, frozen=True, gc=False):
 
     first: Index
     chain: int
+    """The header checksum of the entry before ``first``, or 0 if it is unknown."""
     hard: HardState
     mark: SnapshotMeta
+    """The latest snapshot that the log has recorded."""
 
 
 class _Spare(msgspec.Struct, frozen=True, gc=False):
@@ -88,12 +93,12 @@ class Segments:
         # The active segment
         self.name = ""
         self._head: SegmentHead
-        self._file: File = -1
+        self._file: File = -1  # The value is -1 until there is an active segment.
         self._size = 0
         self._notes = 0  # The number of non-entry frames.
         self._recorded_end = BODY_START  # The highest durable_end value written to a header so far.
-        self.end = BODY_START
-        self.durable_end = BODY_START
+        self.end = BODY_START  # The offset of the next batch.
+        self.durable_end = BODY_START  # The offset up to which the segment has been synced.
 
     def check(self) -> None:
         """Raise ``StorageFailed`` if the disk has failed before."""
@@ -183,7 +188,14 @@ class Segments:
             self.sync()
         old = (self.name, self._head)
         head = self._head
-        self._begin(spare, basis, head.number + 1, head.number, self.end, batches)
+        self._begin(
+            spare,
+            basis,
+            number=head.number + 1,
+            previous=head.number,
+            previous_end=self.end,
+            batches=batches,
+        )
         self.sealed.append(old)
 
     def begin(
@@ -196,7 +208,12 @@ class Segments:
         batches: Sequence[StoredBatch],
         is_small: bool,
     ) -> None:
-        """Create the first segment after startup and write ``batches`` to it."""
+        """Create the first segment after startup and write ``batches`` to it.
+
+        ``previous`` and ``previous_end`` are the number and the end offset of the preceding
+        segment, or 0 if there is none. If ``is_small`` is True, the segment gets only
+        ``_SMALL_BYTES`` of free space.
+        """
         need = BODY_START + sum(batch.padded_bytes for batch in batches)
         with self._preparing:
             spare = self._reserve(need + _SMALL_BYTES) if is_small else self._take_spare(need)
@@ -260,6 +277,7 @@ class Segments:
         previous_end: int,
         batches: Sequence[StoredBatch],
     ) -> None:
+        """Write ``batches`` and a header to ``spare``, and make it the active segment."""
         old = self._file
         self._file = spare.file
         self._size = spare.size
@@ -310,6 +328,10 @@ class Segments:
                 raise
 
     def _reserve(self, size: int, *, is_filled: bool = False) -> _Spare:
+        """Allocate a temporary file, and write zeros to it if ``is_filled`` is True.
+
+        Raise ``ReadOnly`` if the disk is full.
+        """
         name = f"wal-{self._generate_id():016x}.tmp"
         size = padded(size)
         file: File = -1

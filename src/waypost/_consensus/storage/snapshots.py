@@ -64,9 +64,12 @@ class StoredSnapshot(msgspec.Struct, frozen=True):
 
 
 class _Head(msgspec.Struct, frozen=True, gc=False):
+    """The decoded header of a snapshot file."""
+
     snap: SnapshotMeta
     epoch: Epoch | None
     end: int
+    """The offset of the first chunk."""
     cluster: int
     node: Nid
 
@@ -170,11 +173,11 @@ class SnapshotWriter:
         self._node = node
         self._adopt = adopt
         self._name = f"snap-{snap.index:016x}.tmp"
-        self._file: File = -1
+        self._file: File = -1  # The value is -1 while the file is not open.
 
         header = _encode_header(snap, epoch, cluster, node)
-        self._end = len(header)
-        self._synced = 0
+        self._end = len(header)  # The offset of the next write.
+        self._synced = 0  # The offset up to which the file has been synced.
         self._count = 0
         self._bytes = 0
         self._digest = hashlib.sha256()
@@ -235,6 +238,7 @@ class SnapshotWriter:
             raise _failed(f"removing {self._name}", error) from error
 
     def _failed_write(self, error: OSError) -> ReadOnly | StorageFailed:
+        """Return the error to raise for a failed write. If the disk is full, also abort."""
         if error.errno not in NO_ROOM:
             return _failed(f"writing {self._name}", error)
         self.abort()
@@ -246,7 +250,7 @@ class SnapshotWriter:
 
 def backup(snap: SnapshotMeta, chunks: Iterable[bytes], *, cluster: int) -> Iterator[bytes]:
     """Yield the bytes of a backup, which is a snapshot file without a node id or an epoch."""
-    yield _encode_header(snap, None, cluster, 0)
+    yield _encode_header(snap, epoch=None, cluster=cluster, node=0)
 
     count = size = 0
     digest = hashlib.sha256()
@@ -288,7 +292,14 @@ def read_snapshot_info(disk: Disk, name: str) -> SnapshotInfo:
             disk.close(file)
     except OSError as error:
         raise _failed(f"reading {name}", error) from error
-    return SnapshotInfo(head.cluster, head.node, head.snap, head.epoch, size, digest.hexdigest())
+    return SnapshotInfo(
+        cluster=head.cluster,
+        node=head.node,
+        snap=head.snap,
+        epoch=head.epoch,
+        bytes=size,
+        sha256=digest.hexdigest(),
+    )
 
 
 def chunks_of(disk: Disk, name: str) -> Iterator[bytes]:
@@ -344,6 +355,7 @@ def _encode_header(snap: SnapshotMeta, epoch: Epoch | None, cluster: int, node: 
         len(epoch_data),
         zlib.crc32(epoch_data),
     )
+    # The checksum is computed with its own field set to 0.
     crc = zlib.crc32(_HEADER.pack(_MAGIC, VERSION, 0, *fields))
     return _HEADER.pack(_MAGIC, VERSION, crc, *fields) + epoch_data
 
@@ -354,6 +366,7 @@ def _encode_footer(count: int, size: int, digest: bytes) -> bytes:
 
 
 def _read_header(disk: Disk, file: File, name: str, cluster: int, node: Nid) -> _Head:
+    """Read the header, and raise ``Invalid`` if it belongs to another node or cluster."""
     head = _read_any_header(disk, file, name)
     if (head.cluster, head.node) != (cluster, node):
         raise Invalid(
@@ -366,6 +379,7 @@ def _read_header(disk: Disk, file: File, name: str, cluster: int, node: Nid) -> 
 
 
 def _read_any_header(disk: Disk, file: File, name: str) -> _Head:
+    """Read and verify the header, regardless of which node wrote the file."""
     data = disk.read(file, 0, _HEADER.size)
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
         raise _damaged(name, 0, "this is not a snapshot")
@@ -395,7 +409,6 @@ def _read_any_header(disk: Disk, file: File, name: str) -> _Head:
 
 def _read_chunks(disk: Disk, file: File, name: str, begin: int) -> Iterator[bytes]:
     """Yield each chunk after verifying it. Raise ``CorruptData`` if any part is damaged."""
-
     offset = begin
     count = 0
     size = 0
@@ -405,7 +418,7 @@ def _read_chunks(disk: Disk, file: File, name: str, begin: int) -> Iterator[byte
         if len(head) < _CHUNK.size:
             raise _damaged(name, offset, "it ends without a footer")
         crc, length = _CHUNK.unpack(head)
-        if length == 0:
+        if length == 0:  # Only the footer has a 0 in this field.
             break
 
         chunk = disk.read(file, offset + _CHUNK.size, length) if length <= CHUNK_BYTES_MAX else b""

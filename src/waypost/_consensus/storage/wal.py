@@ -70,13 +70,17 @@ class Wal:
         """Warnings from recovery. The caller should write them to the server log."""
         self._segments = segments
         self._uncopied = None if segments.is_open else found
+        """The recovered state while no segment is writable. The next write retries the copy."""
+
+        # The state of the log after the last batch
         self._last = log.last
         self._chain = log.chain_at(log.last)  # The last entry's checksum, or 0 if unknown.
         self._hard = log.hard
-        self._mark = log.mark
+        self._mark = log.mark  # The latest recorded snapshot.
         self._epoch = found.boot.epoch
-        self._left = found.boot.left
-        self._durable_mark: Index = log.mark.index
+        self._left = found.boot.left  # A newer epoch that this node has not started yet.
+
+        self._durable_mark: Index = log.mark.index  # The index of ``_mark`` at the last sync.
         self._durable_seq: Seq = 0
         self._is_commit_synced = True
 
@@ -147,6 +151,7 @@ class Wal:
         segments = self._segments
         segments.check()
 
+        # Track the new state in local variables, so that a failed write leaves it unchanged.
         frames: list[bytes] = []
         last = self._last
         chain = self._chain
@@ -154,7 +159,7 @@ class Wal:
         mark = self._mark
         epoch = self._epoch
         left = self._left
-        entries = 0
+        entry_frames = 0
         sync = False
 
         for write in writes:
@@ -167,14 +172,15 @@ class Wal:
                 )
                 frames.append(encode_truncate(write.truncate))
                 last = write.truncate - 1
-                chain = 0
+                chain = 0  # The checksum of the new last entry is unknown.
             if write.entries:
                 for entry in write.entries:
                     last += 1
                     assert entry.index == last, f"Expected entry {last}, got {entry.index}."
+                    # An unreadable entry has no frame, and is stored as a placeholder.
                     frames.append(entry.frame or encode_hole(last))
                     if entry.frame:
-                        entries += 1
+                        entry_frames += 1
                 chain = write.entries[-1].chain
             if write.snap is not None:
                 mark = write.snap
@@ -197,13 +203,16 @@ class Wal:
             hard = HardState(hard.promised, hard.accepted, commit, hard.suspect)
             frames.append(encode_hard_state(hard))
 
-        batch = StoredBatch(frames, sum(map(len, frames)), last, len(frames) - entries)
+        batch = StoredBatch(
+            frames, body_bytes=sum(map(len, frames)), last=last, notes=len(frames) - entry_frames
+        )
         try:
             if self._uncopied is not None:
                 _copy_newest(segments, self._uncopied)
                 self._uncopied = None
             if not segments.has_room(batch.padded_bytes):
                 basis = LogPosition(self._last + 1, self._chain, self._hard, self._mark)
+                # Each segment repeats the epoch records, because older ones get deleted.
                 repeated = epochs_of(self._epoch, self._left, self._last)
                 segments.rotate(batch.padded_bytes, basis, repeated)
             segments.append(batch)
@@ -238,7 +247,7 @@ class Wal:
                 self._is_commit_synced = False
         elif segments.needs_mark:
             try:
-                segments.append(StoredBatch([], 0, self._last, 0))
+                segments.append(StoredBatch(frames=[], body_bytes=0, last=self._last, notes=0))
             except OSError as error:
                 raise segments.failed(f"writing {segments.name}", error) from error
 
@@ -272,9 +281,10 @@ class Wal:
         if not segments.is_open:
             return
 
-        firsts = [head.first for _, head in segments.sealed[1:]] + [segments.first]
+        # A segment ends just before the first index of the segment that follows it.
+        next_firsts = [head.first for _, head in segments.sealed[1:]] + [segments.first]
         count = 0
-        while count < len(segments.sealed) and firsts[count] <= index + 1:
+        while count < len(segments.sealed) and next_firsts[count] <= index + 1:
             count += 1
         if count:
             try:
@@ -288,7 +298,12 @@ class Wal:
 
 
 def _start(segments: Segments, found: RecoveredDirectory) -> None:
-    """Open a segment for writing, if the disk allows it."""
+    """Open a segment for writing, if the disk allows it.
+
+    This first tries to copy the newest segment to a new file of the normal size. On a full disk, it
+    tries to continue that segment in place if the log is intact, and then to copy it to a small
+    file. If all of these fail, the log can only be read.
+    """
     log = found.log
     segments.marker = found.marker
     with contextlib.suppress(ReadOnly):

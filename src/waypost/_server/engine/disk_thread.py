@@ -61,13 +61,15 @@ class DiskThread:
         self._on_space = on_space
 
         self._queue: SimpleQueue[Write | _Job | None] = SimpleQueue()
+        """The writes and jobs for the thread. None tells the thread to stop."""
         self._writes: list[Write] = []
         """The writes that have left the queue, but are not on the disk yet."""
         self._timeout: float | None = _MARK_AFTER_SECONDS
-        """How long the next step waits for work, in seconds."""
+        """How long the next step waits for work, in seconds. None means without a limit."""
         self._has_space = wal.has_room(1)
         self._applied = 0
         self._is_idle = False
+        """True if the thread last woke up without a write, so it may now wait for a long time."""
         self._preparing: threading.Thread | None = None
 
         self.syncs = 0
@@ -91,7 +93,7 @@ class DiskThread:
         self._applied = index
         if self._is_idle:
             self._is_idle = False
-            self._queue.put(lambda: None)
+            self._queue.put(lambda: None)  # An empty job wakes the thread.
 
     async def run(self, job: _Job) -> None:
         """Run ``job`` on the disk thread after all queued items, and wait for it to finish."""
@@ -134,9 +136,14 @@ class DiskThread:
         return False
 
     def _work(self) -> bool:
+        """Wait for queued items, and perform the writes and then the jobs.
+
+        Return False if the thread was told to stop.
+        """
         items, applied = self._take(self._timeout)
         self._writes += [item for item in items if isinstance(item, Write)]
         if not self._writes:
+            # The log counts as idle only if the wait ended with a timeout.
             waited = 0 if items or self._timeout is None else self._timeout
             self._timeout = self._rest(applied, waited=waited)
         elif self._write(self._writes, applied):
@@ -150,6 +157,8 @@ class DiskThread:
                 item()
 
         if any(item is None for item in items):
+            # If a full disk has left writes undone, ``applied`` may refer to entries that are not
+            # on the disk. Pass 0, which leaves the stored commit index unchanged.
             self._wal.mark(0 if self._writes else applied)
             self._wal.sync_commit()
             return False
@@ -182,6 +191,7 @@ class DiskThread:
         return _SPACE_CHECK_INTERVAL_S if self._needs_segment else None
 
     def _write(self, writes: list[Write], applied: int) -> bool:
+        """Write and sync one batch. Return False if the disk is full."""
         begun = time.perf_counter()
         try:
             durable = self._wal.write(writes, applied)

@@ -2,6 +2,9 @@
 
 ``Driver`` runs the consensus member. This module supplies the driver's environment, which consists
 of the disk thread, the peer connections, the event loop timers and the errors returned to clients.
+
+The *sink* is the part of the node that applies committed entries and receives the results of its
+requests. An *external log* is stored in etcd instead of being replicated by the nodes.
 """
 
 import asyncio
@@ -90,19 +93,27 @@ class MemberEngine:
         self.on_change: list[Callable[[], None]] = []
         """Callbacks that run whenever ``members`` or ``peers`` may have changed."""
         self.on_failed_entry: Callable[[FailedEntry], None] | None = None
+        """A callback that runs before the node stops because an entry could not be applied."""
 
+        # The cached value of ``fresh_ns``, and the time at which it was computed.
         self._fresh_ns = member.fresh
         self._fresh_at_ns = time_of_member.now
         self._driver = Driver(member, self, sink, applied=applied, pump=self._pump)
         self._changes: dict[int, asyncio.Future[None]] = {}
+        """The pending ``change`` calls, by request id."""
         self._last_change = -1
+        """The latest request id of a change. The driver recognizes changes by a negative id."""
         self._loading: asyncio.Task[None] | None = None
         self._writes_under_way = 0
         self._status_cache: tuple[object, EngineStatus] | None = None
+        """The values from which the latest status was computed, and that status."""
         self._writable = True
+        """False while the disk is full or read-only, and after a log file was lost."""
         self._file_loss = ""
+        """The message that reports a lost log file, or "" if no file was lost."""
         self._is_stopping = False
         self._failure: BaseException | None = None
+        """The fatal error that stopped this node, or None."""
 
         self._loop = asyncio.get_running_loop()
         self._wakeups = wakeups()
@@ -222,6 +233,7 @@ class MemberEngine:
         """The latest clock time at which this node is known to have been up to date."""
         if self._external_logs is not None and (external := self._external) is not None:
             return external.fresh_ns
+        # FOREVER means that the node is always up to date, so the value needs no refresh.
         if self._fresh_ns != FOREVER:
             now = self._time.clock()
             if now - self._fresh_at_ns > FRESHNESS_CACHE_NS:
@@ -449,6 +461,7 @@ class MemberEngine:
         self._driver.run(self._time.see())
 
     def _pump(self) -> bool:
+        """Do the work that follows the driver's steps. Return True if there may be new steps."""
         has_compacted = self._storage is None and self._snapshots.compact_memory()
         has_submitted = self._external is not None and self._external.pump()
         return has_submitted or has_compacted
@@ -476,6 +489,7 @@ class MemberEngine:
             self._disk.note_applied(index)
 
     def _on_durable(self, seq: int, writes: int) -> None:
+        """Handle a sync of ``writes`` writes, the last of which has sequence number ``seq``."""
         if self._failure is not None:
             return  # All pending requests were already rejected when the node failed.
         self._writes_under_way -= writes
@@ -558,8 +572,10 @@ class MemberEngine:
     def not_committed(self, done: Done) -> None:
         """Report to the node that a batch was rejected or has an unknown outcome."""
         is_in_doubt = done.what == "unknown"
-        # A leader with a full disk often tries to hand over. The writes must wait for the result.
-        may_retry = self._writable or done.hint not in (0, self._me)
+        # A leader with a full disk tries to transfer leadership. If the hint names another node,
+        # the write may succeed there, so the error asks for a retry and does not blame the disk.
+        names_other_node = done.hint not in (0, self._me)
+        may_retry = self._writable or names_other_node
         error = done.why or refusal(self._failure, is_writable=may_retry, is_in_doubt=is_in_doubt)
         self._sink.write_failed(done.request_id, error, is_certain=not is_in_doubt)
 
@@ -578,7 +594,9 @@ class MemberEngine:
         """
         try:
             if self._disk is not None:
-                self._disk.wait()  # A recovery needs the entries that only others had stored.
+                # An entry can be committed by the other members before it is on this node's disk.
+                # Finish the queued writes, because a recovery needs those entries.
+                self._disk.wait()
             if isinstance(error, FailedEntry) and self.on_failed_entry is not None:
                 self.on_failed_entry(error)
         finally:
@@ -623,11 +641,12 @@ class MemberEngine:
     def _maybe_snapshot(self) -> None:
         if not self._snapshots.is_due:
             return
+        if self._driver.is_loading or self._is_stopping:
+            return
+
         peers = self._peers
-        is_hindered = (
-            self._driver.is_loading or self._is_stopping or (peers is not None and peers.is_taking)
-        )
-        if not is_hindered:
+        is_receiving_snapshot = peers is not None and peers.is_taking
+        if not is_receiving_snapshot:
             self.snapshot()
 
     def snapshot(self) -> "asyncio.Task[None]":

@@ -121,12 +121,18 @@ class OwnSnapshots:
         self._run = run
         self._task: asyncio.Task[None] | None = None
         self._size = 0
+        """The size in bytes of the last snapshot that this process wrote."""
         self._began_s = time.monotonic()
+        """The time at which the last snapshot was started."""
         self._rests_until_s = 0.0
+        """The end of the pause that follows a small or failed snapshot."""
         self._released_s = self._began_s
+        """The start of the last snapshot after which memory was returned to the system."""
         self._retry: asyncio.TimerHandle | None = None
         self._compacted = 0
+        """The index up to which a node without a disk has truncated its log."""
         self._staged: list[bytes] | None = None
+        """The chunks of an external log's snapshot, until they are on disk or being loaded."""
         self._failure = ""
         """The message that explains why a new snapshot is needed, or "" if none is needed."""
 
@@ -202,6 +208,7 @@ class OwnSnapshots:
         return self._task
 
     def _done(self, task: "asyncio.Task[None]") -> None:
+        """Record the result of a snapshot task, and schedule a retry if it failed."""
         self._task = None
         if task.cancelled():
             return
@@ -281,6 +288,7 @@ async def _store(
     writer = await asyncio.to_thread(store.begin, snap, epoch)
     remaining = iter(chunks)
     size = 0
+    # The CPU time for the next encoding step. The first step encodes a single chunk.
     turn_s = 0.0
     try:
         while chunk := _made_within(remaining, turn_s):

@@ -111,6 +111,7 @@ class EtcdEpoch:
         self._core = core
         self._root = root
         self._join_failure = ""
+        """The error of the latest failed attempt to join the epoch, or "" if there was none."""
         self._engine: MemberEngine
         self._task: asyncio.Task[None] | None = None
 
@@ -148,9 +149,11 @@ class EtcdEpoch:
         return self.node_leases.missing
 
     def _list_members(self) -> dict[int, Peer]:
+        """Return the epoch's stored members and the nodes that hold a lease, by node id."""
         # This node stays in its own list even while it has lost its lease.
         alive = self.node_leases.alive | {self._me.node.name: self._own}
         running = {node.nid: Peer(name, node.address, node.key) for name, node in alive.items()}
+        # A registry of diskless nodes stores only the placeholder NO_MEMBER.
         stored = {nid: peer for nid, peer in self.epoch.members.items() if peer != NO_MEMBER}
         return running | stored
 
@@ -209,7 +212,7 @@ class EtcdEpoch:
         self._core.fresh_at(self.log.fresh_ns)
         requests = self._core.take_requests()
         for request in requests:
-            if request.kind is None:
+            if request.kind is None:  # The request is a read.
                 self.log.barrier(request.number)
             else:
                 self.log.append(request.payload, request.number, kind=request.kind)
@@ -237,6 +240,7 @@ class EtcdEpoch:
             log.info("Joined epoch %d in etcd at %s.", self.epoch.number, self.client.endpoint)
 
     async def _admit(self, found: Found) -> None:
+        """Raise an error if this diskless node is incompatible with the log or its nodes."""
         await self._until_applied()
         running = await self.node_leases.read_alive()
         require_compatible(self._me.node, self._own.address, self.epoch, found.init, running)
@@ -250,7 +254,8 @@ class EtcdEpoch:
         me = self._me
         epoch = self.epoch
         core = self._core
-        # The version of the head key at this node's last entry. Version 1 is the empty log.
+        # The version of the head key at this node's last entry. Version 1 means that the node has
+        # all earlier entries but none of this epoch, and 0 that it lacks some earlier entries.
         held = max(0, core.last - epoch.first + 2)
         if held == 1:
             await self._wait_for_turn()
@@ -268,6 +273,7 @@ class EtcdEpoch:
         )
 
     async def _wait_for_turn(self) -> None:
+        """Wait until it is this node's turn to create the log, or another node has created it."""
         epoch = self.epoch
         # The first leader has the first turn, and the others follow in the order of their ids.
         order = sorted(epoch.members, key=lambda nid: (nid != epoch.first_leader, nid))
@@ -312,7 +318,7 @@ class EtcdEpoch:
         log.info("Restoring the state from the etcd snapshot at entry %d.", index)
         engine = self._engine
         epoch = self.epoch
-        if index < epoch.first:
+        if index < epoch.first:  # This is the initial state, which ends with the previous Seal.
             snap = SnapshotMeta(index, epoch.seal_ballot, KIND_SEAL, chain)
         else:
             snap = SnapshotMeta(index, ballot_in(epoch), KIND_BATCH, chain)
@@ -371,8 +377,10 @@ class EtcdLogs:
         self._settings = settings
         self._engine: MemberEngine | None = None
         self._finishing: set[asyncio.Task[None]] = set()
+        """The tasks that disconnect from epochs that have ended."""
         self._is_stopping = False
         self._preflight_client: tuple[EtcdSettings, EtcdClient] | None = None
+        """The settings and the open client of the last preflight check, until an epoch starts."""
 
     def make(self, epoch: Epoch, boot: Boot, now: Ns) -> ExternalCore:
         """Create the core for an epoch and start joining the epoch."""
@@ -470,6 +478,7 @@ class EtcdLogs:
         return EtcdClient(settings)
 
     def _leave(self) -> None:
+        """Start disconnecting from the current etcd epoch, if there is one."""
         over = self.present
         self.present = None
         if over is not None:
@@ -488,14 +497,14 @@ class EtcdLogs:
         number = over.epoch.number
         assert engine is not None
 
-        def is_followed() -> bool:
+        def is_next_released() -> bool:
             status = engine.member_status
             return status.epoch.number > number and status.released
 
         try:
             await over.leave()
             # Wait until the next epoch no longer needs this data.
-            await _until(lambda: is_followed() or self._is_stopping)
+            await _until(lambda: is_next_released() or self._is_stopping)
             if not self._is_stopping and engine.member_status.epoch.first_leader == self._me.nid:
                 await clear(over.client, over.keys)
                 log.info("Deleted the data of epoch %d from etcd.", number)

@@ -49,7 +49,7 @@ MiB.
 """
 FORMAT: Final = 2
 """The version of the layout. Version 1 belongs to builds that were never released."""
-NO_MEMBER: Final = Peer("", "")
+NO_MEMBER: Final = Peer(name="", address="")
 """The only member of an epoch that was created for diskless nodes, because an epoch needs one."""
 _T = TypeVar("_T")
 _CROCKFORD: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
@@ -97,7 +97,7 @@ def ballot_in(epoch: Epoch) -> Ballot:
 
     An etcd epoch has no elections, so all its entries have the same ballot.
     """
-    return Ballot(epoch.number, 1, 0)
+    return Ballot(epoch.number, round=1, node=0)
 
 
 def current_key(root: str) -> bytes:
@@ -145,6 +145,7 @@ class Init(msgspec.Struct, frozen=True):
 
     format: int
     s: int
+    """The index of the last entry before this epoch."""
     seal_ballot: Ballot
     digest: str
     """The SHA-256 digest of the initial state, which includes all entries up to index ``s``."""
@@ -218,7 +219,7 @@ def entries_in(keys: Keys, events: list[Event]) -> Iterable[LogEntry]:
 
     for event in events:
         head = event.kv
-        if head.key == keys.head and head.version > 1:
+        if head.key == keys.head and head.version > 1:  # Version 1 is the creation of the log.
             entry = entries.get(head.mod_revision)
             if entry is None or entry.key != keys.entry(head.value):
                 raise CorruptData(

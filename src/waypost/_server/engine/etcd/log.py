@@ -4,6 +4,10 @@ A single watch on ``P/head`` and ``P/log/`` (see ``layout``) delivers the entrie
 connection failure, the watch resumes from the last delivered entry. If etcd has compacted that
 revision, the missing entries or a snapshot are read instead.
 
+Each append writes the head key once, so the *version* of that key counts the entries. Version 1 is
+the empty log. A *barrier* is a linearizable read, which completes once every entry that was
+committed before it has been delivered.
+
 Invariants:
 
 - Each entry is delivered exactly once, in index order.
@@ -70,7 +74,9 @@ RESPONSE_TIMEOUT_S: Final = 15.0
 Appends are sent one at a time. During an outage, the timeouts of all queued appends would otherwise
 add up.
 """
+_EMPTY_LOG: Final = Position(version=1, revision=0)
 _NO_REQUEST: Final = (0, 0.0)
+"""The request id and deadline for an entry that belongs to no pending append of this node."""
 
 
 class _ConfirmedReads(msgspec.Struct, frozen=True):
@@ -134,7 +140,7 @@ class EtcdLog:
         self.keys = keys
         self.base = 0
         """The index of the entry that precedes the first entry of this epoch."""
-        self.position = Position(1, 0)
+        self.position = _EMPTY_LOG
         """The position up to which entries have been delivered."""
         self.snapshot: SnapshotHead | None = None
         self.bytes_since_snapshot = 0
@@ -172,7 +178,7 @@ class EtcdLog:
         self.base = found.init.s
         self._registry_id = found.init.registry_id
         # Reset the position, in case an earlier call failed partway.
-        self.position = Position(1, 0)
+        self.position = _EMPTY_LOG
         await self._take(found)
         if self.is_sealed:
             return
@@ -300,6 +306,7 @@ class EtcdLog:
     # Following the log
 
     async def _watch(self) -> None:
+        """Deliver entries until the log is sealed, and restart the watch after each failure."""
         failures = 0
         while not self.is_sealed:
             start = self.position.revision + 1
@@ -307,12 +314,13 @@ class EtcdLog:
             request = rpc.watch_request(keys.head, keys.log_end, start, puts_only=True)
             try:
                 if failures:
-                    # A restore always breaks the watch. No append is acknowledged until the watch
-                    # has delivered its entry, so none is acknowledged on a restored log.
+                    # Restoring etcd from a backup always breaks the watch, so check for a restore
+                    # before watching again. An append is acknowledged only when the watch delivers
+                    # its entry, so this check also keeps appends from succeeding on a restored log.
                     await self._require_same_log()
                 async for response in self.client.watch(request):
                     failures = 0
-                    if self._took_seal(response):
+                    if self._deliver_response(response):
                         return
             except Compacted:
                 log.warning(
@@ -344,7 +352,8 @@ class EtcdLog:
             )
         await require_not_restored(client, keys, version=at.version, revision=at.revision)
 
-    def _took_seal(self, response: rpc.WatchResponse) -> bool:
+    def _deliver_response(self, response: rpc.WatchResponse) -> bool:
+        """Deliver the entries of a watch response. Return True if the log is now sealed."""
         for entry in entries_in(self.keys, response.events):
             self._deliver(entry)
         self._pass_barriers()
@@ -386,6 +395,7 @@ class EtcdLog:
                     "snapshot. Check the current state before retrying."
                 )
             )
+            # Without a snapshot, the chunks contain the epoch's initial state.
             if snapshot is None:
                 await self._follower.restored(init.s, init.chain, found.chunks)
             else:
@@ -444,6 +454,7 @@ class EtcdLog:
 
             self.writer.on_response()
             head, owner, seal, init = (result.one for result in response.ranges)
+            # A key that does not exist has the creation revision 0.
             if seal.create_revision and not head.create_revision:
                 # The other nodes have moved to the next epoch and deleted this log.
                 over = Unavailable("The cluster has switched to a new log. Retry in a moment.")
@@ -488,6 +499,7 @@ class EtcdLog:
             await self.writer.probe()
 
     async def _keep_pinging(self) -> None:
+        """While this node's data is stale, keep checking whether etcd still has a leader."""
         while True:
             await asyncio.sleep(_PING_S)
             now_ns = self._clock()
@@ -495,6 +507,7 @@ class EtcdLog:
                 self._leader_seen_ns = now_ns
 
     async def _guarded(self, part: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run one background task. If it fails, end the log and notify the receiver once."""
         try:
             await part()
         except Exception as symptom:  # noqa: BLE001 - any error here is fatal
@@ -531,6 +544,7 @@ class EtcdLog:
         """Fail the appends whose entries have not arrived within ``RESPONSE_TIMEOUT_S``."""
         now = time.monotonic()
         while self._request_ids:
+            # The appends are stored in order, so the first one has the earliest deadline.
             ulid, (request_id, until) = next(iter(self._request_ids.items()))
             if until > now:
                 return
@@ -542,4 +556,5 @@ class EtcdLog:
             self._follower.refused(request_id, error)
 
     def _index(self, version: int) -> int:
+        """Convert a version of the head key to a log index."""
         return self.base + version - 1

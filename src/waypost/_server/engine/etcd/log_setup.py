@@ -3,6 +3,9 @@
 If several nodes start concurrently, a create-only transaction ensures that exactly one of them
 creates the log. Every node, including the creator, reads the log back and validates it before
 appending.
+
+The *current* key under the etcd prefix names the registry's cluster and its newest epoch. In etcd's
+responses and conditions, a creation revision of 0 means that the key does not exist.
 """
 
 import asyncio
@@ -71,7 +74,9 @@ async def create_registry(client: EtcdClient, root: str) -> bool:
     key = current_key(root)
     cluster = secrets.token_hex(8)
     nid = secrets.randbelow((1 << 32) - 1) + 1
-    epoch = Epoch(int(cluster, 16), 1, _ENGINE, {nid: NO_MEMBER}, first=1)
+    epoch = Epoch(
+        lineage=int(cluster, 16), number=1, engine=_ENGINE, members={nid: NO_MEMBER}, first=1
+    )
     value = _current(cluster, epoch, has_log=False)
 
     for _ in range(_ATTEMPTS):
@@ -93,8 +98,9 @@ async def init_registry(client: EtcdClient, root: str) -> bool:
     """
     key = current_key(root)
     prefix = f"{root.rstrip('/')}/".encode()
+    prefix_end = prefix[:-1] + b"0"  # "0" is the character that follows "/".
     # Read the keys first. Otherwise, a registry that is being created could look like leftovers.
-    stored = await client.range(rpc.range_request(prefix, prefix[:-1] + b"0", keys_only=True))
+    stored = await client.range(rpc.range_request(prefix, prefix_end, keys_only=True))
     current_kv = (await client.range(rpc.range_request(key))).one
     if not current_kv.create_revision:
         if any(_EPOCH_KEY.match(kv.key, len(prefix)) for kv in stored.kvs):
@@ -210,6 +216,8 @@ async def open_epoch(
                 await _compare_state(keys, found.init, state())
             return found
 
+        # The log does not exist. If this node has entries from it, etcd has lost data. If this node
+        # lacks earlier entries (version 0), it cannot supply the initial state.
         if held > 1:
             raise loss_error(keys)
         if not held:
@@ -253,6 +261,7 @@ async def open_epoch(
         except TimedOut:
             continue  # Read the key again to check whether the write succeeded.
         if not response.succeeded:
+            # Another node was faster, so delete the chunks that this node has uploaded.
             prefix = keys.chunk + uploaded.ulid.encode()
             await client.delete(prefix + b"/", prefix + b"0")
     raise TimedOut(f"Timed out creating the log in etcd at {client.endpoint}. Try again.")
@@ -308,6 +317,7 @@ def in_chunks(chunks: Iterable[bytes]) -> Iterable[bytes]:
 
 
 def _check_root(root: str, cluster: str, key: bytes, current_kv: rpc.KeyValue) -> None:
+    """Raise ``Invalid`` if the current key exists and names another cluster."""
     if current_kv.create_revision and decoded(current_kv.value, Current, key).cluster != cluster:
         raise Invalid(
             f"The etcd prefix {root} is used by another registry. Choose another prefix with "
@@ -339,6 +349,7 @@ def _compare(keys: Keys, init: Init, epoch: Epoch) -> None:
 
 
 async def _compare_state(keys: Keys, init: Init, state: Iterable[bytes]) -> None:
+    """Raise ``CorruptData`` if ``state`` differs from the initial state in etcd."""
     digest = hashlib.sha256()
     for chunk in state:
         digest.update(chunk)
@@ -351,4 +362,5 @@ async def _compare_state(keys: Keys, init: Init, state: Iterable[bytes]) -> None
 
 
 def _current(cluster: str, epoch: Epoch, *, has_log: bool) -> bytes:
+    """Encode the value of the current key."""
     return msgspec.json.encode(Current(FORMAT, cluster, encode_epoch(epoch), has_log))

@@ -69,13 +69,14 @@ class NodeLeases:
         self._node = node
         self._own = own
         self._clock = clock
-        self._lease = 0
+        self._lease = 0  # The id of this node's lease, or 0 before the first one is granted.
         self.tasks: list[asyncio.Task[None]] = []
         self.alive = {node: own}
         """The nodes that hold a lease, by name."""
         self.lost_ns: dict[str, int] = {}
         """The time at which each node's liveness key disappeared from etcd, by node name."""
         self._stopped: set[str] = set()
+        """The nodes in ``lost_ns`` that announced their shutdown."""
         self._on_change = on_change
         self.guard: Guard | None = None
         """The expirer key and its creation revision, or None if this node does not hold that key.
@@ -129,6 +130,7 @@ class NodeLeases:
                 log.warning("Could not renew this node's etcd lease: %s", error)
 
     async def _renew(self) -> None:
+        """Renew this node's lease, or obtain a new one if it has none or the lease expired."""
         if self._lease and await self._client.keep_alive(self._lease):
             return
 
@@ -209,6 +211,7 @@ class NodeLeases:
                 log.warning("Node %s at %s has lost its etcd lease.", name, lost.address)
 
     async def _apply_for_expirer(self) -> None:
+        """Try to become the expirer by creating the expirer key, and update ``guard``."""
         key = self._keys.expirer
         value = _value(self._node, self._lease)
         response = await self._client.txn(

@@ -91,6 +91,7 @@ class Writer:
         self._wake = asyncio.Event()
         self._idle = asyncio.Event()
         self._idle.set()
+        # The creation revision and the version that the owner key must have for the next write.
         self._created = 0
         self._version = 0
 
@@ -210,6 +211,7 @@ class Writer:
             self._on_settled()
 
     async def _put(self, item: Item) -> None:
+        """Write one entry, retrying after timeouts. Report any failure to ``on_failed``."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         failures = 0
@@ -243,10 +245,11 @@ class Writer:
                 self.transactions += 1
                 self.seconds += loop.time() - began
                 return
-            if self._is_settled_by(response, item):
+            if self._handle_unmet_conditions(response, item):
                 return
 
     async def _attempt(self, item: Item) -> rpc.TxnResponse:
+        """Send the transaction for ``item`` once. A creation revision of 0 means "no such key"."""
         keys = self._keys
         owner = self.owner_key
         compares = [
@@ -269,7 +272,7 @@ class Writer:
             puts.append(rpc.put(keys.seal, item.payload))
         return await self._client.txn(compares, puts, gets)
 
-    def _is_settled_by(self, response: rpc.TxnResponse, item: Item) -> bool:
+    def _handle_unmet_conditions(self, response: rpc.TxnResponse, item: Item) -> bool:
         """Handle a transaction whose conditions were not met.
 
         Return True if the write is finished, or False if it must be retried.
