@@ -69,6 +69,7 @@ class _History(msgspec.Struct):
     """The number of responses that the instance needs to make up for its latest error."""
 
     def is_stalled(self, now_s: float) -> bool:
+        """Return True if the latest timeout is very recent, or recent and without a response."""
         has_no_response = self.timeout_s > max(self.served_s, now_s - _MEMORY_S)
         return has_no_response or self.timeout_s > now_s - _SETTLING_S
 
@@ -81,12 +82,14 @@ class RetryBudget:
 
     def __init__(self, now_s: float) -> None:
         self._tokens = 1.0
+        """The first token is the spare one, which returns with time. Those above it are earned."""
         self._aged_s = now_s
+        """The time up to which ``_age`` has been applied."""
         self._histories = WeakKeyDictionary[TrackedEndpoint, _History]()
         self._retried: TrackedEndpoint | None = None
         """The target of the latest retry, whose response returns the spare token."""
 
-    def _history_of(self, endpoint: TrackedEndpoint) -> _History:
+    def _ensure_history(self, endpoint: TrackedEndpoint) -> _History:
         history = self._histories.get(endpoint)
         if history is None:
             history = self._histories.setdefault(endpoint, _History())
@@ -97,7 +100,7 @@ class RetryBudget:
         if now_s > self._aged_s + _HALF_LIFE_S:
             self._age(now_s)
 
-        history = self._history_of(endpoint)
+        history = self._ensure_history(endpoint)
         history.served_s = now_s
         history.responses_owed -= 1
 
@@ -108,7 +111,7 @@ class RetryBudget:
 
     def note_failure(self, endpoint: TrackedEndpoint, kind: FailureKind, now_s: float) -> None:
         """Record the failure of a request that has reached its instance."""
-        history = self._history_of(endpoint)
+        history = self._ensure_history(endpoint)
         if kind in ("timeout", "attempt_timeout"):
             history.timeout_s = now_s
         else:
@@ -137,6 +140,7 @@ class RetryBudget:
         # The errors of one broken path must not prevent the retries after a timeout.
         if kind != "attempt_timeout":
             failing |= {endpoint for endpoint, history in histories if history.has_errors(now_s)}
+            # An error is quick, so a response from shortly before the attempt counts too.
             began_s = min(began_s, now_s - _CURRENT_S)
 
         are_few_failing = len(failing) <= min(len(endpoints) / 2, _FEW)
@@ -171,6 +175,7 @@ class RetryBudget:
         self._retried = endpoint
 
     def _age(self, now_s: float) -> None:
+        """Let the earned tokens expire, or the spare token return, for the time that has passed."""
         elapsed_s = max(now_s - self._aged_s, 0)
         self._aged_s = now_s
 

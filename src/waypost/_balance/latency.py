@@ -101,12 +101,17 @@ class Latency:
     def __init__(self, clock: Callable[[], int]) -> None:
         self._clock = clock
         self._endpoints: tuple[TrackedEndpoint, ...] = ()
-        self.last_contact_ns = self._last_response_ns = clock()
+        self.last_contact_ns = clock()
+        """The time at which the latest recorded call ended."""
+        self._last_response_ns = self.last_contact_ns
+        """The time at which any instance last responded."""
         self._now_ns = 0
         """The time used for decaying the estimates. It advances like real time, except when idle.
         """
         self._origin_ns = 0
+        """The value of ``_now_ns`` at which an average instance has a cost of 1."""
         self._responses = 0
+        """The number of responses that ``usual_ns`` is based on."""
         self.usual_ns = 0.0
         """The pool's average response time, or 0 before the first response."""
 
@@ -142,9 +147,11 @@ class Latency:
         elif endpoint.failed_at_ns is None:
             endpoint.failed_at_ns = self.last_contact_ns
         elif self.last_contact_ns - elapsed_ns >= endpoint.failed_at_ns:
-            endpoint.is_out = True  # Overlapping calls don't count, as one glitch may fail both.
+            # This call began after the first failure, so it is a second one. An overlapping call
+            # does not count, because one glitch may fail both.
+            endpoint.is_out = True
 
-        self._blend(endpoint, self._ratio(elapsed_ns) if ok else SLOWEST)
+        self._blend(endpoint, self._add_to_average(elapsed_ns) if ok else SLOWEST)
         return True
 
     def hold(self, endpoint: TrackedEndpoint) -> None:
@@ -167,6 +174,8 @@ class Latency:
         if endpoint.sampled_at_ns is None:
             endpoint.cost = unit
         else:
+            # The new sample gets the weight that the old ones have lost. The old cost needs no
+            # decay, because ``unit`` has grown instead.
             weight = 1 - exp((endpoint.sampled_at_ns - self._now_ns) / TAU_NS)
             endpoint.cost += ratio * weight * unit
         endpoint.sampled_at_ns = self._now_ns
@@ -180,6 +189,7 @@ class Latency:
         if endpoint.is_out:
             self._forget(endpoint)
             for other in self._endpoints:
+                # No instance has responded between its first failure and now.
                 failed_in_same_outage = (other.failed_at_ns or 0) >= self._last_response_ns
                 if other.is_out and failed_in_same_outage:
                     self._forget(other)
@@ -190,12 +200,14 @@ class Latency:
 
     def _forget(self, endpoint: TrackedEndpoint) -> None:
         """Reset an endpoint's estimate to the pool's average."""
-        endpoint.cost = endpoint.cost_unit = self.unit()
+        unit = self.unit()
+        endpoint.cost = unit
+        endpoint.cost_unit = unit
         endpoint.sampled_at_ns = None
         endpoint.is_out = False
 
-    def _ratio(self, elapsed_ns: int) -> float:
-        """Return a response time relative to the pool's average, and update the average."""
+    def _add_to_average(self, elapsed_ns: int) -> float:
+        """Add a response time to the pool's average, and return its ratio to the old average."""
         usual_ns = self.usual_ns or max(elapsed_ns, 1)
         ratio = min(elapsed_ns / usual_ns, SLOWEST)
 
@@ -222,6 +234,7 @@ class Latency:
         return exp((self._now_ns - self._origin_ns) / TAU_NS)
 
     def _move_origin(self) -> None:
+        """Move the origin to the present, and scale all costs down to match."""
         shrink = exp((self._origin_ns - self._now_ns) / TAU_NS)
         for endpoint in self._endpoints:
             endpoint.cost = max(endpoint.cost * shrink, COST_MIN)

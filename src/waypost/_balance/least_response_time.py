@@ -52,7 +52,9 @@ class LeastResponseTime:
         self._random = random
         self._working_set = WorkingSet(random)
         self._tickets: Sequence[TrackedEndpoint] = ()
+        """The members of the working set, each repeated in proportion to its weight."""
         self._overflow: Mapping[TrackedEndpoint, Sequence[TrackedEndpoint]] = {}
+        """For each member, the instances outside the set that may take a call while it is busy."""
         self.compared: tuple[TrackedEndpoint, ...] = ()
         """The two endpoints that the latest pick compared."""
 
@@ -98,6 +100,7 @@ class LeastResponseTime:
         working_set = self._working_set
         working_set.calls += 1
         best = self._better_of_two(self._tickets)
+        # No outcomes arrive to rotate the working set, so let any similar instance compete.
         if self._overflow and working_set.calls > _UNREPORTED_MAX:
             best = self._better(working_set.any_like(best), best)
 
@@ -134,7 +137,8 @@ class LeastResponseTime:
 
         are_alike = a.cost <= ALIKE * b.cost and b.cost <= ALIKE * a.cost
         if are_alike:
-            # Count the new call for b, or else a light instance would win whenever it is idle.
+            # Compare the calls in flight per unit of weight. The new call counts for b, or else an
+            # instance with a low weight would win whenever it is idle.
             is_busier = a.in_flight and a.in_flight * b.weight >= (b_in_flight + 1) * a.weight
             return b if is_busier else a
 

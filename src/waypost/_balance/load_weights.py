@@ -76,7 +76,11 @@ Without a limit, entries would accumulate as a server replaces its workers.
 
 
 class _Sums:
-    """The decaying totals of one instance's load reports."""
+    """The decaying totals of one instance's load reports.
+
+    ``completed``, ``failed`` and ``open_s`` are sums of the fields of ``LoadReport``. A round is
+    one update of the weights.
+    """
 
     __slots__ = ("by_process", "completed", "failed", "open", "open_s", "round", "weight")
 
@@ -85,8 +89,11 @@ class _Sums:
         self.failed = 0.0
         self.open_s = 0.0
         self.open = 0.0
+        """The open requests of all processes, as of the latest round."""
         self.round = 0
+        """The round in which the latest report arrived."""
         self.weight = 1.0
+        """The instance's registered weight."""
         self.by_process: dict[int, tuple[int, float]] = {}
         """A map from each process id to the process's latest report.
 
@@ -171,11 +178,13 @@ def _weight_of(sums: _Sums, usual_s: float, usual_open: float, normal_rate: floa
     """Compare an instance's speed and its queue with the usual ones of its service."""
     excess_failures = max(sums.failed - normal_rate * (sums.completed + sums.failed), 0)
 
-    # The time is in units of the usual response time. Each 1 is the credit of a usual response.
+    # The speed is the number of responses per usual response time, so 1 is normal. Adding 1 to both
+    # terms credits the instance with one usual response.
     time_open = (sums.open_s + sums.completed * _ALIKE_S) / (usual_s + _ALIKE_S)
     responses = sums.completed + excess_failures + 1
     speed = responses / (time_open + _FAILURE * excess_failures + 1)
 
+    # The room is below 1 if the instance has more open requests than is usual for its weight.
     room = (1 + usual_open * sums.weight) / (1 + sums.open)
     return float(min(speed, 1) ** _SPEED_EXPONENT * min(room, 1) ** _QUEUE_EXPONENT)
 
@@ -190,6 +199,7 @@ def _usual(everybody: Collection[_Sums]) -> tuple[float, float]:
     if not responding:
         total_open = sum(sums.open for sums in everybody)
         total_weight = sum(sums.weight for sums in everybody)
+        # Without any response, the response time is unknown, and one second stands in for it.
         return 1.0, total_open / total_weight
 
     by_response_time = sorted((sums.open_s / sums.completed, sums.completed) for sums in responding)

@@ -155,10 +155,11 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
     def note_served(self) -> None:
         """Record a success or a client error."""
         self.strikes = 0.0
-        self._update_rates(0)
+        self._update_rates(failed=0)
 
     def note_failure(self, failure: Failure, began_ns: int, now_ns: int, served_ns: int) -> None:
         """Record a failure. ``served_ns`` is the last time at which any instance served a call."""
+        # Some instance has served a call since the previous failure, or during this call.
         others_work = served_ns >= min(self.last_failure_ns, began_ns)
         overlaps_previous = self.strikes > 0 and began_ns < self.last_failure_ns
         if overlaps_previous:
@@ -170,11 +171,12 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
             self.strikes += 1
 
         self.last_failure_ns = now_ns
-        self._update_rates(1)
+        self._update_rates(failed=1)
 
     def _update_rates(self, failed: int) -> None:
         self.calls += 1
         self.failure_rate += (failed - self.failure_rate) * _STEP
+        # The lasting rate is a plain average of the first calls, so its initial 0 has no weight.
         step = max(1 / self.calls, _LASTING_STEP)
         self.lasting_failure_rate += (failed - self.lasting_failure_rate) * step
 
@@ -195,9 +197,11 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         elif failure == "unsent" and not are_others_failing:  # No request explains this failure.
             chance = 0.0
 
+        # Eject the instance if a working one would hardly ever fail so many times in a row.
         if self.strikes >= _STRIKES and chance**self.strikes < UNLIKELY:
             return "it failed several calls in a row"
 
+        # Also eject an instance that fails much more often than the others.
         usual = median(rates)
         if not are_others_failing and self.failure_rate > max(FAILING, _TIMES_WORSE * usual):
             return (
@@ -218,12 +222,12 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         if own_ns < _SLOWER_NS:
             return ""
 
-        # An instance whose calls time out still has the fast sample from before a stall. That
-        # sample would eject the first instance to recover.
+        # Leave out the peers with strikes. Their calls may be timing out, so that they still have a
+        # fast sample from before a stall. The first instance to recover would look slow beside it.
         measured = [peer for peer in peers if peer.typical_ns and not peer.strikes]
         others = [peer for peer in measured if peer is not self]
         if not others:
-            others = [self]
+            others = [self]  # An instance is never slower than itself, so it stays.
 
         usual_ns = median_low(max(peer.typical_ns, peer.last_ns) for peer in others)
         usual_spread = median_low(peer.spread for peer in others)
@@ -255,4 +259,6 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         return self.returns_ns
 
     def cancel(self) -> None:
-        self.ejected_ns = self.returns_ns = 0
+        """End the ejection now, and let the next one have the initial duration."""
+        self.ejected_ns = 0
+        self.returns_ns = 0

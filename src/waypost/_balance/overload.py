@@ -82,6 +82,8 @@ class Overload(msgspec.Struct, gc=False, eq=False):
         if self.rejections < _BROKEN_REJECTIONS or now_ns - self.began_ns < _BROKEN_NS:
             return ""
 
+        # Compare with the peers that have accepted a call since these rejections began. The
+        # instance is broken if their rate would hardly ever give so many rejections in a row.
         rates = [peer.rate for peer in peers if peer.accepted_ns > self.began_ns]
         if rates and fmean(rates) ** self.rejections < UNLIKELY:
             return "it rejects every call, and other instances do not"

@@ -6,6 +6,15 @@ ejections and slow start, is updated when a call ends.
 
 If the service has a routing rule, a pick first chooses the version (``routing``), and the policy
 then chooses within that version's group of instances (``group``).
+
+This module uses these terms:
+
+- An endpoint is an instance together with this consumer's statistics about it.
+- A share is the fraction of its normal traffic that an instance gets. Ejections, overload and slow
+  start reduce it, and ``_share_out`` computes it again.
+- An ejection takes a failing or slow instance out of use for some time.
+- The rivals of an instance are the instances with which its failures are compared.
+- In a panic, more than half of the instances are critical, and the pool uses them anyway.
 """
 
 from collections import Counter
@@ -116,7 +125,11 @@ class ServicePool:
         self._zone = zone
 
         self._peers = Counter[tuple[str, str, bool]]()
-        """The healthy instances by ``_kind_of``, less those that postponed changes have taken."""
+        """The number of healthy instances of each ``_kind_of``, which limits ``postpone``.
+
+        Each postponed change subtracts ``_PEERS_PER_CHANGE``, and ``replace`` counts again. The
+        counter is empty if the pool postpones nothing.
+        """
 
         self._clock = clock
         self._began_ns: int | None = None
@@ -124,17 +137,20 @@ class ServicePool:
         self._served_ns = -NEVER
         """The time of the latest success or client error on any instance."""
         self._spills_until_ns = -NEVER
+        """The time until which no load weight is lower than ``_SPILL_WEIGHT``."""
         self._shared_ns = 0
         """The time at which the shares were last updated."""
         self._due_ns = NEVER
         """The time at which the shares need their next update."""
         self._weights_end_ns = NEVER
+        """The time at which the load weights expire."""
 
         self._routing = Routing(policy, zone, random)
         self.on_ejected: Callable[[TrackedEndpoint], None] = lambda _: None
         self._latency = Latency(clock)
 
         self._known: dict[InstanceId, TrackedEndpoint] = {}
+        """The endpoints of all instances, including those that cannot be picked."""
         self.endpoints: tuple[TrackedEndpoint, ...] = ()
         self.serving: tuple[TrackedEndpoint, ...] = ()
         self.shared_versions = frozenset[str]()
@@ -142,8 +158,11 @@ class ServicePool:
         self.emptied_ns = -NEVER
 
         self._has_keys = False
+        """Whether a pick has had an affinity key since the policy was set."""
         self._callers_instance: CallersInstance | None = None
+        """The instance that the calls with a ``CallerKey`` stay on, and its recent failures."""
         self._why_none = why_none(service, ())
+        """The message of the error that a pick raises while the pool is empty."""
         self.may_be_outdated: Callable[[], bool] = lambda: False
         """Returns whether an outage of the registry may hide instances. Only errors use it."""
 
@@ -195,7 +214,7 @@ class ServicePool:
 
     def _track(self, records: list[Record]) -> None:
         """Give each record an endpoint, and forget the endpoints of all other instances."""
-        known = {record.instance.id: self._endpoint_of(record) for record in records}
+        known = {record.instance.id: self._update_endpoint(record) for record in records}
         assert len(known) == len(records), "Instance ids must be unique within a pool."
         self._known = known
         for endpoint in known.values():
@@ -259,6 +278,7 @@ class ServicePool:
             assert isinstance(policy, LeastResponseTime)
             if arrives or not self._take_peers(old.record):
                 return False
+            # The policy must stop picking the instance now, although its group still lists it.
             if not policy.withdraw(old):
                 return False
         elif arrives and not self._take_peers(record):
@@ -267,7 +287,7 @@ class ServicePool:
         if is_gone:
             self._known.pop(record.instance.id, None)
         else:
-            self._known[record.instance.id] = self._endpoint_of(record)
+            self._known[record.instance.id] = self._update_endpoint(record)
         return True
 
     def _kind_of(self, record: Record) -> tuple[str, str, bool]:
@@ -299,8 +319,9 @@ class ServicePool:
                 group.policy.weigh()
 
     def _share_out(self, now_ns: int) -> None:
+        """Update the shares and the attributes that depend on them, and set ``_due_ns``."""
         if now_ns >= self._weights_end_ns:
-            self.weigh({})
+            self.weigh({})  # Every weight returns to 1.
 
         routing = self._routing
         due_ns = routing.share_out(now_ns)
@@ -368,9 +389,11 @@ class ServicePool:
         return frozenset(other.id for other in self.serving if other.instance.version != version)
 
     def safer_than(self, picked: TrackedEndpoint) -> TrackedEndpoint:
-        """Replace a pick that has ``skips``, for a call that could not be repeated.
+        """Replace a pick that has failed recently, for a call that could not be repeated.
 
         The replacement has the same version, so that splits hold and a rollout sees the failures.
+
+        This uses up one of the instance's ``skips``. The pick stays if no instance works.
         """
         picked.skips = max(picked.skips - 1, 0)
         return self._routing.group_of(picked).pick_working() or picked
@@ -400,12 +423,14 @@ class ServicePool:
         digest = _digest(key)
         now_ns = self._clock()
         if tried and self.serving:
-            tiers = self._routing.for_retry(filter(None, map(self.find, tried)), digest)
+            tried_endpoints = filter(None, map(self.find, tried))  # Some may have left the pool.
+            tiers = self._routing.for_retry(tried_endpoints, digest)
         else:
             tiers = [[self._first_group(digest)]]
 
-        # Relax the conditions one by one: first the ejections, which have all ended at ``NEVER``,
-        # then the avoided instances, and finally the tier.
+        # Relax the conditions one by one. First allow the ejected instances, by picking as if the
+        # time were ``NEVER``, when every ejection has ended. Then allow the avoided instances, and
+        # finally move on to the next tier of versions.
         skipped_sets = (avoided.union(tried), tried) if avoided else (tried,)
         for groups, skipped, at_ns in product(tiers, skipped_sets, (now_ns, NEVER)):
             for group in groups:
@@ -450,6 +475,7 @@ class ServicePool:
         Without this, a caller that has no timeout would never eject a hung instance.
         """
         elapsed_ns = self._clock() - began_ns
+        # The instance has accepted no call since this one began, but another instance has.
         is_silent = endpoint.overload.accepted_ns < began_ns < self._served_ns
         if is_silent and elapsed_ns > SLOWEST * self._latency.usual_ns and not self._has_keys:
             self.learn(endpoint, elapsed_ns, None)
@@ -460,9 +486,9 @@ class ServicePool:
         if outcome in ("client_error", "overloaded"):
             self._latency.hold(endpoint)
         elif not self._latency.observe(endpoint, elapsed_ns, ok):
-            return
+            return  # The caller gave up too early for the call to say anything about the instance.
 
-        now_ns = self._latency.last_contact_ns
+        now_ns = self._latency.last_contact_ns  # ``hold`` or ``observe`` has just read the clock.
         if self._began_ns is None:
             self._began_ns = now_ns
         endpoint.is_unmeasured = not ok
@@ -481,13 +507,16 @@ class ServicePool:
         if own is not None and own.endpoint is endpoint:
             if is_served:
                 own.note_served()
-            elif not (why and outcome == "failed_before_sending"):  # A refusal needs no comparison.
+            elif not (why and outcome == "failed_before_sending"):
+                # The caller's own instance is judged by its own rule, which replaces the reason.
+                # Only an ejection for failed connections stands without that comparison.
                 why = own.note_failure(self._sample_rivals(endpoint), now_ns)
 
         # Decide how the next calls treat the instance.
         if outcome != "failed_before_sending":
             failures = ceil(endpoint.ejection.strikes) + endpoint.overload.rejections
             endpoint.skips = min(failures * _SKIPS_PER_FAILURE, _SKIPS_MAX)
+        # After a fast success of a sound instance, callers skip ``learn``. See ``KNOWN_S``.
         is_known = ok and endpoint.error_rate < _SOUND_RATE and elapsed_ns < KNOWN_S * 1e9
         endpoint.known_until_s = now_ns / 1e9 + KNOWN_S if is_known else 0.0
 
@@ -637,8 +666,12 @@ class ServicePool:
             version_share=version_share,
         )
 
-    def _endpoint_of(self, record: Record) -> TrackedEndpoint:
-        """Return an instance's endpoint, or a new one if another process now has its id."""
+    def _update_endpoint(self, record: Record) -> TrackedEndpoint:
+        """Store a record in its instance's endpoint, and return that endpoint.
+
+        The result is a new endpoint if the instance is unknown, or if another process now has its
+        id.
+        """
         endpoint = self._known.get(record.instance.id)
         if endpoint is None:
             return TrackedEndpoint(record)

@@ -7,6 +7,9 @@
 4. If the last instance has just left or begun to refuse connections, the call waits for the next
    one. Once such a wait has expired, no further call of the process waits until a call succeeds.
 
+A pushback is a server's request to delay a retry or to omit it. The view is this process's copy of
+the service's instances, which may lag behind the registry.
+
 Sources: tower's retry policy, gRFC A6 (pushback) and HAProxy's connection retries.
 """
 
@@ -172,8 +175,10 @@ def _without_instance(call: CallState, service: ServiceState, now_s: float) -> R
     if not do_all_refuse:
         return NO_OTHER_INSTANCE
 
+    # Begin a wait only if the loss is so recent that it may be a restart.
     if not call.waited_s:
-        # The refusals began when the process first waited.
+        # Instances that refuse connections count as lost since the process first waited for them.
+        # Before any wait, that time is infinite, so the loss counts as recent.
         lost_s = service.first_wait_s if service.instance_ids else service.emptied_s
         if not call.wait_s or now_s - lost_s > RECENT_S:
             return NO_OTHER_INSTANCE

@@ -9,6 +9,16 @@ Invariants:
   is a rollout that cannot see them, or that has seen enough and has not rolled back.
 - A group is published only after its policy has instances, and a published ``Versions`` object is
   not changed, so a pick needs no lock.
+
+This module uses these terms:
+
+- A tier is a set of versions that the rule prefers equally. The rejected versions are one tier.
+- A split divides the first attempts between versions, each of which has a share of them.
+- A canary is the new version of a rollout.
+- A suspect instance has lost the registry, but may still work. A reserve is a suspect instance that
+  gets only retries.
+- The usable instances may get calls. The expected ones should be serving, even if they are
+  unhealthy.
 """
 
 from collections import Counter
@@ -78,6 +88,7 @@ class Versions:
         ejected: list[str] = []
         if not is_rollout:
             ejected = [version for version in shares if groups[version].is_ejected(now_ns)]
+        # If every version is ejected, all keep their shares, because the calls must go somewhere.
         self.ejected = ejected if len(ejected) < len(shares) else []
         """The versions that have lost their share because all of their instances are ejected."""
 
@@ -102,12 +113,17 @@ class Versions:
         """Return the groups that a retry may use, beginning with the best."""
         failures = Counter(endpoint.instance.version for endpoint in tried)
         versions = self.split.versions_for(digest) if digest else self.split.shuffled(random)
+        # Move the versions that have failed too often to the end. The sort keeps the rest in order.
         versions.sort(key=lambda version: failures[version] >= _ATTEMPTS_PER_VERSION)
         return [self._groups[version] for version in (*versions, *self.ejected)]
 
 
 class Routing:
-    """The groups of a pool: one for each version, and one for the calls that ignore versions."""
+    """The groups of a pool: one for each version, and one for the calls that ignore versions.
+
+    A change takes two steps. ``replace`` prepares the groups, and ``share_out`` publishes them to
+    the picks.
+    """
 
     def __init__(self, policy: PolicyName | PolicyFunction, zone: str, random: Rng) -> None:
         self._policy: PolicyName | PolicyFunction = policy
@@ -117,12 +133,14 @@ class Routing:
         self._rule: RoutingRule | None = None
         self._canary: str | None = None
         """The new version of the active rollout, if there is one."""
-        self._patience = 0
+        self._failing_seconds_left = 0
         """The remaining seconds of ``FAILING_SECONDS_MAX``."""
         self._next_second_ns = 0
         """The time from which a failure of the canary uses up another second."""
         self._can_report = True
+        """Whether the rollout learns the outcomes of this pool's calls."""
         self._points: Iterator[int] | None = None
+        """The sequence from which a split draws versions. Each new split continues it."""
 
         self._whole = self._new_group()
         """The instances of the best tier. The group is used only if that tier has no shares."""
@@ -138,6 +156,7 @@ class Routing:
         self.serving: tuple[TrackedEndpoint, ...] = ()
         """The instances that the attempts of a call can reach."""
         self._preferred: tuple[TrackedEndpoint, ...] = ()
+        """The instances that the policies pick from for a first attempt."""
 
     def _new_group(self) -> Group:
         return Group(create_policy(self._policy, self._random), self._random)
@@ -158,7 +177,7 @@ class Routing:
     ) -> None:
         """Set the instances and the rule, which take effect with the next ``share_out``."""
         if rule != self._rule:
-            self._patience = FAILING_SECONDS_MAX
+            self._failing_seconds_left = FAILING_SECONDS_MAX
         self._canary = None if rule is None or rule.is_remote else rule.canary
         self._rule = rule
         self._next_groups = {}
@@ -238,7 +257,9 @@ class Routing:
         """Divide the calls between the versions, at least one of which has a share."""
         if self._points is None:
             self._points = golden_sequence(self._random)
-        is_rollout = self._canary is not None and self._can_report and self._patience > 0
+        is_rollout = (
+            self._canary is not None and self._can_report and self._failing_seconds_left > 0
+        )
         versions = Versions(rule, groups, self._points, now_ns, is_rollout=is_rollout)
         self.versions = versions
 
@@ -252,16 +273,20 @@ class Routing:
         self._preferred = tuple(preferred)
 
     def note_failure(self, endpoint: TrackedEndpoint, now_ns: int) -> bool:
-        """Record a failed or rejected call. Return True if ``share_out`` must follow."""
+        """Record a failed or rejected call. Return True if ``share_out`` must follow.
+
+        Each second in which the canary fails counts toward ``FAILING_SECONDS_MAX``. After the last
+        one, the pool stops relying on the rollout, so the shares must be computed again.
+        """
         is_canary = endpoint.instance.version == self._canary
         is_failing_canary = is_canary and endpoint.error_rate > FAILING
         is_new_second = now_ns >= self._next_second_ns
-        if not (is_failing_canary and is_new_second and self._patience > 0):
+        if not (is_failing_canary and is_new_second and self._failing_seconds_left > 0):
             return False
 
-        self._patience -= 1
+        self._failing_seconds_left -= 1
         self._next_second_ns = now_ns + 1_000_000_000
-        return self._patience == 0
+        return self._failing_seconds_left == 0
 
     def for_retry(
         self, tried: Iterable[TrackedEndpoint], digest: bytes | None
@@ -296,6 +321,7 @@ class Routing:
         return self._whole if self._whole.preferred else None
 
     def group_of(self, endpoint: TrackedEndpoint) -> Group:
+        """Return the group of an instance's version, or the common group if there is no split."""
         group = self.groups.get(endpoint.instance.version) if self.versions else None
         return group or self._whole
 

@@ -85,7 +85,7 @@ def _apply_ejections_and_slow_start(candidates: Sequence[TrackedEndpoint], now_n
     for endpoint in candidates:
         endpoint.share = 1.0
         endpoint.why = ""
-        if endpoint.joined_ns is None:
+        if endpoint.joined_ns is None:  # It is neither ejected nor in slow start.
             continue
 
         ejection = endpoint.ejection
@@ -133,7 +133,8 @@ def _prefer_zone(
     if not here or not elsewhere:
         return
 
-    # Crashed instances leave the list, so only the other zones show how large this one should be.
+    # The zone should have the capacity that is registered in it, but at least that of an average
+    # other zone, because crashed instances disappear from the registry.
     registered = sum(weight_of(endpoint) for endpoint in expected if endpoint.instance.zone == zone)
     needed = max(registered, elsewhere / len(capacities)) / _OVERPROVISIONING
     lacking = max(0.0, needed - here)

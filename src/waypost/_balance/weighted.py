@@ -58,6 +58,7 @@ class Weighted:
     def __init__(self, random: Rng) -> None:
         self._random = random
         self._shares: dict[TrackedEndpoint, int] = {}
+        """The number of slots that each endpoint has in the current schedule."""
 
     def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
         """Compute a new schedule, unless instances and weights are unchanged."""

@@ -8,6 +8,9 @@ Only instances with the same share and weight can stand in for each other, and n
 for new ones. Each such class has its own members, which receive the calls of the whole class. The
 working set therefore does not change the share of a zone, a weight or the new instances.
 
+The instances in the set are its members. A review computes the size of the set again after some
+calls, and a rotation moves the first instance to the end.
+
 Sources: Finagle's aperture, and gRPC's random subsetting (gRFC A68).
 """
 
@@ -60,11 +63,14 @@ class WorkingSet:
         self._classes: dict[tuple[float, bool], list[TrackedEndpoint]] = {}
         """The instances in their order, by the product of share and weight, and by being new."""
         self._new_until_ns: dict[TrackedEndpoint, int] = {}
+        """The instances that count as new, and the time until which they do."""
         self._size = inf
+        """The number of members that the set should have. Infinity includes all instances."""
 
         self.calls = 0
         """The number of calls since the last review. The policy counts them."""
         self._reviewed_ns: int | None = None
+        """The time of the latest review, or None while no set has been formed."""
         self._rotated_ns = 0
         self._calls_since_rotation = 0
 
@@ -73,7 +79,7 @@ class WorkingSet:
         self._connected_ns = 0.0
         """The average duration of a call that probably found an open connection."""
         self._delayed = 0.0
-        """The fraction of the other calls that took much longer."""
+        """Of the calls that probably had to connect, the fraction that took much longer."""
 
     def replace(self, endpoints: Sequence[TrackedEndpoint]) -> None:
         """Set the instances. Known ones keep their order, and new ones get a random place."""
@@ -106,6 +112,7 @@ class WorkingSet:
         alike = self._classes.get(key) or [member]
 
         other = alike[int(self._random() * len(alike))]
+        # An instance with a low load weight is accepted only with that probability.
         return other if self._random() < other.load_weight else member
 
     def _classify(self) -> None:
@@ -151,6 +158,8 @@ class WorkingSet:
             self._size = inf
             return False
 
+        # Find out whether handshakes are slow, by comparing the calls that came after a long pause
+        # with those that could reuse a connection.
         idle_ns = now_ns - elapsed_ns - called.used_ns
         called.used_ns = now_ns
         if not called.is_unmeasured:
@@ -186,7 +195,11 @@ class WorkingSet:
 
         before = self._size
         self._size = self._needed_size(usual_ns)
-        if self._calls_since_rotation < _ROTATION_CALLS or now_ns < self._rotated_ns + _ROTATION_NS:
+        is_rotation_due = (
+            self._calls_since_rotation >= _ROTATION_CALLS
+            and now_ns >= self._rotated_ns + _ROTATION_NS
+        )
+        if not is_rotation_due:
             return self._size != before
 
         self._rotated_ns = now_ns
@@ -197,12 +210,13 @@ class WorkingSet:
         return True
 
     def _needed_size(self, usual_ns: float) -> float:
-        in_flight = usual_ns / self._interval_ns
+        """Return the number of members for the current rate of calls, or infinity for all."""
+        in_flight = usual_ns / self._interval_ns  # Little's law gives the average.
         size = _SIZE_PER_CALL * in_flight
         if self._delayed > 0.5:  # Most handshakes are slow, so reuse comes before an even load.
             size = min(size, _REUSE_NS / self._interval_ns)
         elif max(size, 1) * self._interval_ns > _KEEP_ALIVE_NS:
-            return inf  # The connections would expire anyway.
+            return inf  # Calls are so rare that even the connections of a set would expire.
         return round(min(size, _IDLE_MAX + 2 * in_flight))
 
 

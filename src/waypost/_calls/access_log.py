@@ -99,7 +99,14 @@ class LoggedConnection(msgspec.Struct, gc=False):
 def log_connection(
     service: str, identity: str, address: str, verdict: str, result: ConnectionResult
 ) -> None:
-    line = LoggedConnection(_time_text(time()), service, identity, address, verdict, result)
+    line = LoggedConnection(
+        time=_time_text(time()),
+        service=service,
+        identity=identity,
+        address=address,
+        verdict=verdict,
+        result=result,
+    )
     _writer.start()
     _writer.put(partial(_emit, logging.INFO, line))
 
@@ -123,7 +130,9 @@ class AccessEntry:
         self._began_s = monotonic()
         self._attempts: list[LoggedAttempt] = []
         self._holders = 1
+        """How many of the call and its open body have yet to end. At 0, the line is queued."""
         self._prefers_response = False
+        """Whether the line's status ignores the attempts that failed to connect."""
         self.success = "OK"
 
     def begin(self, instance: Instance) -> None:
@@ -146,7 +155,11 @@ class AccessEntry:
         self.finish(prefers_response=self._prefers_response)
 
     def finish(self, *, prefers_response: bool) -> None:
-        """End the call. It may have returned an earlier response after a failed connection."""
+        """End the call, and queue its line unless a body is still open.
+
+        ``prefers_response`` is True if the caller got a response. That may be from an earlier
+        attempt, if the later ones failed to connect.
+        """
         with counter_lock:
             self._holders -= 1
             self._prefers_response = prefers_response
@@ -188,6 +201,7 @@ class _Writer:
     def __init__(self) -> None:
         self._queue: SimpleQueue[Callable[[], object]] = SimpleQueue()
         self._pid = 0
+        """The process in which the thread was started, or 0 before the first start."""
         self._dropped = 0
 
     def start(self) -> None:
@@ -212,6 +226,7 @@ class _Writer:
                 self._dropped += 1
 
     def flush(self) -> None:
+        """Wait briefly until the thread has done the work that is queued now."""
         if self._pid == os.getpid():
             is_done = Flag()
             self._queue.put(is_done.set)
@@ -220,6 +235,7 @@ class _Writer:
     def _run(self) -> None:
         while True:
             work = self._queue.get()
+            # Warn only after the reader has caught up, so that one warning covers the whole gap.
             if self._dropped and self._queue.qsize() < QUEUED_MAX // 2:
                 with counter_lock:
                     dropped = self._dropped
@@ -236,7 +252,8 @@ def _write(line: bytes) -> None:
 
 
 def _emit(level: int, line: LoggedCall | LoggedConnection | str) -> None:
-    # This is no handler, because ``dictConfig`` can disable one, and gevent would delay it.
+    # The lines for stderr bypass ``logging``, because ``dictConfig`` can disable a handler, and
+    # gevent would delay it.
     if form == "json":
         _write(msgspec.json.encode({"warning": line} if isinstance(line, str) else line))
     elif form:

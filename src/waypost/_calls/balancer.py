@@ -205,12 +205,15 @@ class CallRouter(ServiceNames):
         """Store the settings. ``view`` holds the keyword arguments for ``ConsumerCore.service``."""
         super().__init__(services)
         self._arguments = arguments
+        """The call settings that the user has passed, which replace those of a service."""
         self._settings: dict[CallSettings, EffectiveSettings] = {}
+        """The combined settings for each set of settings that a service has declared."""
         self._registry = registry
         self._view = view
         _shared.add(self)
 
     def __getstate__(self) -> dict[str, Any]:
+        """Leave the cached lookups out of a pickle or a copy."""
         return {**self.__dict__, "routes": {}, "_ordinary_until_s": {}}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -267,6 +270,7 @@ class _SharedClients:
         self.forget()
 
     def forget(self) -> None:
+        """Drop all clients and routes without closing them, as a child must after a fork."""
         self._lock = OsLock()
         self._clients: dict[tuple[str, str], ForkSafeClient[ConsumerCore]] = {}
         self._routes: dict[LiveService, Route] = {}
@@ -278,7 +282,10 @@ class _SharedClients:
             self._routers.add(router)
 
     def drop_released(self) -> None:
-        """Remove the routes to released services, so that the next call watches them again."""
+        """Remove the routes to the services that a client has released, and no longer watches.
+
+        The next call to such a service finds no route, and so watches the service again.
+        """
         with self._lock:
             self._routes = {
                 service: route for service, route in self._routes.items() if not service.is_released
@@ -289,6 +296,7 @@ class _SharedClients:
                         router.routes.pop(host, None)
 
     def client(self, address: str) -> ForkSafeClient[ConsumerCore]:
+        """Return the client for an address and the current namespace, which may be a new one."""
         key = address, os.environ.get(NAMESPACE_VARIABLE, "")
         with self._lock:
             if key not in self._clients:
@@ -297,6 +305,7 @@ class _SharedClients:
             return self._clients[key]
 
     def route(self, service: LiveService) -> Route:
+        """Return a service's route. Creating one also drops the routes that are out of use."""
         with self._lock:
             if service not in self._routes:
                 self._routes = {

@@ -81,6 +81,11 @@ _R = TypeVar("_R")
 class BalancedCall(ABC, Generic[_R]):
     """One call, whose response has the type ``_R``. ``loops`` or the proxy runs it.
 
+    The runner gets a step from ``first``. A step is an endpoint to try, a ``Wait``, or a
+    ``Return``, which ends the call with ``result``. For an endpoint, the runner calls ``begin``,
+    sends the request, and gets the next step from ``after_response`` or ``after_error``. After a
+    wait, it calls ``next_step``. It calls ``finish`` at the end, unless ``needs_finish`` is False.
+
     Attributes:
         ends_s: The time at which the caller's timeout or the deadline expires.
         limit_s: How long the current attempt may wait for its response to start. The library's own
@@ -98,20 +103,27 @@ class BalancedCall(ABC, Generic[_R]):
     read_timeout_s: float | None = None
     """The caller's own timeout for one read, which can be shorter than that of the call."""
     key: AffinityKey | None = None
+    """The affinity key. Calls with the same key go to the same instance."""
     is_unharmed = False
     """Whether an instance has responded, or the caller has ended the call for its own reasons."""
     needs_finish = True
     """Whether ``finish`` has any work to do."""
     tried: tuple[str, ...] = ()
+    """The id of the instance of each attempt so far."""
     page_part: PagePart | None = None
     """The next attempt's part in a web page, or None if a rollout counts it as a call."""
     _long_poll_until_s = 0.0
+    """The time until which the call may be a long poll, or 0 if the request states no deadline."""
     _failover: Failover | None = None
+    """The state of the retries, which ``failover`` creates on its first use."""
     _report: CallReport | None = None
+    """The report for observers and the debug log, or None if nobody would receive it."""
     _entry: access_log.AccessEntry | None = None
+    """The entry for the access log, or None if that log is off."""
     _result: _R | BaseException | None = None
     """The response or the error that the caller gets if no further attempt succeeds."""
     _is_result_a_response = False
+    """Whether ``_result`` is an instance's response, or an exception that carries one."""
 
     def __init__(
         self, router: CallRouter, route: Route, method: str, can_resend: bool, timeout_s: float
@@ -138,6 +150,7 @@ class BalancedCall(ABC, Generic[_R]):
         if settings.key is not None and self.key is None:
             self.key = self._affinity_key(settings.key)
 
+        # Mark the service as being in use, so that the client keeps watching it.
         service.idle_s = 0.0
         if route.ended:
             route.record_ended()
@@ -234,6 +247,7 @@ class BalancedCall(ABC, Generic[_R]):
         pool = self.route.service.pool
         try:
             without_tls = self.needs_tls and self.route.tls_picker.avoided(pool)
+            # Avoid the instances without TLS. A key keeps its usual instance if that has TLS.
             if without_tls and (self.key is None or pool.pick(self.key).id in without_tls):
                 return pool.pick_except((), self.key, avoided=without_tls)
             if self.key is not None:
@@ -242,6 +256,7 @@ class BalancedCall(ABC, Generic[_R]):
         except NoInstance as error:
             return self._after_no_instance(error)
 
+        # The instance has failed recently, and this call would have no second attempt.
         if picked.skips and not self._has_retries:
             return pool.safer_than(picked)
         return picked
@@ -272,6 +287,7 @@ class BalancedCall(ABC, Generic[_R]):
         return safer if safer.instance.version == version else picked
 
     def _without_tls(self) -> frozenset[InstanceId]:
+        """Return the instances that the call avoids because it needs TLS and they lack it."""
         route = self.route
         return frozenset(route.tls_picker.avoided(route.service.pool) if self.needs_tls else ())
 
@@ -289,6 +305,7 @@ class BalancedCall(ABC, Generic[_R]):
         return step
 
     def _explain(self, step: Return) -> None:
+        """Record why the call gives up, in its report and in a note on its error."""
         if self._report is not None:
             self._report.gave_up = step.why
         if isinstance(self._result, Exception) and self.route.service.is_ready:
@@ -318,6 +335,7 @@ class BalancedCall(ABC, Generic[_R]):
             yield "To wait for a service's first instance, set wait in its call settings."
 
     def limit_to_time_left(self) -> None:
+        """Set ``limit_s`` for the next attempt, so that it ends no later than the call."""
         left_s = self.ends_s - monotonic()
         self.limit_s = max(min(self.settings.attempt_timeout_s, left_s), SHORTEST_S)
 
@@ -365,6 +383,7 @@ class BalancedCall(ABC, Generic[_R]):
 
     @property
     def has_others(self) -> bool:
+        """Whether the service has more instances than the call has made attempts."""
         return len(self.route.service.pool.serving) > len(self.tried)
 
     @property
@@ -391,6 +410,7 @@ class BalancedCall(ABC, Generic[_R]):
         return waited_s >= PATIENCE_S and self.route.service.pool.is_slow(waited_s * 1e9)
 
     def begin(self, endpoint: TrackedEndpoint) -> StartedCall:
+        """Record the start of an attempt, and return the record with which it must be ended."""
         self.tried += (endpoint.id,)
         service = self.route.service
         if self._report is not None:
@@ -414,7 +434,9 @@ class BalancedCall(ABC, Generic[_R]):
         """
         service = started.service
         request = self.method_and_target() if status in FAILURES else None
-        if self.key is not None and status in RATE_LIMITS:  # An ejection would move the key.
+        if self.key is not None and status in RATE_LIMITS:
+            # Count the attempt, but hide it from the pool. The pool might eject the instance,
+            # which would move the key to another one.
             started.stop()
             service.count(started, outcome, None, status, request)
         else:
@@ -441,6 +463,7 @@ class BalancedCall(ABC, Generic[_R]):
             self._entry.end(CANCELED if error == "abandoned" else error)
 
     def _note_served(self, started: StartedCall) -> None:
+        """Record in the route and its retry budget that an instance has served an attempt."""
         self.route.first_wait_s = inf
         try:
             self.route.budget.note_response(started.endpoint, monotonic())
@@ -448,6 +471,7 @@ class BalancedCall(ABC, Generic[_R]):
             report_fault("the statistics of a call")
 
     def _report_attempt(self, started: StartedCall, error: str) -> AttemptReport | None:
+        """Complete and return the latest attempt's report, if the call has a report."""
         if self._report is None:
             return None
         attempt = self._report.attempts[-1]
@@ -463,7 +487,7 @@ class BalancedCall(ABC, Generic[_R]):
         endpoint.ended_s = now_s
 
         outcome: Outcome = "success"
-        label = ""
+        label = ""  # The status for the traffic report, in which "" is a success.
         if status >= 400:
             outcome = outcome_of_status(status)
             label = status_of_http(status)
@@ -487,6 +511,7 @@ class BalancedCall(ABC, Generic[_R]):
             is_http = self.status_field and not self.is_grpc
             self._entry.success = str(status) if is_http else "OK"
 
+        # The pool has just measured a fast success of this instance, and needs no other yet.
         is_known = now_s <= endpoint.known_until_s and not self.needs_finish
         if self.has_open_body(response):
             if not is_known:
@@ -503,6 +528,10 @@ class BalancedCall(ABC, Generic[_R]):
         return None
 
     def _after_status(self, started: StartedCall, response: _R) -> Step | None:
+        """Return the step after a failure status, or None if the caller gets that response.
+
+        If the call goes on, a complete response is kept as the result in case no retry succeeds.
+        """
         step = self.next_step()
         is_open = self.has_open_body(response)
         if not isinstance(step, Return):
@@ -518,7 +547,7 @@ class BalancedCall(ABC, Generic[_R]):
 
     def after_error(self, started: StartedCall, error: BaseException) -> Step:
         """Record the exception that an attempt raised, and return the next step."""
-        if not isinstance(error, Exception):
+        if not isinstance(error, Exception):  # The caller was canceled or interrupted.
             self.abandon(started)
         elif has_mutual_tls(started.instance) and _has_cause(error, _is_refused_certificate):
             return self._after_refused_certificate(started, error)
@@ -528,7 +557,7 @@ class BalancedCall(ABC, Generic[_R]):
         elif self.is_response(error):
             self.end(started, outcome, self.name_of(error))
             self.is_unharmed = True
-        else:
+        else:  # The error is the caller's own, and says nothing about the instance.
             self.release(started, self.name_of(error))
             self.is_unharmed = True
 
@@ -542,7 +571,9 @@ class BalancedCall(ABC, Generic[_R]):
             return self.after_failure(started, error, "failed_before_sending", "unsent")
 
         outcome = self.classify(error)
-        return self.after_failure(started, error, outcome, self.kind_of(error, outcome, 0))
+        return self.after_failure(
+            started, error, outcome, self.kind_of(error, outcome, elapsed_s=0)
+        )
 
     def abandon(self, started: StartedCall, outcome: Outcome | None = None) -> None:
         """End the call, because the caller has stopped waiting. The pool learns the ``outcome``."""
@@ -550,9 +581,12 @@ class BalancedCall(ABC, Generic[_R]):
         self.is_unharmed = started.is_long_poll or monotonic() - self.began_s < PATIENCE_S
 
     def kind_of(self, error: Exception, outcome: Outcome, elapsed_s: float) -> FailureKind:
+        """Return the kind of failure that an exception is for the retry rule."""
         if outcome == "failed_before_sending":
             return "refused" if self.is_refusal(error) else "unsent"
         if self.is_timeout(error):
+            # Libraries raise the same error for both timeouts, so the elapsed time decides. It is
+            # the attempt timeout if that has expired and the caller's read timeout has not.
             expired_s = elapsed_s / _TIMER_ACCURACY
             read_timeout_s = self.read_timeout_s or inf
             is_attempt_timeout = self.settings.attempt_timeout_s <= expired_s < read_timeout_s
@@ -568,7 +602,9 @@ class BalancedCall(ABC, Generic[_R]):
         is_status = kind == "status"
         name = self.name_of(error)
         retry_at_s = self.retry_at_s(error) if is_status else None
-        failure = Failure(kind, endpoint.id, retry_at_s, name in RATE_LIMITS)
+        failure = Failure(
+            kind, endpoint.id, retry_at_s=retry_at_s, is_rate_limit=name in RATE_LIMITS
+        )
 
         if kind == "refused" and failure in self.failover.state.failures:
             self.forget(started)  # A waiting call connects many times, which is only one failure.
@@ -578,7 +614,7 @@ class BalancedCall(ABC, Generic[_R]):
 
         is_reset = kind == "reset"
         if is_reset:
-            endpoint.keep_alive_s = 0.0
+            endpoint.keep_alive_s = 0.0  # The server may close idle connections sooner than known.
         could_not_connect = kind in UNSENT_KINDS and not self.is_pool_full(error)
         if is_reset or could_not_connect:
             started.service.note_failed_connection(endpoint, is_reset=is_reset)

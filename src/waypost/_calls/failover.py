@@ -45,9 +45,10 @@ class Failover:
         """The attempts since the latest wait. An instance with a new port counts as untried."""
         self._sent: StartedCall | None = None
         """The latest attempt, if it has reached its instance, so that a retry needs the budget."""
-        self._has_paid = False
-        """Whether the budget has allowed a retry after a status, which covers further errors."""
+        self._has_retried_status = False
+        """Whether the budget has allowed a retry after a status. That also covers later errors."""
         self._wait_began_s: float | None = None
+        """The time at which this call first waited for an instance."""
 
     def add(self, started: StartedCall, failure: Failure) -> None:
         """Record a failed attempt."""
@@ -65,6 +66,7 @@ class Failover:
         untried = [endpoint for endpoint in serving if self._is_untried(endpoint)]
         failing = self._to_avoid(untried, now_s)
 
+        # A service that has never lost an instance counts as just emptied, so that the call waits.
         is_starting = self._waits_for_first and route.service.pool.emptied_ns == -NEVER
         service = ServiceState(
             instance_ids=[endpoint.id for endpoint in serving],
@@ -107,7 +109,7 @@ class Failover:
         if failing is not None:
             return failing | reserves
 
-        is_covered = self._has_paid and kind != "attempt_timeout"
+        is_covered = self._has_retried_status and kind != "attempt_timeout"
         return _NONE if is_covered else None
 
     def _retry(
@@ -124,7 +126,7 @@ class Failover:
         if self._sent is not None:
             kind = failures[-1].kind
             if kind == "status":
-                self._has_paid = True
+                self._has_retried_status = True
             self._route.budget.note_retry(endpoint, kind, now_s)
         return endpoint
 
@@ -136,7 +138,7 @@ class Failover:
         elif wait.subject == "instance":
             if not self._wait_began_s:
                 self._wait_began_s = now_s
-            # The sum grows even if an application's test has stopped the clock.
+            # Add the planned time, so that the wait ends even if a test has stopped the clock.
             state.waited_s = max(state.waited_s, now_s - self._wait_began_s) + wait.seconds
             route.first_wait_s = min(route.first_wait_s, now_s)
             self._tried_ports.clear()

@@ -32,7 +32,10 @@ UNUSED_S: Final = 20.0
 POOLS_MIN: Final = 4
 """A service's pools that are exempt from all limits, so that rare calls also find a connection."""
 POOLS_MAX: Final = 128
-"""The limit on a service's pools, beyond two for each call in flight. A working set is smaller."""
+"""The limit on a service's pools, to which each call in flight adds two.
+
+It exceeds a working set, which is the subset of a large service that a consumer prefers.
+"""
 _CONNECTIONS_MAX: Final = 10
 """The most connections that a pool is assumed to keep, which is the default of requests."""
 _RESERVED: Final = 0.25
@@ -63,6 +66,8 @@ def _connections_allowed(own_count: int) -> float:
 
 
 class _Entry(Generic[_P]):
+    """One pool, with the arguments for which it was made and its latest use."""
+
     def __init__(self, pool: _P, call: _Call, destination: Destination) -> None:
         self.pool = pool
         self.call = call
@@ -86,7 +91,7 @@ class _Group(Generic[_P]):
     def count(self) -> int:
         """Return the number of connections that count toward the process's limit."""
         connections = [entry.connections for entry in self.entries.values()]
-        return sum(connections[POOLS_MIN:])
+        return sum(connections[POOLS_MIN:])  # The first pools are exempt.
 
 
 class _Latest(Generic[_P]):
@@ -117,7 +122,9 @@ class InstancePools(Generic[_P]):
         """The pool for each endpoint's current registration, which is read without the lock."""
         self._lock = threading.Lock()
         self._sweeps_s = 0.0
+        """The time at which the next scan for unused pools is due."""
         self._has_grown = False
+        """Whether a pool was added since the limits were last applied."""
         weakref.finalize(self, _counts.pop, id(self), None)
 
     def of(
@@ -187,6 +194,7 @@ class InstancePools(Generic[_P]):
         return [entry.pool for group in groups.values() for entry in group.entries.values()]
 
     def _take_expired(self, before_s: float, taken: list[_P]) -> None:
+        """Move the pools to ``taken`` whose instance has left, or that are idle since a time."""
         for service, group in list(self._groups.items()):
             for entry in sorted(group.entries.values(), key=lambda entry: entry.used_s):
                 endpoint = entry.endpoint
@@ -221,7 +229,8 @@ class InstancePools(Generic[_P]):
                 if len(group.entries) <= pools_max:
                     break
 
-                # Under round robin, the least recently used pool is the next one to be needed.
+                # Choose at random. The least recently used pool would be the worst choice under
+                # round robin, which needs that pool next.
                 entry = candidates.pop(int(random() * len(candidates)))
                 if self._take(group, entry, taken):
                     own_count -= entry.connections
@@ -230,8 +239,9 @@ class InstancePools(Generic[_P]):
 
     def _take(self, group: _Group[_P], entry: _Entry[_P], taken: list[_P]) -> bool:
         """Move a pool to ``taken`` and return True, unless it is busy."""
-        # An attempt is in flight before it calls ``of``. In this order, an attempt that the check
-        # misses has to wait for the lock.
+        # Remove the shortcut before the check, because ``of`` reads it without the lock. An attempt
+        # is in flight before it calls ``of``. The check therefore either sees the attempt, or the
+        # attempt finds no shortcut and waits for the lock.
         self._latest.pop(entry.call, None)
         is_busy = self._is_busy(entry.pool) if self._is_busy else entry.endpoint.in_flight > 0
         if is_busy:

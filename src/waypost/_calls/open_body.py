@@ -66,8 +66,10 @@ class OpenBody:
         if entry is not None:
             entry.hold()
 
-        self._open = [started]  # ``pop`` is atomic, so only one thread can end the attempt.
+        self._open = [started]
+        """The attempt until it ends. ``pop`` is atomic, so only one thread can end it."""
         self._headers_ns = monotonic_ns() - started.began_ns
+        """The time that the response headers took to arrive."""
         self._waited_ns = self._headers_ns
         """The time spent waiting for the instance, without the caller's pauses between reads."""
         if outcome == "success":
@@ -155,7 +157,7 @@ class OpenBody:
         if self._open and self._report is not None:
             self._report.error = type(error).__name__ if is_broken else "abandoned"
         status = status_of_error(error, otherwise=RESET)
-        self._end("failed_after_sending" if is_broken else None, status, None)
+        self._end("failed_after_sending" if is_broken else None, status, waited_ns=None)
 
     def forget(self) -> None:
         """End the attempt without counting it, because the caller has never used it."""
@@ -165,7 +167,7 @@ class OpenBody:
 
     def expire(self) -> None:
         """End the attempt without an outcome. Only its duration can count against the instance."""
-        self._end(None, "", None)
+        self._end(outcome=None, status="", waited_ns=None)
 
     def end_with(self, status: str, outcome: Outcome | None = None) -> None:
         """End the attempt with one of ``STATUSES``, or with "" if nothing went wrong.
@@ -181,6 +183,11 @@ class OpenBody:
         self._end(outcome or outcome_of_error(status), status, self._waited_ns)
 
     def _end(self, outcome: Outcome | None, status: str, waited_ns: int | None) -> None:
+        """Count the attempt and queue its outcome for the pool, unless it has already ended.
+
+        ``outcome`` is None if the caller stopped waiting. ``waited_ns`` is the duration that the
+        pool learns, or None if the body was interrupted.
+        """
         try:
             started = self._open.pop()
         except IndexError:
@@ -188,7 +195,7 @@ class OpenBody:
 
         started.endpoint.ended_s = monotonic_ns() / 1e9
         started.stop()
-        if self._outcome is not None:
+        if self._outcome is not None:  # Otherwise, the call has already recorded the attempt.
             # The reported latency ends with the headers, unless the caller gave up on the body.
             latency_ns = self._headers_ns if outcome else monotonic_ns() - started.began_ns
             started.service.count(started, outcome, latency_ns, status, self._request)

@@ -7,6 +7,10 @@
 - A short name with another port, such as ``db:8080``, usually is a real host. It is a service only
   if DNS does not know the name and an instance has that port. SDKs such as Elasticsearch's require
   such URLs, and nginx writes them in its redirects.
+
+A route is the state that the calls to one service share. A candidate is a service and a tag that a
+host may refer to. A host can have several, because its first label may be a tag or a part of the
+name. To look is to wait for the registry to load a service.
 """
 
 import re
@@ -127,6 +131,7 @@ class ServiceNames(ABC):
         return None
 
     def _find_cached_with_port(self, host: str, port: int) -> _Lookup:
+        """Do the work of ``_find_cached`` for a host with a port other than the default."""
         if not self._is_short_name(host):
             return None
 
@@ -136,6 +141,7 @@ class ServiceNames(ABC):
         return self.routes.get(key) or partial(self._find_by_port, host, port)
 
     def _find_by_name(self, host: str) -> _Lookup:
+        """Return the route of a host's first candidate, or a function that must look first."""
         candidates = self.candidates(host)
         if not candidates:
             return None
@@ -196,23 +202,25 @@ class ServiceNames(ABC):
         route = self.routes.get(host)
         # Query DNS before the registry, so that calls to real hosts never depend on the registry.
         is_host = (route is None or _has_port(route, port)) and is_machine(host)
-        assumed = [] if is_host else self.candidates(host)
+        assumed = [] if is_host else self.candidates(host)  # A real host has no candidates.
 
         for candidate in assumed:
             route = self.route_to(*candidate)
             if _must_look(route) and route.error is None:
                 route.look(host)
-            if self.candidates(host) != assumed:
+            if self.candidates(host) != assumed:  # The first connection has changed them.
                 return self._find_by_port(host, port)
             if _has_port(route, port):
                 return self._decide(key, route)
 
+        # The URL names no service. For a real host that is final, and any other is checked again.
         if len(self._ordinary_until_s) >= _ORDINARY_MAX:
             self._ordinary_until_s.clear()
         self._ordinary_until_s[key] = inf if is_host else monotonic() + LOOKUP_LASTS_S
         return None
 
     def _may_name_site(self, host: str) -> bool:
+        """Return True if a host's last label is a linked site, or that cannot be ruled out yet."""
         match = _MAY_NAME_SITE.fullmatch(host) if self._services is None else None
         if match is None:
             return False
@@ -264,6 +272,7 @@ def _set_guess(route: Route, *, is_guess: bool) -> None:
 
 
 def _must_look(route: Route) -> bool:
+    """Return True if a service has no instances, and its previous lookup has expired."""
     return not route.service.records and monotonic() >= route.looks_again_s
 
 

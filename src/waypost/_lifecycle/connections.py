@@ -68,6 +68,7 @@ class SocketStatistics(NamedTuple):
 
     @property
     def may_be_streaming(self) -> bool:
+        """Whether the program has sent data so recently that its response may only be pausing."""
         is_prompt = self.received_ms - self.sent_ms < _PROMPT_MS
         return self.sent_ms < (FIRST_PAUSE_S if is_prompt else PAUSE_S) * 1000
 
@@ -77,12 +78,14 @@ class SocketStatistics(NamedTuple):
         if self.unread:
             return True
         if not self.data_segments_received or not self.data_segments_sent:
-            return self.data_segments_received > 0
+            return self.data_segments_received > 0  # At most one side has sent data.
         if self.sent_ms != self.received_ms:
-            return self.received_ms < self.sent_ms
-        # Both happened in one tick of the kernel's clock (up to 10 ms). The response came last if
-        # the client acknowledged it later. Also, the kernel sends one bare acknowledgment for the
-        # first request, and another for any request that has to wait.
+            return self.received_ms < self.sent_ms  # The client has sent the latest data.
+        # Both sides sent data in one tick of the kernel's clock (up to 10 ms), so the times do not
+        # show the order. The client counts as waiting if two signs agree. First, it has
+        # acknowledged nothing since, as it would after a response. Second, the kernel has sent more
+        # than one acknowledgment without data. It sends one for the first request, and another for
+        # any request that has to wait.
         bare_acknowledgments = self.segments_sent - self.data_segments_sent
         return self.acknowledged_ms >= self.sent_ms and bare_acknowledgments > 1
 
@@ -111,13 +114,15 @@ class Connections:
         requests = list[InFlight]()
         now_s = monotonic()
         for statistics in sockets:
-            if statistics.is_listener:
-                requests += [InFlight(inf)] * statistics.unread
+            if statistics.is_listener:  # Each connection in its queue is a request of unknown age.
+                requests += [InFlight(age_s=inf)] * statistics.unread
             elif statistics.is_waiting and statistics.received_ms < quiet_s * 1000:
                 self._waited_s[statistics.inode] = now_s
-                # The time of the last received data would make a long upload look new.
+                # The age counts from the previous response. Counting from the last received data
+                # would make a long upload look new.
                 requests.append(InFlight(statistics.sent_ms / 1000))
             elif statistics.unsent or (pauses and statistics.may_be_streaming):
+                # A response that was never seen waiting counts as having begun long ago.
                 stream_s = now_s - self._waited_s.get(statistics.inode, -inf)
                 requests.append(InFlight(statistics.received_ms / 1000, stream_s))
         return requests

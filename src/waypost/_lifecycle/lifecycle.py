@@ -47,8 +47,9 @@ log = SafeLogger("waypost.integrations")
 RESPONSE_TIMEOUT_S: Final = 1.5
 """How long a stop waits for a sign of the registry, so that an outage barely delays it."""
 _PENDING_LOOK_S = 0.5
+"""How often to look for a refusal and for the end of an outage, until the instance is ready."""
 _READY_LOOK_S = 5.0
-"""How often to look for a refusal and for the end of an outage. A ready instance only logs them."""
+"""The same interval for a ready instance. It is longer, because such an instance only logs them."""
 _STOP_LOOK_S: Final = 0.05
 """How often a stop counts the requests in flight. Each look prolongs a restart."""
 _PROGRESS_S: Final = 5.0
@@ -61,7 +62,11 @@ _UPDATABLE: Final = {"meta", "tags", "version", "weight", "zone"}
 """The arguments that can change without a new registration."""
 
 Ending = Literal["drain", "leave", "disconnect"]
-"""With "disconnect", the instance stays registered, so that another process can take it over."""
+"""How a lifecycle ends.
+
+"drain" stops new calls, waits for the requests in flight, and then deregisters. "leave" deregisters
+at once. With "disconnect", the instance stays registered, so that another process can take it over.
+"""
 
 
 class Server:
@@ -75,6 +80,7 @@ class Server:
         other_ports: The program's other ports, if the registered one was a guess.
         library: The name of the server, if a hook observes it.
         crash: How the server has crashed, or "".
+        is_frozen: Whether all of the server's workers have stopped responding.
     """
 
     def __init__(self, settings: InstanceSettings, listening: Listening | None = None) -> None:
@@ -174,15 +180,22 @@ class Lifecycle:
         self.predecessor: tuple[str, int] | None = None
         self._core: ClientCore | None = None
         self._wanted: dict[str, Any] = {}
+        """The settings that ``_apply`` has last seen. If it is empty, ``_apply`` tries again."""
         self._updating = asyncio.Lock()
+        """A lock that is held while ``_update`` runs, so that a stop can wait for it."""
         self._following: asyncio.Task[None] | None = None
+        """The task that keeps ``verdict`` up to date."""
         self._check_log: asyncio.Task[None] | None = None
+        """The task that logs the changes of the instance's checks."""
         self._draining: asyncio.Task[None] | None = None
         self._ready_port: ReadyPort | None = None
         self._ending: Ending | None = None
+        """The ending that ``stop`` has asked for, or None until then."""
         self._stopping = asyncio.Event()
         self._is_announced = False
+        """Whether the registration was announced. A refusal resets it."""
         self._is_refused = False
+        """Whether a refusal was reported, and no registration has succeeded since."""
         self._warnings: set[str] = set()
 
     async def run(self) -> None:
@@ -193,7 +206,8 @@ class Lifecycle:
             await self._stopping.wait()
             stopped_s = monotonic()
 
-            # Consumers can see an instance before this process does, so it may need a drain.
+            # Wait for an update in progress. Consumers can see a new instance before this process
+            # gets the response, and only a finished registration can be drained.
             with suppress(TimeoutError):
                 async with asyncio.timeout(RESPONSE_TIMEOUT_S), self._updating:
                     pass
@@ -201,7 +215,7 @@ class Lifecycle:
             await cancel_and_wait(registering)
             self._stop_check_log()  # A server that stops is expected to fail its checks.
             if self._core is not None:
-                self._core.channel.suspend("")
+                self._core.channel.suspend("")  # An empty reason ends a suspension.
 
             if self._ending == "drain":
                 self._draining = asyncio.create_task(self._drain(stopped_s))
@@ -260,6 +274,7 @@ class Lifecycle:
         """Bring the registry up to date with the server."""
         server = self._server
         if self._core is not None:
+            # A frozen server must not look alive, so its connection to the registry is suspended.
             self._core.channel.suspend("the server is frozen" if server.is_frozen else "")
 
         try:
@@ -303,7 +318,8 @@ class Lifecycle:
         client = {key: settings.get(key) for key in ("registry", "namespace", "registers")}
         before = self._wanted
         self._wanted = arguments | client
-        changed = {key for key in before | self._wanted if before.get(key) != self._wanted.get(key)}
+        all_keys = before.keys() | self._wanted.keys()
+        changed = {key for key in all_keys if before.get(key) != self._wanted.get(key)}
         if not changed:
             return
 
@@ -337,18 +353,20 @@ class Lifecycle:
         if predecessor is not None:
             instance_id, incarnation = predecessor
             request.go_on_from(instance_id, incarnation)
-            self._is_announced = incarnation > 0
+            self._is_announced = incarnation > 0  # The predecessor had registered the instance.
 
         try:
             self.registration = await request.start()
         except (Unavailable, Denied):
-            # The client does not retry for a permanent instance. Do so, unless "wait" forbids it.
+            # The client does not retry the registration of a permanent instance. Forget the
+            # settings, so that the next update retries it, unless the user has set "wait".
             if "wait" not in arguments:
                 self._wanted = {}
             raise
         self._server.report_to(core, self.registration)
 
     async def _follow_readiness(self, core: ClientCore, registration: Registration) -> None:
+        """Update ``verdict`` until it is "ready", and then wait for the end of the registration."""
         while self.verdict != "ready":
             instance = registration.instance
             request = ReadyRequest(verbatim(instance.service), instance.version, instance.id)
@@ -356,7 +374,8 @@ class Lifecycle:
                 state = status.state
                 if registration.instance.id != instance.id:  # It has got a secondary id.
                     break
-                # Kubernetes does not show the body of a failed probe. Checks start as failed.
+                # Log each new reason, because Kubernetes does not show the body of a failed probe.
+                # "unhealthy" is left out, because every check fails until it first passes.
                 if state not in (self.verdict, "ready", "unhealthy") and self._ending is None:
                     log.announce(f"{instance.service} is not ready. {error or status.why}")
                 self.verdict = state
@@ -383,11 +402,13 @@ class Lifecycle:
     # Stopping
 
     async def _drain(self, stopped_s: float) -> None:
+        """Stop new calls, linger for the callers that are late, and wait for the requests."""
         server = self._server
         settings = self._server.settings
         if (registration := self.registration) is not None:
             is_last = await self._stop_new_calls(registration, settings.confirm_s)
-            # Only the linger protects requests that cannot be seen.
+            # By default, the last instance does not linger. That is safe only if its requests can
+            # be seen, because otherwise nothing but the linger lets them finish.
             is_last = is_last and await server.requests() is not None
             await asyncio.sleep(settings.linger_s(is_last=is_last))
 
@@ -410,6 +431,7 @@ class Lifecycle:
         return drained.is_last
 
     async def _wait_for_requests(self, stopped_s: float, drain_s: float, stream_s: float) -> None:
+        """Wait until no request is ``unfinished``, or until ``drain_s`` after ``stopped_s``."""
         progress_s = monotonic() + RESPONSE_TIMEOUT_S
         was_idle = False
         while (requests := await self._server.requests()) is not None:
@@ -446,6 +468,7 @@ class Lifecycle:
             self._check_log = None
 
     async def _leave(self) -> None:
+        """Deregister the instance or hand it over, and close the client."""
         self._stop_following()
         self._stop_check_log()
         if (core := self._core) is None:

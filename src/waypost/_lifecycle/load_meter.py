@@ -55,6 +55,10 @@ _FAULTS: Final = FAILURES - {CANCELED}
 """The statuses that count against the load weight, which an impatient caller must not lower."""
 
 _Phase = Literal["open", "streaming", "unweighed", "ended"]
+"""A request is "open" until its first chunk, and then "streaming" if more chunks may follow.
+
+A request that adds no load is "unweighed" instead. Every request finally is "ended".
+"""
 
 
 def _key(status: str, bucket: int) -> AttemptKey:
@@ -69,6 +73,10 @@ class LoadMeter:
         tally: The counts for the traffic reports, or None if the process reports no traffic. The
             owner of the instance adds its name, id and version.
         running: The requests that have not ended, except for the ``websockets``.
+        completed: The number of successes and redirects since the process began.
+        failed: The number of failures since the process began.
+        open: The number of requests in the phase "open".
+        streams: The number of requests in the phase "streaming".
         on_request: A function that is called once, when the next request begins.
     """
 
@@ -83,7 +91,11 @@ class LoadMeter:
         self.open = 0
         self.streams = 0
         self.open_ns = 0
-        """The sum of all request end times minus the sum of all request start times."""
+        """The time that requests have spent in the phase "open" since the previous report.
+
+        A request subtracts the clock's value when it begins, and adds it when it leaves the phase.
+        The sum therefore is a duration only after ``take`` has added it for each open request.
+        """
         self._reported_completed = 0
         self._reported_failed = 0
         self.latencies_ns: list[int] = []
@@ -149,7 +161,15 @@ class LoadMeter:
         # instances with fewer streams, but never cuts off an instance that has many.
         load = self.open + log1p(self.streams)
         open_s = max(0, open_ns) / 1e9
-        return LoadReport("", "", completed, failed, open_s, load, os.getpid())
+        return LoadReport(
+            service="",  # The owner of the instance fills in the service and the id.
+            id="",
+            completed=completed,
+            failed=failed,
+            open_s=open_s,
+            open=load,
+            process=os.getpid(),
+        )
 
 
 class MeasuredRequest:
@@ -189,16 +209,20 @@ class MeasuredRequest:
         self._method = method
         self._path = path
         self._status = CANCELED
+        """The status to count. A request that ends without a response was canceled."""
         self._latency_ns: int | None = None
         self._stream_key: AttemptKey | None = None
+        """The key under which the tally counts the response as an open stream, if it does."""
         self.has_response = False
         self._is_overdue = False
+        """Whether ``count_if_overdue`` has counted the request."""
         self.responded_ns: int | None = None
         self.long_poll_until_ns = 0
         self.began_ns = monotonic_ns()
 
         self._tally = None if kind == "probe" else meter.tally
         self._prefix = PAGE_PART if kind == "page part" else ""
+        """The prefix of the status, which marks a request that belongs to a web page."""
 
         meter.running.add(self)
         self.phase: _Phase = "open" if is_load else "unweighed"
@@ -245,6 +269,7 @@ class MeasuredRequest:
 
     @never_raises
     def _open_stream(self) -> None:
+        """Let the traffic reports count a successful response while its body is still open."""
         if self._tally is not None and not self._status:
             self._stream_key = self._key("")
             self._tally.open_stream(self, self._stream_key, monotonic_ns())
@@ -253,6 +278,7 @@ class MeasuredRequest:
         return _key(self._prefix + status, bucket_for(status, self._latency_ns))
 
     def _stop_clock(self, status: str) -> None:
+        """End the phase "open" in the counters of the load."""
         meter = self._meter
         now_ns = monotonic_ns()
         with counter_lock:
@@ -275,6 +301,7 @@ class MeasuredRequest:
         meter.running.discard(self)
         meter.websockets.discard(self)
 
+        # Update the load.
         if phase == "open":
             self._stop_clock(status)
         elif phase == "streaming":
@@ -285,6 +312,8 @@ class MeasuredRequest:
         elif phase == "ended":
             return
 
+        # Count the request for the traffic report: as a stream, as a long poll, in the batch of
+        # plain successes, or else under its own status.
         if self._tally is None:
             return
         try:

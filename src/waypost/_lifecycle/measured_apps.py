@@ -1,6 +1,9 @@
 """ASGI and WSGI middleware that measures requests.
 
 The middleware also rejects calls that were meant for another service.
+
+A caller names the instance that it wants in a header, whose value is called the target. A status is
+a label of the traffic reports, in which "" is a success.
 """
 
 import inspect
@@ -44,6 +47,8 @@ _ASGI_HEADERS = frozenset(
     (_ASGI_TARGET_HEADER, _ASGI_PAGE_HEADER, b"user-agent", PROBE_HEADER.encode())
 )
 _ASGI_PROBE_AGENTS = tuple(agent.encode() for agent in PROBE_AGENTS)
+_NORMAL_CLOSURE = 1000
+"""The code with which a WebSocket closes if the application names none."""
 _CHUNK_BYTES = 1 << 16
 """The size of the chunks in which a rejected body is read, which bounds memory use."""
 _ASGI_BODY_TYPES = ("http.response.body", "http.response.pathsend", "http.response.zerocopysend")
@@ -82,7 +87,8 @@ class AppWrapper:
     def _picklable_app(self) -> Any:
         """Return the application, renamed if it is a function whose name a wrapper has taken.
 
-        Pickle finds a function by its name, which ``app = registered(app, ...)`` gives away.
+        Pickle finds a function by its name. After ``app = registered(app, ...)``, that name refers
+        to the wrapper, so the function gets the name ``app._app``, under which pickle finds it.
         """
         app = self._app
         if inspect.isfunction(app):
@@ -105,6 +111,8 @@ class _MeasuredApp(AppWrapper):
 
 
 class MeasuredWsgi(_MeasuredApp):
+    """The WSGI middleware."""
+
     def __call__(
         self, environ: dict[str, Any], start_response: Callable[..., Any]
     ) -> Iterable[bytes]:
@@ -140,6 +148,7 @@ def _reject_wsgi(
 
 
 def _discard_wsgi_body(environ: dict[str, Any]) -> None:
+    """Read and drop the body of a rejected request, up to ``DISCARDED_BYTES_MAX``."""
     length = environ.get("CONTENT_LENGTH") or ""
     if length.isdecimal():
         left = min(int(length), DISCARDED_BYTES_MAX)
@@ -196,9 +205,10 @@ class _MeasuredResponse:
         return self
 
     def _start(self, status: str, *more: Any, **named: Any) -> Any:
+        """Stand in for ``start_response``, and remember the status until the headers are sent."""
         write = self._start_response(status, *more, **named)
         self._status = status_of_http(int(status[:3]))
-        if self._request.has_response:
+        if self._request.has_response:  # The status replaces the one that was recorded.
             self._request.respond(self._status)
 
         def write_measured(chunk: bytes) -> Any:
@@ -215,6 +225,7 @@ class _MeasuredResponse:
             return
 
         elapsed_ns = request.respond(self._status)
+        # If the caller has given up in the meantime, that replaces the status.
         if elapsed_ns > NOTICEABLE_NS and has_left_wsgi(self._environ):
             request.respond(CANCELED)
 
@@ -241,6 +252,7 @@ class _MeasuredResponse:
 
 
 async def _respond(send: Any, kind: str, status: int, headers: Any, text: bytes) -> None:
+    """Send a whole ASGI response. ``kind`` is the prefix of the message types."""
     raw = [(name.encode(), value.encode()) for name, value in headers]
     await send({"type": f"{kind}.response.start", "status": status, "headers": raw})
     await send({"type": f"{kind}.response.body", "body": text})
@@ -252,6 +264,7 @@ def _rejected_asgi_target(service: str, targets: bytes, scope: Any) -> str:
 
 
 async def _reject_asgi(target: str, scope: Any, receive: Any, send: Any) -> None:
+    """Read and drop the body of a misdirected request, and send the rejection."""
     left = DISCARDED_BYTES_MAX
     while left > 0:
         message = await receive()
@@ -268,6 +281,8 @@ async def _reject_asgi(target: str, scope: Any, receive: Any, send: Any) -> None
 
 
 class MeasuredAsgi(_MeasuredApp):
+    """The ASGI middleware."""
+
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         await self.handle(scope, receive, send)
 
@@ -286,7 +301,7 @@ class MeasuredAsgi(_MeasuredApp):
                 targets = value
             elif name == _ASGI_PAGE_HEADER:
                 kind = "probe" if kind == "probe" else "page part"
-            else:
+            else:  # The only other header in the set is ``PROBE_HEADER``.
                 kind = "probe"
 
         if targets and (target := _rejected_asgi_target(self._service, targets, scope)):
@@ -353,9 +368,9 @@ class MeasuredAsgi(_MeasuredApp):
             elif message["type"] == "websocket.http.response.start":
                 request.respond(status_of_http(message["status"]))
             elif message["type"] == "websocket.close":
-                if not request.has_response:
+                if not request.has_response:  # The server refuses the handshake with this status.
                     request.respond("403")
-                request.end(status_of_close(message.get("code") or 1000))
+                request.end(status_of_close(message.get("code") or _NORMAL_CLOSURE))
 
             try:
                 await send(message)

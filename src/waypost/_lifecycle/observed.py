@@ -3,6 +3,9 @@
 If the program has several servers, the one on the chosen port wins, then one with a hook in code,
 and then the one that began to start first. All workers with its address form the server, which can
 serve requests as long as one of them can.
+
+An observer runs in each worker process of a server and reports on it. The owner is the process that
+registers the instance. It polls the observers, and forwards their reports to the registry.
 """
 
 import asyncio
@@ -53,7 +56,15 @@ UNIX_ONLY: Final = "it listens on no TCP port. Pass the port of its proxy with -
 
 
 class Worker(asyncio.Protocol):
-    """The connection to one observer."""
+    """The connection to one observer. Its first line must be the secret.
+
+    Attributes:
+        state: The latest state that the observer has sent.
+        is_settled: Whether the worker has completed a request, or has lived for ``SETTLE_S``.
+        is_frozen: Whether the worker ignores a poll and uses no CPU time, or ignores it for long.
+        requests: The requests in flight, which a report lists only during a stop.
+        has_responded: An event that is clear while a poll waits for its report.
+    """
 
     state: State
 
@@ -63,9 +74,13 @@ class Worker(asyncio.Protocol):
         self._buffer = b""
         self._is_authenticated = False
         self._is_foreign = False
+        """Whether the worker runs as another user."""
         self._timer: asyncio.TimerHandle | None = None
+        """The deadline for the secret, and after that the timer of the next poll."""
         self._silent_s = 0.0
+        """How long the current poll has had no response."""
         self._cpu_time = -1.0
+        """The CPU time at the previous check of a silent worker, or -1 before the first one."""
 
         self.is_settled = False
         self.is_frozen = False
@@ -111,7 +126,7 @@ class Worker(asyncio.Protocol):
                     self._take_state(message)
                 elif isinstance(message, Report):
                     self._take_report(message)
-                else:
+                else:  # The message is ``Active``: an idle worker has received a request.
                     self.poll()
         except msgspec.MsgspecError as error:
             log.warning(
@@ -144,7 +159,8 @@ class Worker(asyncio.Protocol):
         if self.has_responded.is_set():
             self.poll()
             return
-        # A long computation in C keeps the observer's thread from running.
+        # A long computation in C keeps the observer's thread from running. A silent worker
+        # therefore counts as frozen only if it uses no CPU time, or stays silent for too long.
         before = self._cpu_time
         self._cpu_time = cpu_time(self.state.pid)
         self._silent_s += interval_s
@@ -195,6 +211,7 @@ class ObservedServer(Server):
     """A server whose workers have observers.
 
     Attributes:
+        connections: All connected observers, including those that have sent nothing yet.
         workers: The observers that have sent their state, oldest first.
         selected: The workers that form the registered server.
     """
@@ -206,6 +223,7 @@ class ObservedServer(Server):
         self.workers: list[Worker] = []
         self.selected: list[Worker] = []
         self._own_settings = settings
+        """The owner's settings. ``settings`` combines them with those of the selected hook."""
         self._listener = listener
         self._secret = secret
 
@@ -215,8 +233,11 @@ class ObservedServer(Server):
 
         self._began_s = monotonic()
         self._replacement_s = REPLACEMENT_S
+        """How long this server may have no working worker while its port stays open."""
         self._replacement: asyncio.TimerHandle | None = None
+        """The timer that starts when the server loses its last working worker."""
         self._is_down = False
+        """Whether the wait for a working worker has ended without one."""
         self._is_stopping = False
         self._sockets = Connections()
         self._load_interval_s = REPORT_S
@@ -294,7 +315,7 @@ class ObservedServer(Server):
         return set()
 
     def _rank(self, worker: Worker) -> tuple[bool, ...]:
-        """Return a worker's drawbacks, beginning with the most serious one."""
+        """Return a worker's drawbacks, the most serious one first. The lowest rank wins."""
         return (
             self._port_for(worker) not in worker.ports,
             PLACEHOLDER_PORT in worker.ports,
@@ -324,6 +345,11 @@ class ObservedServer(Server):
         return [worker for worker in self.workers if worker.state.phase == phase]
 
     def _workers_of(self, listening: Listening) -> list[Worker]:
+        """Return the workers that form the server at an address.
+
+        If none listens there, they are the workers without a TCP port, which a proxy must serve. If
+        there are none either, they are those that have only imported the application.
+        """
         serving = self.in_phase("serving")
         if workers := _workers_at(listening, serving):
             return workers
@@ -332,6 +358,7 @@ class ObservedServer(Server):
         return behind_proxy or self.in_phase("imported")
 
     def _update_health(self, is_listening: bool) -> None:
+        """Set ``is_frozen`` and ``why_unable``, and start or end the wait for a working worker."""
         workers = self.selected
         has_settled = not workers or any(worker.is_settled for worker in workers)
         if is_listening and has_settled:
@@ -344,12 +371,17 @@ class ObservedServer(Server):
 
         reasons = [worker.state.why_unable for worker in workers if not worker.is_frozen]
         self.is_frozen = bool(workers) and not reasons
-        why = "the server does not accept requests" if self._is_down else min(reasons, default="")
+        if self._is_down:
+            why = "the server does not accept requests"
+        else:
+            why = min(reasons, default="")  # A worker that can serve has "", which sorts first.
         if why and why != self.why_unable:
             log.error("Marking %s as critical, because %s.", self.settings.name, why)
         self.why_unable = why
 
     def _await_replacement(self, until_s: float) -> None:
+        """Mark the server as down once ``until_s`` has passed or its port has closed."""
+
         def look() -> None:
             if monotonic() < until_s and self.listening and not is_closed(self.listening):
                 self._await_replacement(until_s)
@@ -370,11 +402,15 @@ class ObservedServer(Server):
 
     def poll_for(self, worker: Worker) -> Poll:
         if self._reports_to is None or worker not in self.selected:
-            return Poll(None, is_stopping=self._is_stopping)
+            return Poll(instance=None, is_stopping=self._is_stopping)
         core, registration = self._reports_to
         instance = registration.instance
         is_certain = core.namespace.is_certain(self.settings.name)
-        return Poll((instance.service, instance.host, instance.port), is_certain, self._is_stopping)
+        return Poll(
+            instance=(instance.service, instance.host, instance.port),
+            is_name_certain=is_certain,
+            is_stopping=self._is_stopping,
+        )
 
     def forward(self, worker: Worker, report: Report) -> None:
         """Send a report to the registry, and poll again at the interval that it requests."""
@@ -425,10 +461,14 @@ class ObservedServer(Server):
             if worker.has_responded.is_set() and worker.requests is not None:
                 requests += worker.requests
             elif not worker.is_frozen:
-                requests.append(InFlight(inf))
+                # A worker that has not reported is busy, so it has a request of unknown age.
+                requests.append(InFlight(age_s=inf))
 
         # A hook does not see the requests that a busy server queues, or an upload that the server
-        # buffers. The messages of a WebSocket or of gRPC would look like an upload.
+        # buffers, so the sockets are examined too. A socket counts if its client has sent data
+        # within ``quiet_s``. While a request has no response, others may be queued for any time.
+        # Otherwise, only an upload counts, unless the messages of a WebSocket or of gRPC could be
+        # mistaken for one.
         if any(request.stream_s is None for request in requests):
             quiet_s = inf
         elif self.listening.protocol == "http" and not any(
@@ -444,6 +484,7 @@ class ObservedServer(Server):
         await self._poll_all()
 
     async def _poll_all(self) -> None:
+        """Mark the server as stopping, poll its workers, and wait briefly for their reports."""
         self._is_stopping = True
         for worker in self.selected:
             if worker.has_responded.is_set():

@@ -2,6 +2,9 @@
 
 An observer has one thread, which sleeps until the owner polls it. If no ancestor process owns
 the instance, the observer also finds an owner among the workers, and delays SIGTERM for the drain.
+
+The owner is the process that registers the instance. A hook is the part of Waypost that a server or
+an application loads to measure its requests.
 """
 
 import atexit
@@ -44,7 +47,7 @@ class Link:
         close_in_children(self._socket)
 
     def send(self, message: State | Report | Active) -> None:
-        if self._pid == os.getpid():
+        if self._pid == os.getpid():  # A forked child must not send for its parent.
             with suppress(OSError), self._lock:  # The reading thread notices a lost owner.
                 self._socket.sendall(encode(message), getattr(socket, "MSG_NOSIGNAL", 0))
 
@@ -84,22 +87,32 @@ class Observer:
         """Begin to observe. ``addresses`` are those that the server is configured with."""
         self.hook = hook
         self._target = hook.new_target()
+        """The identity of this server, by which the hook recognizes calls for another one."""
         self._state = State(
-            os.getpid(), hook.settings, phase, library, tuple(addresses), hook.is_in_code
+            pid=os.getpid(),
+            settings=hook.settings,
+            phase=phase,
+            library=library,
+            addresses=tuple(addresses),
+            is_in_code=hook.is_in_code,
         )
 
         self._parent = parent_owners.get(hook_key(hook.name))
+        """The address of the ancestor that owns the instance, or None if a worker must own it."""
         self.hold_signal: Callable[[], object] = stop_signal.hold
         if self._parent is not None:  # The ancestor receives the signal, and drains the instance.
             self.hold_signal = lambda: None
 
         self._link: Link | None = None
         self._ownership: Ownership | None = None
+        """This worker's part in choosing an owner. It stays None if an ancestor is the owner."""
         self._lock = OsLock()
         self._started = Flag()
+        """A flag that is set when the server serves, or when the observer leaves before that."""
         self._is_leaving = False
         self._call_soon: CallSoon | None = None
         self._pinged_s: float | None = None
+        """The time of the ping that the event loop has yet to run, or None if there is none."""
 
         self._target.note_start()
         if self._parent is None:
@@ -182,6 +195,7 @@ class Observer:
             link.end()
 
     def _run(self) -> None:
+        """Respond to the ancestor, or else to each worker that becomes the owner in turn."""
         if self._parent is not None:
             self._respond()
             return
@@ -236,7 +250,9 @@ class Observer:
             if poll.is_name_certain:
                 self._target.note_full_name(self.hook.name, service)
             report = self._take_report()
-            if report.load is None:  # The owner's next check finds a request that this misses.
+            if report.load is None:
+                # The owner rarely polls an idle worker, so announce the next request. If one has
+                # begun since the report was taken, the owner's next regular poll finds it.
                 meter.on_request = partial(self._send, Active())
 
         if poll.is_stopping:
@@ -247,10 +263,13 @@ class Observer:
     def _take_report(self) -> Report:
         load = self.hook.meter.take()
         counts, routes = self.hook.meter.take_counts()
-        return Report(load, list(counts.items()), list(routes.items()))
+        return Report(load=load, counts=list(counts.items()), routes=list(routes.items()))
 
     def _ping_loop(self) -> None:
-        """Report an event loop that is blocked, which this thread's responses would hide."""
+        """Schedule a function on the server's event loop, and report if the last one is overdue.
+
+        This thread responds to polls even while the loop is blocked, so the owner would not notice.
+        """
 
         def respond() -> None:
             self._pinged_s = None

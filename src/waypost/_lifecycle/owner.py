@@ -49,12 +49,15 @@ class Owner(Events):
         self.server = ObservedServer(settings, listener, self.address.secret)
         self._lifecycle = Lifecycle(self.server, self)
         self._has_updated = Flag()
+        """A flag that is set after the first attempt to register the instance."""
         self._has_ended = Flag()
 
         self._shared = workers.read() or SharedInstance()
+        """The record of the instance for all workers. A previous owner may have left it."""
         self._has_predecessor = bool(self._shared.id)
         if self._has_predecessor:
             self._lifecycle.predecessor = self._shared.id, self._shared.incarnation
+            # The previous owner's readiness holds only for the same version.
             if self._shared.version_checksum == crc32(settings.get("version", "").encode()):
                 self._lifecycle.verdict = self._shared.state
 
@@ -87,6 +90,7 @@ class Owner(Events):
         self._has_updated.set()
 
     async def hand_over(self) -> None:
+        """Give up the ownership, and wait briefly until another worker has registered."""
         workers = self._workers
         ends_s = monotonic() + 2 * RESPONSE_TIMEOUT_S
         workers.resign()
@@ -117,9 +121,12 @@ class Ownership:
         self._settings = settings
         self._workers = workers
         self._members: set[object] = set()
+        """The observers in this process that have joined and not left."""
         self._owner: Owner | None = None
+        """The lifecycle, if this process is the owner."""
         self._lock = OsLock()
         self._may_own = True
+        """False once this process is done with the instance, and must not take it over again."""
         self.has_ended = Flag()
 
     @staticmethod
@@ -170,6 +177,7 @@ class Ownership:
             self.has_ended.wait(None if drain else RESPONSE_TIMEOUT_S)
 
     def _end(self, *, drain: bool) -> None:
+        """Hand the instance over if other workers go on, and otherwise drain or deregister it."""
         workers = self._workers
         wait_s = SIGNALS_APART_S if drain else 0
         is_alone = _comes_true(lambda: not workers.others_serve(), wait_s)
@@ -182,13 +190,15 @@ class Ownership:
                 self._owner.stop("disconnect")
             return
 
+        # Only the owner can end the instance. Wait until this process has become the owner, or
+        # until another one has ended the instance.
         def is_decided() -> bool:
             self.find_owner()
             return self._owner is not None or not self._may_own
 
         if _comes_true(is_decided, _longest_stop_s(self._settings)) and self._owner is not None:
             self._owner.stop("drain" if drain else "leave")
-            workers.note(None)
+            workers.note(None)  # The empty record tells the others that the instance has ended.
 
 
 def _workers_for(settings: InstanceSettings, listening: Listening) -> SoleWorker:
@@ -208,11 +218,12 @@ def _longest_stop_s(settings: InstanceSettings) -> float:
 
 
 def _comes_true(condition: Callable[[], bool], within_s: float) -> bool:
+    """Poll a condition, and return True if it holds within the time."""
     ends_s = monotonic() + within_s
     while not condition():
         if monotonic() >= ends_s:
             return False
-        Flag().wait(LOOK_S)
+        Flag().wait(LOOK_S)  # Nobody sets the flag, so this sleeps.
     return True
 
 

@@ -81,7 +81,10 @@ def hook_key(name: str) -> str:
 
 
 class InstanceSettings(NamedTuple):
-    """An option takes precedence over a variable. The keys are those of ``HookOptions``."""
+    """The options and the variables that describe an instance.
+
+    An option takes precedence over a variable. The keys are those of ``HookOptions``.
+    """
 
     name: str
     options: dict[str, Any]
@@ -96,7 +99,8 @@ class InstanceSettings(NamedTuple):
     def with_hook(self, hook: "InstanceSettings") -> "InstanceSettings":
         """Add the settings of a hook, which replace all others except for the ports."""
         options = self.options | hook.options | _only(self.options, "port", "ready_port")
-        # A program's own $WAYPOST may name a file that ends with one of its workers.
+        # Keep the owner's $WAYPOST, because the program's may name a file that disappears with one
+        # of its workers.
         variables = self.variables | hook.variables | _only(self.variables, "registry")
         return hook._replace(name=self.name, options=options, variables=variables)
 
@@ -123,7 +127,10 @@ class InstanceSettings(NamedTuple):
         return int(value)
 
     def linger_s(self, *, is_last: bool = False) -> float:
-        """Return the linger time. Calls fail while the last instance drains, so it has none."""
+        """Return how long the server keeps serving after the drain.
+
+        By default, the last instance does not linger, because calls fail until it is replaced.
+        """
         return float(self.get("linger", 0 if is_last else LINGER_S))
 
     @property

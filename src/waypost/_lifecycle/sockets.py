@@ -49,7 +49,7 @@ class Listening(NamedTuple):
     def at(name: Any, is_tls: bool = False) -> "Listening":
         """Create a ``Listening`` from a socket address in the format of ``getsockname``."""
         if isinstance(name, str | bytes | int) or not name[1]:
-            return Listening("", 0)
+            return Listening(host="", port=0)  # A Unix socket has no port.
 
         host, port, *_ = name
         return Listening("" if host in EVERYWHERE else host, int(port), is_tls)

@@ -34,9 +34,12 @@ class StopSignal:
     def __init__(self, drain: Callable[[], None]) -> None:
         self._drain = drain
         self._has_begun = False
+        """Whether the drain has begun."""
         self._drained = Flag()
         self._installed: object = None
+        """The handler that this object has installed, to notice when the server replaces it."""
         self._pid = 0
+        """The process that has installed it. A forked child must install its own."""
         self.is_stopping: Callable[[], bool] = lambda: False
         self.stop_server: Callable[[], None] = partial(signal_main_thread, signal.SIGINT)
 
@@ -67,6 +70,7 @@ class StopSignal:
 
     @property
     def _is_held(self) -> bool:
+        """Whether the handler is in place in this process, or is no longer needed."""
         is_installed = signal.getsignal(signal.SIGTERM) == self._installed
         return self._has_begun or (is_installed and self._pid == os.getpid())
 
@@ -105,7 +109,7 @@ class StopSignal:
                 self._begin(partial(signal_main_thread, signal.SIGTERM))
             elif callable(servers_handler):
                 servers_handler(number, frame)
-            else:
+            else:  # The server has no Python handler, so restore its setting and signal again.
                 signal.signal(number, servers_handler)
                 if gevents_handler:  # gevent.signal_handler installs its handler in C.
                     set_c_handler(number, gevents_handler)
@@ -129,6 +133,8 @@ class StopSignal:
         self._drained.wait()
 
     def _begin(self, then: Callable[[], None]) -> None:
+        """Drain on another thread, unless that has begun before, and call ``then`` afterward."""
+
         def drain(is_first: bool) -> None:
             if is_first:
                 never_raises(self._drain)()
@@ -140,7 +146,7 @@ class StopSignal:
         try:
             start_thread(lambda: drain(is_first), "waypost drain")
         except RuntimeError:  # The server must also stop if the process has too many threads.
-            drain(False)
+            drain(is_first=False)
 
 
 def _run_soon(loop: Any, callback: Callable[[], None]) -> None:

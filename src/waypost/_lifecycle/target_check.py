@@ -44,7 +44,9 @@ class HookedService:
         self._port = port
         self._full_name = ""
         self._started_s = inf
+        """The time at which the server began to start, or infinity if it has not."""
         self._stopped_s = inf
+        """The time at which the server began to stop, or infinity if it has not."""
         self.socket: Listening | None = None
         _hooks.add(self)
 
@@ -114,6 +116,7 @@ def rejected_target(name: str, targets: str, local_port: object) -> str:
 
     ``targets`` is the value of the header, and ``local_port`` is the port of the call's connection.
     """
+    # A target has the form "SERVICE@HOST:PORT". If the header has several, the last one counts.
     target = targets.rpartition(",")[2].strip()
     quoted, _, address = target.partition("@")
     if quoted == _full_names.get(name, name):

@@ -37,6 +37,8 @@ The bytes that are locked follow the record.
 
 
 class SharedInstance(msgspec.Struct, array_like=True):
+    """The record with which an owner lets the other workers find it and take over."""
+
     id: str = ""
     incarnation: int = 0
     registered_by: int = 0
@@ -58,12 +60,15 @@ class SoleWorker:
     instance: SharedInstance | None = None
 
     def read(self) -> SharedInstance | None:
+        """Return the record of the instance, or None if there is none."""
         return self.instance
 
     def note(self, instance: SharedInstance | None) -> None:
+        """Write the record of the instance, or clear it with None."""
         self.instance = instance
 
     def become_owner(self) -> bool:
+        """Try to become the owner without waiting. Return True on success."""
         return True
 
     def others_serve(self) -> bool:
@@ -71,6 +76,7 @@ class SoleWorker:
         return False
 
     def resign(self) -> None:
+        """Let another worker become the owner."""
         return
 
     def close(self) -> None:
@@ -85,6 +91,7 @@ class SharingWorker(SoleWorker):
     def __init__(self, path: Path) -> None:
         self._path = path
         self._position = OsLock()
+        """A lock for the file's position, which the threads of this process share."""
         while not self._join():
             self._close_file()
 
@@ -94,7 +101,9 @@ class SharingWorker(SoleWorker):
         self._serving = ByteLock(self._file, _NOTE_BYTES)
         self._owner = ByteLock(self._file, _NOTE_BYTES + 1)
 
-        # Only a supervisor replaces workers. Any other record is that of a server that was killed.
+        # If no other worker serves, the file may still have a record. It is kept if its writer had
+        # the same supervisor, which is replacing its workers. Any other record is left over from a
+        # server that was killed.
         previous = self.read() if self._serving.try_exclusive() else None
         if previous is not None:
             is_own_server = (

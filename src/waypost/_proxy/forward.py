@@ -41,9 +41,15 @@ _H = TypeVar("_H", bound=Head)
 
 
 def _with_safe_trailers(part: Part[_H]) -> Part[_H]:
+    """Return a part without the trailers that could override a header of the proxy."""
     for name, _ in part.trailers:
         if name.lower() in _NOT_IN_TRAILERS:
-            return Part(part.head, part.data, True, without(part.trailers, _NOT_IN_TRAILERS))
+            return Part(
+                part.head,
+                part.data,
+                is_last=True,
+                trailers=without(part.trailers, _NOT_IN_TRAILERS),
+            )
     return part
 
 
@@ -74,6 +80,8 @@ class Forwarder:
         size: The number of bytes of the request's body that have arrived.
         call: The call that has yet to choose a response.
         attempt: The attempt whose stream is open.
+        is_complete: Whether the whole request has arrived.
+        is_half_closed: Whether the caller has closed its sending side.
         awaits_continue: Whether the caller waits for the status 100 before it sends its body.
     """
 
@@ -91,13 +99,16 @@ class Forwarder:
         self.is_half_closed = False
         self.awaits_continue = False
         self._body: list[bytes] = []
+        """The body so far. It is discarded once an attempt sends more than ``kept_bytes_max``."""
         self._trailers: Sequence[Header] = ()
 
         self._task: asyncio.Task[None] | None = None
         self._has_response = False
         self._has_continued = False
+        """Whether the caller has received the status 100."""
 
     def on_part(self, part: Part[Request]) -> None:
+        """Keep a part of the request, and pass it on. The part with the head starts the call."""
         request = part.head
         if request is not None:
             self.request = request
@@ -167,7 +178,7 @@ class Forwarder:
         attempt.instance.send(part)
         if not part.is_last:
             self.regulate_upload()
-        elif attempt.is_complete:
+        elif attempt.is_complete:  # Both messages have now ended.
             self.attempt = None
 
     def regulate_upload(self) -> None:
@@ -181,6 +192,7 @@ class Forwarder:
         """End the call with the response of one of its attempts."""
         self.call = None
         self._has_response = True
+        # The stream of a response that was kept from an earlier attempt is no longer open.
         is_detached = self.attempt is not attempt
         attempt.release()
         if is_detached and not self.is_complete:
@@ -245,12 +257,16 @@ class Attempt:
     """Receives an instance's response, and passes it to the caller if the call accepts it.
 
     Attributes:
+        response: The head of the final response, once it has arrived.
+        sent_s: The time at which the latest part of the request was sent.
+        is_complete: Whether the whole response has arrived.
         error: The reason why the stream has failed.
         open_body: The record of an accepted attempt, which lasts until the response ends.
         tunnel: The tunnel that has taken over both connections after an upgrade.
     """
 
     _first: Part[Response]
+    """The part with the head of the response, which is held until the call accepts it."""
     tunnel: CallTunnel | None = None
 
     def __init__(self, forwarder: Forwarder, instance: ClientStream) -> None:
@@ -262,8 +278,10 @@ class Attempt:
         self.open_body: OpenBody | None = None
         self.sent_s = 0.0
         self._received_s = 0.0
+        """The time at which the latest part of an unfinished response arrived."""
         self.is_complete = False
         self._had_slow_caller = False
+        """Whether the download has ever had to wait for the caller."""
 
     @property
     def headers(self) -> dict[str, str]:
@@ -272,6 +290,7 @@ class Attempt:
 
     @property
     def upload(self) -> Upload:
+        """The state of the request's body: complete, or the side for which it waits."""
         if self.forwarder.is_complete:
             return "complete"
         is_held_up = self.forwarder.awaits_continue or self.instance.is_full
@@ -319,6 +338,7 @@ class Attempt:
             self._report()
 
     def _report(self) -> None:
+        """Tell the call that the attempt has a response, or has ended without one."""
         forwarder = self.forwarder
         assert forwarder.call is not None
         try:
@@ -334,6 +354,7 @@ class Attempt:
         if response.upgrade:
             self._switch_protocols(response)
         else:
+            # A caller that gets a final response instead of the status 100 may send no body.
             response.ends_upload |= self.forwarder.awaits_continue
             self._download(self._first)
 
@@ -359,12 +380,14 @@ class Attempt:
         self.instance.set_reading(not self.forwarder.caller.is_full)
 
     def _switch_protocols(self, response: Response) -> None:
+        """Send the response to an upgrade, and join both connections in a tunnel."""
         caller = self.forwarder.caller
         self.forwarder.attempt = None
         assert self.open_body is not None
         caller.send(Part(response))
 
         instance = self.instance.take_over()
+        # The bytes that arrived together with the head belong to the new protocol.
         instance.input = self._first.data + instance.input
 
         is_websocket = response.upgrade.lower() == b"websocket"

@@ -2,6 +2,15 @@
 
 The proxy polls, so a node keeps no state that a failover could lose. Without the registry, the last
 admission holds. It is in the disk cache, so that the proxy can also restart during an outage.
+
+This module uses these terms:
+
+- An admission is the registry's list of the identities that may call the service. If it is not
+  enforced, the proxy also admits every other caller.
+- A stamp is a value in a caller's certificate. The admission has the current stamp of each
+  identity, so a certificate with another stamp counts as revoked.
+- A poll sends a report with the recent callers and the digest of the admission that the proxy
+  applies. The response is a new admission, or None if the admission has not changed.
 """
 
 import asyncio
@@ -37,8 +46,9 @@ _PAUSE_S: Final = 0.1
 _REFRESH_S: Final = 0.4
 """How long an unknown caller waits for a poll, which is less than any caller's connect timeout."""
 _IDENTITIES_MAX = 200
+"""The number of remembered callers with a certificate, which keeps a report small."""
 _ADDRESSES_MAX = 20
-"""The number of callers that are remembered, which keeps a report small."""
+"""The same limit for plaintext callers."""
 
 
 class Peer(NamedTuple):
@@ -48,9 +58,12 @@ class Peer(NamedTuple):
     identity: str = ""
     stamp: str = ""
     issuer: object = None
+    """The issuer of the certificate, by which the proxy finds callers that it no longer trusts."""
 
 
 class _Seen(NamedTuple):
+    """The time at which a caller last had a connection, and its verdict at that time."""
+
     at_s: float
     was_verified: bool
 
@@ -63,6 +76,7 @@ class Authorizer:
         error: The error of the latest poll, or None if it has succeeded.
         is_settled: An event that is set after the first poll, even if that has failed.
         instance: The id and the incarnation of the instance, once it is registered.
+        bypasses: The ports on which other machines can reach the program without the proxy.
     """
 
     def __init__(
@@ -73,30 +87,38 @@ class Authorizer:
         *,
         expects_enforcement: bool,
     ) -> None:
+        """Load the admission from the disk cache, if it is there.
+
+        ``on_change`` is called after each new admission. ``expects_enforcement`` is True if the
+        instance's own file asks for enforcement.
+        """
         self._core = core
         self._service = service
         self._on_change = on_change
         self._expects_enforcement = expects_enforcement
-        self._logged: bool | None = None
+        self._logged_is_enforced: bool | None = None
         """The state of the enforcement that was last logged."""
 
         self._cache = CredentialCache(core.options, core.cache, ".admission")
         self._saved_connection: object = None
         """The connection at the time of the latest write to the cache."""
         self._saved_s = -inf
+        """The wall-clock time of that write."""
         self.admission: Admission | None = None
         self.error: WaypostError | None = None
         self.is_settled = asyncio.Event()
 
         self._is_due = asyncio.Event()
+        """An event that ends the wait between two polls early."""
         self._next_poll = asyncio.Event()
         """An event that is set at the end of the next poll that begins."""
         self._refreshed: set[tuple[str, str]] = set()
-        """The identities and stamps that were missing from the admission after a poll."""
+        """The identities and stamps that have waited for a poll since the admission changed."""
 
         self._identities: dict[tuple[str, str], _Seen] = {}
+        """The callers with a certificate by their identity and stamp, the oldest first."""
         self._addresses: dict[tuple[str, str], _Seen] = {}
-        """The callers by their name and stamp, the oldest first."""
+        """The plaintext callers by their address and an empty stamp, the oldest first."""
         self.instance: tuple[InstanceId, int] = "", 0
         self.bypasses: tuple[int, ...] = ()
 
@@ -121,7 +143,10 @@ class Authorizer:
         return "verified" if stamp == peer.stamp else "revoked"
 
     async def refresh_for(self, peer: Peer) -> None:
-        """Wait for a poll, because a caller's identity or its grant may be newer than the last."""
+        """Wait briefly for a poll, because a caller may be newer than the admission.
+
+        Each certificate waits only once for each admission. Nobody waits while the polls fail.
+        """
         key = peer.identity, peer.stamp
         if key not in self._refreshed and self.error is None:
             self.poll_now()
@@ -144,12 +169,14 @@ class Authorizer:
         elif len(seen) >= seen_max:
             del seen[_least_important(seen)]
         else:
-            self.poll_now()
+            self.poll_now()  # Report a new caller without delay.
         seen[key] = _Seen(monotonic(), self.verdict_on(peer) == "verified")
 
     async def run(self, certificate_age_s: Callable[[], float]) -> None:
         """Poll until canceled."""
         while True:
+            # A caller that arrives during this poll must wait for the next one, because the
+            # registry may have responded before the caller got its grant.
             ended = self._next_poll
             self._next_poll = asyncio.Event()
             try:
@@ -158,7 +185,7 @@ class Authorizer:
                 self.error = None
             except TimeoutError:
                 self.error = self._core.channel.unavailable()
-                if self._core.channel.connection is not None:
+                if self._core.channel.connection is not None:  # Its node has not responded.
                     self._core.channel.leave()
             except WaypostError as error:
                 self.error = error
@@ -171,10 +198,10 @@ class Authorizer:
             await wait_for_event(self._is_due, POLL_S - _PAUSE_S)
 
     def _log_enforcement(self) -> None:
-        if self.admission is None or self.admission.is_enforced == self._logged:
+        if self.admission is None or self.admission.is_enforced == self._logged_is_enforced:
             return
 
-        self._logged = self.admission.is_enforced
+        self._logged_is_enforced = self.admission.is_enforced
         about = f"Mutual TLS for {self.full_name}"
 
         if self.admission.is_enforced:
@@ -195,17 +222,20 @@ class Authorizer:
         for (name, stamp), seen in (self._identities | self._addresses).items():
             age_s = now_s - seen.at_s
             if age_s < REMEMBERED_S:
-                callers.append(ReportedCaller(name, stamp, seen.was_verified, _ago(age_s)))
+                caller = ReportedCaller(name, stamp, seen.was_verified, ago_s=_reported_age(age_s))
+                callers.append(caller)
 
+        instance_id, incarnation = self.instance
         return InboundReport(
-            self.full_name,
-            admission.digest if admission else b"",
-            *self.instance,
-            admission.enforced_at if admission else 0,
-            self._expects_enforcement,
-            tuple(callers),
-            self.bypasses,
-            certificate_age_s,
+            service=self.full_name,
+            known=admission.digest if admission else b"",
+            id=instance_id,
+            incarnation=incarnation,
+            enforced_at=admission.enforced_at if admission else 0,
+            expects_enforcement=self._expects_enforcement,
+            callers=tuple(callers),
+            bypasses=self.bypasses,
+            certificate_age_s=certificate_age_s,
         )
 
     async def _poll(self, certificate_age_s: int) -> None:
@@ -213,29 +243,38 @@ class Authorizer:
         report = self._report(certificate_age_s)
         body = await connection.request(wire.ADMISSION, wire.encode(report))
 
-        if (admission := decode_admission(body)) is not None:
-            self.admission = admission
+        new_admission = decode_admission(body)
+        if new_admission is not None:
+            self.admission = new_admission
             self._refreshed.clear()
             self._on_change()
             self.poll_now()  # The next report confirms the admission.
 
-        # A new connection may have a new credential, and the cache deletes old files.
+        # An unchanged admission is saved again in two cases. A new connection may have a new
+        # credential, for which the cache has no file yet. The cache also deletes old files, so the
+        # file must be renewed from time to time.
         is_recent = 0 <= time() - self._saved_s < RENEW_S
         is_saved = self._saved_connection is connection and is_recent
-        if admission is not None or not is_saved:
+        if new_admission is not None or not is_saved:
             self._saved_connection = connection
             self._saved_s = time()
             self._cache.write(self.full_name, wire.encode(self.admission))
 
 
 def _least_important(seen: dict[tuple[str, str], _Seen]) -> tuple[str, str]:
-    """Return the oldest verified caller, which enforcement admits anyway, or else the oldest."""
+    """Return the caller to forget, which is the oldest verified one, or else the oldest.
+
+    The reports show whom enforcement would cut off, so the unverified callers matter most.
+    """
     for key, caller in seen.items():
         if caller.was_verified:
             return key
     return next(iter(seen))
 
 
-def _ago(seconds: float) -> int:
-    """Round up to seconds. An open connection is noted every second, and gives 0."""
+def _reported_age(seconds: float) -> int:
+    """Round the time since a caller was seen up to seconds, or return 0 if it is very short.
+
+    The proxy notes each open connection every second, so a connected caller always gets 0.
+    """
     return 0 if seconds < POLL_S else ceil(seconds)

@@ -2,6 +2,10 @@
 
 A silent caller may be waiting for the server's greeting, as MySQL's clients do, or its TLS hello
 may be late. The proxy therefore connects to the program, and follows the side that speaks first.
+
+An open path is a path that anyone may request with GET, even while mutual TLS is enforced. To
+report a caller is to tell the registry that it has called in plaintext, so that enforcement would
+cut it off. A caller that requests only open paths is therefore not reported.
 """
 
 import asyncio
@@ -28,6 +32,7 @@ A refusal must arrive within 10 s, after which MySQL's clients give up.
 _OPEN_PATH_S: Final = 60.0
 """The time limit for the response to an open path, which exceeds the timeouts of most scrapes."""
 _OPEN_PATH: Final = "open path"
+"""The verdict in the access log for a caller that requests an open path."""
 
 
 class InboundCaller(AdmittedEnd):
@@ -39,12 +44,14 @@ class InboundCaller(AdmittedEnd):
     _open_requests: OpenRequests | None = None
     """The requests of an admitted caller that has not been reported so far."""
     _has_spoken = False
+    """Whether the caller has sent any data."""
 
     def __init__(self, entrance: Entrance, program: Program) -> None:
         super().__init__(entrance.connections)
         self._entrance = entrance
         self._program = program
         self._has_news = asyncio.Event()
+        """An event that is set when the caller or the program has new input."""
         self.on_input = self._has_news.set
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -56,7 +63,9 @@ class InboundCaller(AdmittedEnd):
         self._has_spoken = True
 
         if self._open_requests is not None:
-            if is_first and is_tls_hello(data):  # The outbound proxy then connects again.
+            if is_first and is_tls_hello(data):
+                # The hello is too late, because the caller is already joined to the program. After
+                # the reset, the caller's outbound proxy connects again.
                 self.reset_now()
                 return
             if is_first or not self._open_requests.include(data):
@@ -68,7 +77,8 @@ class InboundCaller(AdmittedEnd):
 
     def eof_received(self) -> bool:
         stays_open = super().eof_received()
-        # A caller that gave up before its hello has not read the greeting, and sends a reset.
+        # Report a caller that has only listened and then closes normally. A TLS caller that gave up
+        # before its hello is not reported: it has not read the greeting, so it sends a reset.
         if self._open_requests is not None and not (self._has_spoken or self.is_broken):
             self._report()
         return stays_open
@@ -86,6 +96,7 @@ class InboundCaller(AdmittedEnd):
         return self.peer
 
     async def _wait_until(self, condition: Callable[[], object], timeout_s: float) -> None:
+        """Read until the condition holds, the caller closes its side, or the time has passed."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while not (self.has_eof or condition()):
@@ -94,6 +105,7 @@ class InboundCaller(AdmittedEnd):
                     await self._has_news.wait()
 
     def _has_enough(self) -> bool:
+        """Return True if the caller's first bytes suffice to decide how to serve it."""
         return not needs_more(self.input)
 
     def _has_greeting(self) -> bool:
@@ -183,6 +195,11 @@ class InboundCaller(AdmittedEnd):
             self.reset()
 
     async def _join(self, peer: Peer, *, is_open: bool) -> None:
+        """Join an admitted plaintext caller to the program, and report it when that is due.
+
+        ``is_open`` is True if its first request is for an open path. If the program has spoken
+        first, the report waits, because the caller may still turn out to use TLS.
+        """
         entrance = self._entrance
         is_greeted = not self.input and self._has_greeting()
         self.peer = peer

@@ -68,6 +68,7 @@ class Entrance:
         self.spares = set[Connection]()
         self._loop = asyncio.get_running_loop()
         self._turns = deque[asyncio.Future[None]]()
+        """The handshakes that wait to begin, the oldest first."""
         self._log_limit = LogLimit(1, LOG_EVERY_S)
 
     async def wait_for_turn(self) -> None:
@@ -167,6 +168,7 @@ class _LingeringTunnel(Tunnel):
 
     _timer: asyncio.TimerHandle | None = None
     _ends_s = inf
+    """The time at which the discarding ends, even if the upload has not."""
 
     def pass_end(self, source: TunnelEnd, sink: TunnelEnd) -> None:
         self._ends_s = min(self._ends_s, monotonic() + _LINGER_S_MAX)
@@ -176,6 +178,8 @@ class _LingeringTunnel(Tunnel):
             super().pass_end(source, sink)
             return
 
+        # The program has closed, and the caller may still be sending. Keep reading, and pass the
+        # end on once the caller pauses.
         if not source.is_broken:
             sink.write_eof()
         source.is_full = False

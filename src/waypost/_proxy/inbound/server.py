@@ -44,6 +44,7 @@ class InboundProxy:
         self._entrance = Entrance(self.authorizer)
         self._server: asyncio.Server | None = None
         self._fingerprints = "", ""
+        """The fingerprints of the cluster's secrets. A change needs a new certificate."""
         self._source.on_change.append(self._on_certificate)
         self._on_certificate()
         self._tasks = (
@@ -77,7 +78,7 @@ class InboundProxy:
         if server is not None:
             server.close()
         self._entrance.program = None
-        self._close_unwanted(())
+        self._close_unwanted(distrusted=())
 
     async def close(self) -> None:
         """Let the last responses leave, and reset the connections that remain."""
@@ -116,13 +117,17 @@ class InboundProxy:
 
     def _on_admission(self) -> None:
         assert self.authorizer.admission is not None
-        self._close_unwanted(())
+        self._close_unwanted(distrusted=())
         before = self._fingerprints
         self._fingerprints = self.authorizer.admission.fingerprints
         if before != self._fingerprints:
             self._source.request_now()
 
     def _close_unwanted(self, distrusted: Collection[object]) -> None:
+        """Reset the callers that are no longer admitted, and close the unusable spares.
+
+        ``distrusted`` has the issuers of certificates that the proxy has stopped trusting.
+        """
         for connection in list(self._entrance.connections):
             if not isinstance(connection, AdmittedEnd | FromOutboundProxy):
                 continue
@@ -146,6 +151,7 @@ class InboundProxy:
         connection.reset_now()
 
     async def _sweep(self) -> None:
+        """Close the unused and the dead connections, and note the callers that are connected."""
         connections = self._entrance.connections
         while True:
             await asyncio.sleep(SWEEP_S)

@@ -1,4 +1,9 @@
-"""Opens the connections to instances, and keeps the spare connections to their inbound proxies."""
+"""Opens the connections to instances, and keeps the spare connections to their inbound proxies.
+
+An inbound proxy accepts mutual TLS for an instance. One TLS connection to it can carry several
+connections of callers, one after another. Each of those is a use, which begins with a status line
+from the inbound proxy. Between two uses, the TLS connection is a spare.
+"""
 
 import asyncio
 import errno
@@ -101,7 +106,7 @@ class Dialer:
                 return await status.accepted
             except ConnectionRefusedError:  # The spare works, but the program does not.
                 raise
-            except OSError:
+            except OSError:  # The spare is broken, and is closed below.
                 pass
             except BaseException:
                 spare.close()
@@ -118,13 +123,15 @@ class Dialer:
     async def _dial_inbound_proxy(
         self, to: Destination, new: Callable[[], _C], repeats: int = _LATE_HELLOS_MAX
     ) -> _C:
+        """Open a new connection to an inbound proxy, and wait for its status line."""
         context = to.mutual_tls.certificate.context(PROXIED)
         began_s = self._loop.time()
         tls = TlsTransport(context, to.mutual_tls.server_name, is_mutual=True)
         try:
             await self._shake_hands(tls, to)
         except (ssl.SSLError, ConnectionResetError):
-            # After a silence, the inbound proxy passes on the greeting of a server such as MySQL.
+            # If the hello was late, the inbound proxy has taken this for a plaintext caller. It
+            # then passes on the greeting of a server such as MySQL, which breaks the handshake.
             if repeats and self._loop.time() - began_s >= SILENCE_S:
                 return await self._dial_inbound_proxy(to, new, repeats - 1)
             raise
@@ -140,6 +147,8 @@ class Dialer:
 
 
 class _ToInboundProxy(ReusableTls):
+    """A TLS connection that is among the dialer's spares between its uses."""
+
     spare_s_max = SPARE_S
 
     def __init__(
@@ -202,7 +211,7 @@ class _StatusReader(asyncio.Protocol, Generic[_C]):
         elif status == DENIED:
             error = ProxyError("http_request_denied", why.decode(errors="replace"))
             self.accepted.set_exception(error)
-        else:
+        else:  # The inbound proxy could not reach its program.
             self.accepted.set_exception(ConnectionRefusedError(errno.ECONNREFUSED, ""))
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -33,7 +33,10 @@ KEPT_BYTES_MAX: Final = 256 << 10
 gRPC's C core keeps as much on a direct connection, but does not repeat a refused stream.
 """
 _EARLY_S: Final = 0.05
-"""The margin before a deadline. The caller's timer fires first, because it has started first."""
+"""How long before its deadline a call counts as expired, but at most a tenth of its timeout.
+
+The caller's timer has started before the proxy's, so it also fires earlier.
+"""
 _OVER_HTTP: Final = b"application/grpc-web", connect.CONTENT_TYPE
 """The protocols that any HTTP server can serve."""
 _NO_STATUS: Final = grpc.Status("INTERNAL")
@@ -63,6 +66,7 @@ class _GrpcAttempt(Attempt):
         super().on_part(part)
 
     def status_of(self, response: Response, last: Part[Response]) -> grpc.Status | None:
+        """Return the status in the trailers or in the head. See ``grpc_status`` for None."""
         status = grpc.status_in(index_of(last.trailers)) or grpc.status_in(response.by_name)
         if status is None and response.status == 200:
             return _NO_STATUS
@@ -82,7 +86,7 @@ class _GrpcAttempt(Attempt):
         status = self.grpc_status
         if status is None or status is grpc.OK:
             super().end_record(body)
-        elif self.has_expired:  # The status only confirms that.
+        elif self.has_expired:  # The deadline has ended the call, whatever the status says.
             self.record_ending("instance")
         else:
             body.end_with(status.code, _outcome_of(status))
@@ -93,7 +97,7 @@ class _GrpcAttempt(Attempt):
         has_trailers = not (grpc.is_web(response) or b"content-length" in response.by_name)
         if has_trailers and grpc.is_grpc(response) and not self.is_complete:
             why = _deadline_error() if self.has_expired else stream_error(error)
-            self.forwarder.caller.send(Part(None, b"", True, why.grpc_status))
+            self.forwarder.caller.send(Part(is_last=True, trailers=why.grpc_status))
         super().break_off(error)
 
 
@@ -101,6 +105,7 @@ class _WebAttempt(_GrpcAttempt):
     """Also finds a status at the end of the body, where gRPC-Web and Connect put it."""
 
     _last: grpc.LastFrame | None = None
+    """The reader of the frame that has the status, or None if the response has no such frame."""
 
     def on_part(self, part: Part[Response]) -> None:
         if part.head is not None and grpc.is_web(part.head):
@@ -158,10 +163,11 @@ class GrpcCall(HttpCall):
         self._is_web = request.by_name[b"content-type"].startswith(_OVER_HTTP)
         super().__init__(port, pools, route, forwarder, local, names_proxy, timeout_s)
         self._timeout_s = timeout_s
-        self._expires_s = timeout_s
+        self._expires_s = inf
+        """The time from which the caller's deadline may have expired."""
         if timeout_s < inf:
             margin_s = min(_EARLY_S, timeout_s / 10)
-            self._expires_s += self.began_s - margin_s
+            self._expires_s = self.began_s - margin_s + timeout_s
             self.limit_s = min(self.limit_s, timeout_s)
             self.note_deadline(timeout_s)
 
@@ -175,6 +181,7 @@ class GrpcCall(HttpCall):
         return self._is_web and super().may_repeat()
 
     def open_attempt(self, instance: ClientStream) -> Attempt:
+        # Tell the instance only the time that is left.
         if self._timeout_s < inf and grpc.TIMEOUT in self.request.by_name:
             used_s = monotonic() - self.began_s
             if used_s >= SHORTEST_S:
@@ -206,6 +213,8 @@ class GrpcCall(HttpCall):
         outcome = _outcome_of(status)
         ending = response.ending("instance")
         is_rejected = status.trailers.get(REJECTED_HEADER.encode()) == self.pool.target
+        # An expired call is not held against the instance if the caller has delayed it. A rejection
+        # by the hook of another service is like a failed connection.
         if ending.has_expired and cause_of(ending._replace(has_response=False)) == "caller":
             outcome = "client_error"
         elif is_rejected and self.forwarder.has_whole_request:

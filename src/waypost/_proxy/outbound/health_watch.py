@@ -31,6 +31,8 @@ POLL_S: Final = 5.0
 """The time between polls while the service serves. Each costs one short call."""
 RETRY_S: Final = 0.5
 """The time between other polls, during which the caller makes no calls."""
+_REQUEST_LOOK_S: Final = RETRY_S / 10
+"""How often to look for the end of the caller's request."""
 _ASKED_MAX: Final = 10
 """The number of instances in one poll, which limits its cost while a large service is down."""
 _MESSAGE_BYTES_MAX: Final = 1_024
@@ -43,7 +45,7 @@ _Result = bytes | list[Header]
 async def watch_health(port: LocalPort, route: Route, forwarder: Forwarder) -> None:
     """Send each change of the service's health, until the caller leaves."""
     while not forwarder.is_complete:  # noqa: ASYNC110 (The message normally arrives with the head.)
-        await asyncio.sleep(RETRY_S / 10)
+        await asyncio.sleep(_REQUEST_LOOK_S)
 
     forwarder.request.remove((b"grpc-accept-encoding", grpc.TIMEOUT))
     headers = [(b"content-type", grpc.CONTENT_TYPE)]
@@ -57,14 +59,15 @@ async def watch_health(port: LocalPort, route: Route, forwarder: Forwarder) -> N
         result = await _poll(port, route, forwarder)
         is_usable = _is_usable(result)
         if is_usable:
-            served_s = monotonic() + POLL_S
+            served_s = monotonic() + POLL_S  # The service counts as serving until the next poll.
 
-        # NOT_SERVING fails the caller's calls at once, so it must not shorten their wait.
+        # After NOT_SERVING, the caller fails its calls at once. Delay that result for as long as a
+        # call would wait for the next instance.
         wait_s = port.router.settings_for(route.service).wait_s
         has_waited = not wait_s or monotonic() >= served_s + wait_s
         if result != sent and (is_usable or has_waited):
             if not isinstance(result, bytes):
-                forwarder.caller.send(Part(head, b"", True, result))
+                forwarder.caller.send(Part(head, is_last=True, trailers=result))
                 return
             forwarder.caller.send(Part(head, result))
             head = None
@@ -105,6 +108,7 @@ def _is_usable(result: _Result) -> bool:
 async def _ask(
     port: LocalPort, route: Route, endpoint: TrackedEndpoint, forwarder: Forwarder
 ) -> _Result:
+    """Send the caller's request to one instance, and return the start of its response."""
     service = route.service
     original = forwarder.request
     name = port.router.settings_for(service).server_name
@@ -117,12 +121,12 @@ async def _ask(
     if pool.needs_name or name:
         request.authority = pool.authority
 
-    connection = await pool.acquire(endpoint, False, CONNECT_S)
+    connection = await pool.acquire(endpoint, checks_age=False, limit_s=CONNECT_S)
     stream = connection.open_stream()
     first = _FirstMessage()
     stream.receiver = first
     try:
-        stream.send(Part(request, forwarder.body, True))
+        stream.send(Part(request, forwarder.body, is_last=True))
         return await first.result
     finally:
         stream.abort()

@@ -44,6 +44,10 @@ from waypost.model import InstanceId
 class HttpCall(ProxyCall[Attempt]):
     """The attempts of one request, until the head of a response has arrived.
 
+    ``start`` picks the first step, and ``_take`` carries out each step. An attempt gets a
+    connection in ``_begin_attempt`` and sends the request in ``_send``. Its response or failure
+    arrives in ``on_result``. The call ends in ``_respond``, ``_give_up`` or ``cancel``.
+
     Attributes:
         pool: The connections to the instance of the latest attempt.
         started: The record of the current attempt.
@@ -68,6 +72,7 @@ class HttpCall(ProxyCall[Attempt]):
     _is_unseen = False
     """Whether a request that is too large to keep was refused, and no instance has acted on it."""
     _connection: ClientConnection
+    """The connection of the latest attempt that was sent."""
     _page: PageRequest | None = None
     """The request's place in a web page, if several versions get calls or it has a cookie."""
     _lacking: StartedCall | None = None
@@ -85,7 +90,8 @@ class HttpCall(ProxyCall[Attempt]):
     ) -> None:
         """Prepare a call that has arrived at the address ``local``.
 
-        ``Host`` can be replaced only if ``names_proxy`` is True.
+        ``names_proxy`` is True if the caller's ``Host`` names the proxy instead of a site. Only
+        such a ``Host`` may be replaced.
         """
         self.port = port
         self._pools = pools
@@ -206,6 +212,7 @@ class HttpCall(ProxyCall[Attempt]):
         pool = self.pool
         self._connection = connection
         if connection.label is None and self.started is not None:
+            # The label tells the port which instance a connection leads to, if it looks dead.
             connection.label = self.route.service, self.started.instance
 
         expects_name = pool.needs_name or self.settings.server_name
@@ -246,7 +253,10 @@ class HttpCall(ProxyCall[Attempt]):
         return self._names_proxy and not is_signed
 
     def _enforce_limit(self, attempt: Attempt) -> None:
-        """End an attempt after its timeout, which an upload does not use up."""
+        """Time out an attempt that has used up ``limit_s``, or set a timer to check again.
+
+        The time counts from the latest part that was sent, so an upload does not use it up.
+        """
         now_s = monotonic()
         since_s = now_s if attempt.upload == "waits_for_caller" else attempt.sent_s
         left_s = min(since_s + self.limit_s, self.ends_s) - now_s
@@ -264,12 +274,14 @@ class HttpCall(ProxyCall[Attempt]):
         while self.timers:
             _, timer = self.timers.popitem()
             timer.cancel()
+        # The forwarder discards a large body as it sends it, so no other attempt could have it.
         if self.forwarder.size and self.attempt and not self.forwarder.has_whole_request:
             self.forbid_resend()
         self.attempt = None
         return started
 
     def on_result(self, attempt: Attempt) -> None:
+        """Pass an attempt's response to the caller, or take the call's next step."""
         self.attempt = attempt
         started = self._end_attempt()
         step: Step | None
@@ -303,6 +315,7 @@ class HttpCall(ProxyCall[Attempt]):
                 self._end_lacking(started, response.status)
                 page.has_asked_other = True
                 return other
+            # The other version lacks the file too, so the ignored attempt counts after all.
             if self._lacking and self._lacking.instance.version != started.instance.version:
                 started.service.count_missing_file(self._lacking)
         return self.after_response(started, attempt)
@@ -317,7 +330,7 @@ class HttpCall(ProxyCall[Attempt]):
         """End an attempt so that a rollout ignores it, because versions differ in their files."""
         self._lacking = started
         started.service.note_response(started)
-        ignored = replace(started, page_part=PagePart())
+        ignored = replace(started, page_part=PagePart())  # This part belongs to no page load.
         status = status_of_http(code)
         outcome: Outcome = "client_error" if status else "success"
         self.end(ignored, outcome, status, status, has_response=True)
@@ -332,13 +345,15 @@ class HttpCall(ProxyCall[Attempt]):
         return self.after_error(started, error)
 
     def _after_refusal(self, started: StartedCall, error: ProxyError) -> Step:
+        """Return the step after an instance has refused a stream without acting on its request."""
         error.outcome = "failed_before_sending"
         if not self.forwarder.has_whole_request:
             return self._after_refusal_of_large_request(started, error)
 
         if self._was_refused:
             return self.after_error(started, error)
-        # A healthy server refuses streams too, as when it retires an old connection.
+        # A healthy server refuses streams too, as when it retires an old connection. The first
+        # refusal is therefore not counted, and the call tries the same instance again.
         self._was_refused = True
         self.forget(started)
         self.limit_to_time_left()
@@ -360,7 +375,10 @@ class HttpCall(ProxyCall[Attempt]):
         return Return(why)
 
     async def _retry(self, endpoint: TrackedEndpoint) -> None:
-        """Begin after the other events, which may close the instance's idle connections too."""
+        """Begin a retry in a task, so that the event loop first handles its pending events.
+
+        Those events may close idle connections that the retry would otherwise use.
+        """
         self._begin_attempt(endpoint)
 
     def cancel(self) -> None:
@@ -388,6 +406,7 @@ class HttpCall(ProxyCall[Attempt]):
         return asyncio.CancelledError()
 
     def _give_up(self) -> None:
+        """End the call with the response that it has kept, or else with its error."""
         try:
             attempt = self.result()
         except ProxyError as error:
@@ -433,6 +452,7 @@ class HttpCall(ProxyCall[Attempt]):
         return stream_error(attempt.error)
 
     def has_open_body(self, response: Attempt) -> bool:
+        """Return True if the response is still arriving, or its request is still being sent."""
         return not response.is_complete or self.forwarder.attempt is response
 
     def follow(self, response: Attempt, body: OpenBody) -> None:

@@ -8,6 +8,10 @@ The cookie holds all of the state, so the requests of a page may pass through di
 names its service, because several services can share a host. It can select only a version that gets
 calls anyway, and its service never receives it.
 
+A page load is the request for a page together with the requests that follow its cookie. To draw a
+version is to let the balancer choose one. A cookie's value is "TAG.ID", with a hash of the version
+and the id of the load. The cookie of a redirect adds ".COUNT", the redirects so far.
+
 Sources: W3C Fetch Metadata Request Headers, RFC 6265 (cookies) and RFC 9111 (caching).
 """
 
@@ -167,6 +171,7 @@ class PageRequest:
         self._purpose = purpose
         self._cookies = cookies
         self._has_choice = bool(versions)
+        """Whether several versions get calls."""
         self._uses_cookies = not has_key
         self._page_cookie, self._redirect_cookie = _cookie_names(service)
         self._is_navigation = purpose in ("page", "dependent page")
@@ -175,6 +180,7 @@ class PageRequest:
         self.has_asked_other = False
 
         self._load: _Load | None = None
+        """The page load that the request belongs to, or None if it follows no cookie."""
         if self._uses_cookies and self._was_redirected:
             self._load = _load_in(cookies[self._redirect_cookie], versions)
         elif self._uses_cookies and purpose != "page":
@@ -182,11 +188,13 @@ class PageRequest:
         self.version = None if self._load is None else self._load.version
         self._redirects = 0 if self._load is None else self._load.redirects
         self._may_redirect = self._redirects + 1 < _LOOP_REDIRECTS
+        """Whether one more redirect stays below ``_LOOP_REDIRECTS``."""
 
         if self._has_choice:
             self._prepare(request)
 
     def _prepare(self, request: Request) -> None:
+        """Remove the conditions that another version could confirm, and mark a part of a page."""
         # The browser's copy may be from another version, which a status of 304 would confirm. Two
         # builds of a page often have the same size and time, from which servers derive the ETag.
         if self._is_navigation and request.method == b"GET":
@@ -203,7 +211,7 @@ class PageRequest:
             is_image = self._purpose == "image"
             return PagePart(self._load.id, may_be_missing=is_image, may_redirect=self._may_redirect)
         if self._load is not None or self.has_asked_other:
-            return PagePart()
+            return PagePart()  # The request has left its page's version, so a rollout ignores it.
         return None
 
     def is_lacking(self, response: Response) -> bool:
@@ -253,10 +261,11 @@ class PageRequest:
             _set_cookie(response, self._page_cookie, value, _PAGE_COOKIE_S)
 
     def _cookie_value(self, response: Response, version: str) -> bytes:
+        """Return the value that continues the current page load, or that begins a new one."""
         if self._load is not None and self._load.version == version:
             load_id = self._load.id
         elif response.status >= 400:
-            load_id = b""
+            load_id = b""  # The load has failed, so its other requests cannot fail it again.
         else:
             load_id = token_hex(_LOAD_ID_BYTES).encode()
         return _tag(version) + b"." + load_id
@@ -274,6 +283,7 @@ def _cookie_names(service: str) -> tuple[bytes, bytes]:
 
 
 def _load_in(cookie: bytes, versions: frozenset[str]) -> _Load | None:
+    """Parse a cookie. Return None if it names none of the versions that share the calls."""
     tag, _, rest = cookie.partition(b".")
     load_id, _, count = rest.partition(b".")
     is_valid_count = len(count) <= 2 and count.isdigit()  # A client can send any value.

@@ -29,6 +29,7 @@ _OPENING_S: Final = 20.0
 
 class ClientConnection(Protocol):
     label: Any
+    """The service and the instance that the connection leads to, or None before its first use."""
 
     @property
     def is_usable(self) -> bool:
@@ -51,6 +52,7 @@ class Pool(ABC):
         self.needs_name = to.has_own_tls or not is_ip_address(to.host)
         """Whether the instance may route by ``Host``, as an ingress or a server with TLS does."""
         self.target = target_of(instance.service, instance.host, instance.port).encode()
+        """The header value by which an instance's hook recognizes a call for another service."""
 
     @abstractmethod
     def take(self, endpoint: TrackedEndpoint, checks_age: bool, /) -> ClientConnection | None:
@@ -77,10 +79,11 @@ class Http2Pool(Pool):
         super().__init__(dialer, instance, to)
         self._connections: list[Http2Client] = []
         self._opening: asyncio.Task[Http2Client] | None = None
+        """The task that opens the newest connection, for which several calls may wait."""
         self._streams_max = inf
-        """The latest connection's limit."""
+        """The number of concurrent streams that the latest connection allows."""
         self._room = inf
-        """How many more calls may wait for ``_opening``."""
+        """How many more calls may wait for ``_opening``. The next call opens another connection."""
 
     def take(self, _endpoint: TrackedEndpoint, _checks_age: bool, /) -> "Http2Client | None":
         for connection in self._connections:
@@ -144,7 +147,9 @@ class Http1Pool(Pool):
     def __init__(self, dialer: Dialer, instance: Instance, to: Destination) -> None:
         super().__init__(dialer, instance, to)
         self.reuse = reuse_of(to.host, to.port)
+        """The record of whether this server closes connections after chunked responses."""
         self.idle: dict[PooledConnection, None] = {}
+        """The idle connections. The dictionary serves as an ordered set."""
 
     def take(
         self, endpoint: TrackedEndpoint, checks_age: bool, /, can_watch: bool = False
@@ -158,6 +163,7 @@ class Http1Pool(Pool):
             is_old = checks_age and is_too_old(endpoint, connection.received_s, lambda: True)
             is_safe = not is_old
 
+            # Some servers close the connection after a chunked response without announcing it.
             chunked_type = connection.chunked_type
             if is_safe and chunked_type is not None:
                 if self.reuse.is_distrusted:

@@ -1,4 +1,9 @@
-"""The state that the connections to one local port share, and the base of their calls."""
+"""The state that the connections to one local port share, and the base of their calls.
+
+An upstream is a service that the proxy offers on a local port. A spare is an unused connection to
+an instance's inbound proxy. A connection or a call is wrong if its instance should no longer have
+it, as ``resets`` decides.
+"""
 
 import asyncio
 import ssl
@@ -78,9 +83,12 @@ class LocalPort:
         """The HTTP/2 connections for requests whose headers an instance may not accept."""
 
         self.has_had_request = False
+        """Whether a caller has spoken HTTP on this port."""
         self._logged = set[str]()
         self._arrivals: dict[LiveService, Arrivals] = {}
+        """For each service with connections, the record of when it last got a new instance."""
         self._sees_calls = upstream.is_http
+        """Whether the proxy sees single requests, instead of only TCP connections."""
         self.has_tcp_responses = False
         """Whether an instance has ever sent data. Some protocols, such as syslog, never do."""
         self.open_calls = WeakSet[CallTunnel | Attempt]()
@@ -104,11 +112,13 @@ class LocalPort:
 
     def note_http2(self) -> None:
         """Record that a caller speaks HTTP/2, whose calls the reports count instead of tunnels."""
-        self.has_had_request = self._sees_calls = True
+        self.has_had_request = True
+        self._sees_calls = True
         if (route := self.router.routes.get(self.upstream.host)) is not None:
             self._name_source(route)
 
     def _name_source(self, route: Route) -> None:
+        """Tell the traffic reports whether the service's counts are of requests or connections."""
         if (traffic := route.service.traffic) is not None:
             name = route.service.live_view.service
             if self._sees_calls:
@@ -154,6 +164,7 @@ class LocalPort:
                     log.warning(_PEER_IS_GONE, host, peer, SILENCE_S)
                 connection.time_out()
 
+        # A service with the setting keep_connections is patient, and its connections stay open.
         if not self.connections.is_patient:
             self._reset_wrong_calls()
             self._reset_dead_connections()
@@ -178,6 +189,8 @@ class LocalPort:
                 continue
 
             record = view.view.records.get((instance.service, instance.id))
+            # The registry suggests a failure if it doubts the instance, or if a new instance, which
+            # may be its replacement, has just arrived.
             has_newcomer = now_s - self._arrivals[service].latest_s < SILENCE_S
             is_suspected = has_newcomer or is_doubted(instance, record)
             is_dead = is_suspected and is_unacknowledged(connection.transport)
@@ -194,6 +207,7 @@ class LocalPort:
 
     def _reset_wrong_calls(self) -> None:
         """Reset the tunnels and the long responses whose instance should no longer have them."""
+        # Many calls share an instance, so its reason is determined only once. "" means no reset.
         reasons = dict[tuple[LiveService, str, str, int], str]()
         before_ns = monotonic_ns() - LONG_LIVED_S * 1e9
         for call in list(self.open_calls):

@@ -61,6 +61,7 @@ class TcpCaller(TunnelEnd):
         self.may_be_http2 = port.upstream.detects_http2
         self.is_http2 = False
         self._has_spoken = False
+        """Whether the caller has sent data that cannot be the beginning of an HTTP/2 preface."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -73,7 +74,7 @@ class TcpCaller(TunnelEnd):
                 self._switch_to_http2(received)
                 return
             if self.may_be_http2 and HTTP2_PREFACE.startswith(received):
-                self.input = received
+                self.input = received  # The preface may still be incomplete.
                 return
 
             self._has_spoken = True
@@ -116,10 +117,12 @@ class TcpCaller(TunnelEnd):
 
 
 class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
+    """The attempts to connect one caller. The response is the connection to an instance."""
+
     def __init__(self, port: LocalPort, route: Route, caller: TcpCaller) -> None:
         self.port = port
         self._caller = caller
-        super().__init__(port.tcp_router, route, "CONNECT", False, inf)
+        super().__init__(port.tcp_router, route, "CONNECT", can_resend=False, timeout_s=inf)
 
     def headers(self) -> HeaderItems:
         return ()
@@ -138,7 +141,7 @@ class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
     def after_error(self, started: StartedCall, error: BaseException) -> Step:
         if not self._caller.is_http2:
             return super().after_error(started, error)
-        self.forget(started)
+        self.forget(started)  # The switch to HTTP/2 has canceled the attempt, which was no call.
         raise error
 
     def finish(self) -> None:
@@ -158,7 +161,11 @@ class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
 
 
 class _TcpTunnel(CallTunnel):
-    """Also notices a frozen instance, whose kernel still accepts connections."""
+    """A tunnel that also notices a frozen instance, whose kernel still accepts connections.
+
+    If the caller gives up after a long wait for the first response, the attempt counts as
+    abandoned. That applies only if some instance of the service has ever responded.
+    """
 
     def __init__(
         self, caller: TcpCaller, instance: TunnelEnd, attempt: OpenBody, port: LocalPort
@@ -166,7 +173,9 @@ class _TcpTunnel(CallTunnel):
         super().__init__(caller, instance, attempt)
         self._port = port
         self._is_waiting = True
+        """Whether the instance has sent nothing so far, and the caller has not given up."""
         self._sent_s = inf
+        """The time of the caller's latest data during that wait, or infinity before any."""
         self._caller = caller
 
     def copy(self) -> None:

@@ -1,6 +1,9 @@
 """Parses the upstreams that a user names, and opens their local ports.
 
 ``waypost run`` uses this module before it starts the program, so it must not import the client.
+
+An upstream is a service that the program reaches through a local port of the proxy. The user names
+it with a fixed port, in a variable whose addresses are replaced, or in a pair of variables.
 """
 
 import re
@@ -18,6 +21,7 @@ from waypost.errors import Invalid
 from waypost.model import validate_service
 
 LOOPBACK: Final = "127.0.0.1"
+_ANY_PORT: Final = 0
 BACKLOG: Final = 4_096
 """The default maximum of Linux. A program may open many connections before the proxy runs."""
 _LOCAL_SCHEMES: Final = {
@@ -92,7 +96,9 @@ def open_fixed(text: str, address: str = LOOPBACK) -> Upstream:
     if address == LOOPBACK and port and _has_ipv6():
         addresses.append("::1")
     sockets = [_listen(local_address, port) for local_address in addresses]
-    return Upstream(scheme, host, None, sockets, bypass_warning(scheme, host, port))
+    return Upstream(
+        scheme, host, port=None, sockets=sockets, warning=bypass_warning(scheme, host, port)
+    )
 
 
 def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstream]]:
@@ -103,10 +109,10 @@ def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstr
     """
     value = env.get(name, "")
     upstreams = list[Upstream]()
-    addresses = {match.start() for match in _addresses_in(value)}
+    address_starts = {match.start() for match in _addresses_in(value)}
 
     def replace(match: re.Match[str]) -> str:
-        if match.start() not in addresses:
+        if match.start() not in address_starts:
             return match[0]
 
         scheme = (match["scheme"] or "").lower()
@@ -115,7 +121,7 @@ def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstr
         validate_host(host)
 
         warning = bypass_warning(scheme, host, port, value)
-        upstream = Upstream(scheme, host, port, [_listen(LOOPBACK, 0)], warning)
+        upstream = Upstream(scheme, host, port, [_listen(LOOPBACK, _ANY_PORT)], warning)
         upstreams.append(upstream)
 
         prefix = ""
@@ -157,7 +163,7 @@ def open_in_pair(
     refuse_unusable(scheme)
 
     port = int(env[port_name]) or None
-    listener = _listen(LOOPBACK, 0)
+    listener = _listen(LOOPBACK, _ANY_PORT)
     upstream = Upstream(scheme, host, port, [listener], bypass_warning(scheme, host, port))
     return LOOPBACK, str(listener.getsockname()[1]), upstream
 
@@ -173,7 +179,8 @@ def _addresses_in(value: str) -> list[re.Match[str]]:
     for match in _IN_VARIABLE.finditer(value):
         before = value[: match.start()]
         continues_list = bool(addresses) and before.endswith(",")
-        # For a host that stands alone, the program gets the port from elsewhere.
+        # A host without a scheme or a port is left alone, because the program gets its port from
+        # elsewhere and would not use the local one. A later host in a list is an exception.
         may_have_port = match["scheme"] or match["port"] or continues_list
         if may_have_port and not _IN_QUERY.search(before):
             refuse_unusable((match["scheme"] or "").lower())
@@ -189,8 +196,9 @@ def loopback_exemptions(env: Mapping[str, str]) -> dict[str, str]:
     lower = env.get("no_proxy", "")
     upper = env.get("NO_PROXY", "")
     exempt = {"no_proxy": lower or upper, "NO_PROXY": upper or lower}
+    # A value of "*" already exempts every host, so it stays as it is.
     exempt = {name: hosts for name, hosts in exempt.items() if hosts != "*"}
-    # gRPC prefers this variable, and does not know the wildcard.
+    # gRPC reads no_grpc_proxy instead of no_proxy if it is set, and does not understand "*".
     if "no_grpc_proxy" in env or "no_proxy" not in exempt:
         exempt["no_grpc_proxy"] = env.get("no_grpc_proxy", "")
     return {name: f"{hosts},{LOOPBACK},localhost".lstrip(",") for name, hosts in exempt.items()}
