@@ -57,6 +57,8 @@ class ConsensusEvent(msgspec.Struct, omit_defaults=True):
 
 
 class ConsensusTrace:
+    """The recent consensus events, traced writes and disk syncs of one node."""
+
     def __init__(self, nid: int, name: str) -> None:
         self._nid = nid
         self._name = name
@@ -66,6 +68,7 @@ class ConsensusTrace:
         """The write that is currently being traced."""
         self.elections = 0
         self.syncs = [0] * (len(SYNC_BUCKETS_S) + 1)
+        """The number of syncs in each bucket of ``SYNC_BUCKETS_S``, and then of the slower ones."""
         self._leadership: tuple[int, int] | None = None
         """The last known leader and its round."""
         self._latest_syncs: deque[tuple[float, float]] = deque(maxlen=LATEST_SYNCS)
@@ -81,6 +84,7 @@ class ConsensusTrace:
         return [seconds for at_s, seconds in self._latest_syncs.copy() if at_s >= since_s]
 
     def moved(self, status: MemberStatus) -> None:
+        """Record a change of this node's role or leader."""
         self.following = None
         if status.leader:
             leadership = status.leader, status.ballot.round
@@ -115,6 +119,7 @@ class ConsensusTrace:
             self.writes.append(self.following)
 
     def progressed(self, write: ConsensusEvent, status: MemberStatus) -> None:
+        """Record which members have stored a traced write, and whether it is committed."""
         after_ms = round(monotonic() * 1000 - write.time_ms, 2)
         members = status.epoch.members
 
@@ -130,6 +135,10 @@ class ConsensusTrace:
             self.following = None
 
     def _note(self, status: MemberStatus, kind: EventKind, nid: int = 0, number: int = 0) -> None:
+        """Add an event unless it repeats the last one.
+
+        ``nid`` is the other node, if any. ``number`` is the round, or 0 for the current one.
+        """
         other = status.epoch.members[nid].name if nid in status.epoch.members else ""
         event = ConsensusEvent(
             monotonic() * 1000, self._name, kind, number or status.ballot.round, other

@@ -72,7 +72,9 @@ class Consumer:
         self.name = name
         self.request_sample = request_sample
         self.is_requested = False
+        """Whether the node has asked for a sample that has not arrived yet."""
         self.sample: tuple[float, Choice] | None = None
+        """The latest sample, with the monotonic time at which it arrived."""
 
     def on_sample(self, body: bytes) -> None:
         if len(body) > SAMPLE_BYTES_MAX:
@@ -88,6 +90,8 @@ class Consumer:
 
 
 class Consumers:
+    """The named watches of one node, and its recent lookups of services without instances."""
+
     def __init__(self) -> None:
         self.by_service: dict[ServiceName, dict[Consumer, None]] = {}
         self._lookups: dict[tuple[ServiceName, str], tuple[float, float]] = {}

@@ -9,6 +9,11 @@ the client. The node then invalidates the cached responses of the changed servic
 their watchers. Everything runs on one event loop, except for disk I/O, which has its own thread.
 
 Invariant: APIs never observe a partially applied entry.
+
+The *engine* stores and replicates the log, with Waypost's own consensus or with etcd. It calls the
+methods from ``committed`` to ``restored``. A node is *cut off* while it has no contact with a
+quorum. A registry is *secured* once it has left the open security mode, in which no grants are
+checked.
 """
 
 import asyncio
@@ -115,12 +120,18 @@ class Node:
         """The native address of each cluster member, or empty for a single-node cluster."""
 
         self.admission = Admission()
+        """Rejects requests while too many writes are pending."""
         self._engine: Engine | None = None
-        self._is_leaving = self.is_stopping = False
+        """The log engine, or None until ``start``."""
+        self._is_leaving = False
+        """Whether ``hand_over`` has begun. The node still serves, but is no longer ready."""
+        self.is_stopping = False
+        """Whether ``stop`` has begun. The node rejects new requests."""
         self.keys = keys or NodeKeys("", name)
         data_dir = self.settings.data_dir
         self.audit_trail = AuditTrail(data_dir, wall_ms) if data_dir else None
         self._failure: WaypostError | None = None
+        """The error with which the log has failed permanently, if it has."""
 
         self.ticker = Ticker(
             lambda: self.problems.guard(self.tick),
@@ -149,7 +160,10 @@ class Node:
         self._engine = engine
         self.peers = peers
         self.startup = Startup(
-            self.startup.started_ns, waits_until_secured, bootstraps_secured, self.revision
+            started_ns=self.startup.started_ns,
+            waits_until_secured=waits_until_secured,
+            bootstraps_secured=bootstraps_secured,
+            revision=self.revision,
         )
 
         self.writes.shut_out = self.settings.shut_out
@@ -182,7 +196,8 @@ class Node:
         elif self.writes.reserve is None:
             self.writes.reserve = Reserve(engine.has_room)
 
-        if self.writes.changed(engine):
+        has_become_leader = self.writes.changed(engine)
+        if has_become_leader:
             self.problems.guard(self.liveness.leads, self.clock())
 
     async def hand_over(self) -> None:
@@ -241,10 +256,14 @@ class Node:
     def committed(self, index: int, payload: bytes | memoryview, request_id: int) -> None:
         """Apply a committed entry, respond to its clients, and notify the watchers."""
         # After a failure, the writes of a batch that is still in flight have been refused already.
-        applied = self.replica.committed(index, payload, 0 if self._failure else request_id)
+        # The batch id 0 applies the entry like one from another node, without any responses.
+        batch_id = 0 if self._failure else request_id
+        applied = self.replica.committed(index, payload, batch_id)
         self.commands_applied += sum(map(len, applied.outcomes))
         self.observers.applied(index, applied)
 
+        # ``guard`` reports an exception and returns False. The tracked sessions may then have
+        # missed this entry, so they are all compared with the catalog.
         if not self.problems.guard(self.liveness.applied, applied):
             self.problems.guard(self.liveness.reconcile, self.clock())
         if applied.silenced:
@@ -358,7 +377,8 @@ class Node:
     ) -> None:
         """Start the grace period of a session (see ``OwnedSessions.disconnected``)."""
         now_ns = self.clock()
-        # Otherwise the next tick would blame the outage, and replace the grace period with a lease.
+        # The end of an outage gives every session a full lease. If the quorum has just returned,
+        # do that first, or the next tick would replace the grace period that starts here.
         self.liveness.end_outage(now_ns)
         self.sessions.disconnected(connection, session, now_ns, on_death)
 
@@ -399,7 +419,8 @@ class Node:
         self.restore.tick()
 
         self.problems.guard(self._check_leases)
-        self.awaited.extend(self.writes.tick(now) / 1e9)
+        slow_disk_extension_ns = self.writes.tick(now)
+        self.awaited.extend(slow_disk_extension_ns / 1e9)
         if self.audit_trail is not None:
             self.problems.guard(self.audit_trail.tick)
 

@@ -55,7 +55,10 @@ class Observers:
         self.on_applied: list[Callable[[Revision, Applied], None]] = []
         """Callbacks that run after every log entry. They must be fast, because writes wait."""
         self._missed: dict[_Listener, set[ServiceName]] = {}
-        self._repaired_ns = self._bookmarked_ns = self._trimmed_ns = now_ns
+        """The names that each listener has failed to handle, which ``tick`` passes to it again."""
+        self._repaired_ns = now_ns
+        self._bookmarked_ns = now_ns
+        self._trimmed_ns = now_ns
 
     def applied(self, index: Revision, applied: Applied) -> None:
         """Notify the caches, watchers and waiting requests of the changes in one log entry."""

@@ -83,6 +83,7 @@ _ABOUT_CHARS_MAX: Final = 200
 """The maximum length of a subject. Subjects come from clients, so longer ones are truncated."""
 _encode_lines = msgspec.json.Encoder().encode_lines
 _WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
+"""Matches the boundaries between the words of a class name such as ``SetHealth``."""
 _LOGGED_FIELDS: Final = {
     *("service", "id", "host", "port", "node", "health", "check_id"),
     *("key", "is_prefix", "verb", "name", "grants", "is_enforced", "fingerprint", "epoch"),
@@ -90,8 +91,10 @@ _LOGGED_FIELDS: Final = {
     *("namespace", "is_drained"),
 }
 """The command fields that are written to the audit log. These fields contain no secrets."""
-_WITH_FURTHER: Final = ("register", "instance", "entry", "trust_rule")
+_NESTED_FIELDS: Final = ("register", "instance", "entry", "trust_rule")
 """The command fields that hold nested structs, which are also searched for ``_LOGGED_FIELDS``."""
+_LOGGED_IF_FALSE: Final = ("is_enforced", "is_drained")
+"""The switches, which are logged even when they are turned off. Other empty fields are omitted."""
 
 
 class _AccessRecord(msgspec.Struct, gc=False):
@@ -110,6 +113,11 @@ class _AccessRecord(msgspec.Struct, gc=False):
 
 
 class _Line(msgspec.Struct, gc=False):
+    """A line of the audit log, which describes one write.
+
+    ``by`` is the name of the author, and ``did`` has one record for each command.
+    """
+
     time: str
     revision: Revision
     by: str
@@ -131,6 +139,8 @@ class _Registration(msgspec.Struct, gc=False, omit_defaults=True):
 
 
 class _LineStart(msgspec.Struct, gc=False):
+    """The fields that are decoded to validate a line. Access log lines have no revision."""
+
     time: str
     revision: Revision = 0
 
@@ -139,21 +149,37 @@ _decode_line = msgspec.json.Decoder(_LineStart).decode
 
 
 class AuditTrail:
-    """The audit log and the access log of one node."""
+    """The audit log and the access log of one node.
+
+    The event loop only collects lines in memory. ``tick`` passes them to a single writer thread,
+    which runs its jobs in order.
+    """
 
     def __init__(self, data_dir: str, wall_ms: Callable[[], int]) -> None:
         """Open the existing files and resume after the last recorded revision."""
         self._wall_ms = wall_ms
         self._disk = ThreadPoolExecutor(1, "waypost-audit")
         self._changes = _LineFiles(Path(data_dir) / FOLDER, _gaps_line)
+        """The files of the audit log."""
         self._access_log = _LineFiles(Path(data_dir) / FOLDER / "access")
         self._last: Revision = self._changes.last_at_start
+        """The revision up to which earlier runs of the node have recorded the entries.
+
+        A node replays its log at startup, and must not record those entries again.
+        """
         self._unwritten: list[bytes] = []
+        """The encoded lines that wait for the next ``tick``, with one chunk per log entry."""
         self._seen: dict[tuple[str, str], _AccessRecord] = {}
+        """The access records that have not been written yet, by identity and kind of event."""
         self._minute = wall_ms() // 60_000
+        """The current minute since the Unix epoch. ``_seen`` is written when it changes."""
 
     def resume(self, last: Revision) -> None:
-        """Record every entry after ``last``, even if a damaged line names a higher revision."""
+        """Make sure that every entry after ``last``, the end of the replicated log, is recorded.
+
+        A damaged line may name a higher revision, and ``applied`` would skip all entries up to that
+        one.
+        """
         self._last = min(self._last, last)
 
     def applied(self, revision: Revision, applied: Applied) -> None:
@@ -164,11 +190,13 @@ class AuditTrail:
         time = time_text(applied.entry.wall_ms)
         lines: list[_Line] = []
         for by, commands, outcomes in applied.attributed:
+            # The outcome of a PutApplication is 0 if it has changed nothing of substance.
             is_deploy_heartbeat = outcomes == [0] and type(commands[0]) is PutApplication
             if not is_deploy_heartbeat:
                 did = list(map(_describe, commands, outcomes))
                 lines.append(_Line(time, revision, by.name, by.protocol, by.address, did))
 
+        # Each declaration that the log entry has changed gets a line of its own.
         for author, source, change, entry in applied.configured:
             if author.name:
                 fields = _entry_fields(source, change, entry)
@@ -178,7 +206,11 @@ class AuditTrail:
         self._unwritten.append(_encode_lines(lines))
 
     def saw(self, by: str, what: str, protocol: str, address: str, about: str) -> None:
-        """Count an event in the access log."""
+        """Count an event in the access log.
+
+        ``by`` is the identity, and ``what`` is the kind of event, such as "log-in". ``about`` is
+        the subject of the event, such as the name of a key, or "" if it has none.
+        """
         record = self._seen.get((by, what))
         if record is None:
             time = time_text(self._wall_ms())
@@ -198,7 +230,8 @@ class AuditTrail:
         if self._unwritten:
             self._disk.submit(self._changes.append, self._unwritten)
             self._unwritten = []
-            # The access log is written rarely, so check now whether it works again.
+            # Only a successful append clears a failure, and the access log is written rarely.
+            # Append an empty chunk, which opens the file without adding a line.
             if self._access_log.failure:
                 self._disk.submit(self._access_log.append, [b""])
 
@@ -233,16 +266,24 @@ class AuditTrail:
         The iterator may be consumed on another thread.
         """
         self.tick()
-        return self._changes.lines(since, self._disk.submit(lambda: None))
+        return self._changes.lines(since, self._submitted_writes())
 
     def access_log(self, since: str) -> Iterator[bytes]:
         """Return the access log from the time ``since`` onward, in chunks of complete lines."""
         self._write_access_log()
-        return self._access_log.lines(since, self._disk.submit(lambda: None))
+        return self._access_log.lines(since, self._submitted_writes())
+
+    def _submitted_writes(self) -> Future[None]:
+        """Return a future that completes when the writer thread has finished its current jobs."""
+        return self._disk.submit(lambda: None)  # The jobs run in order, so this one ends last.
 
 
 class _LineFiles:
-    """A directory of numbered log files. The oldest two are merged when there are too many."""
+    """A directory of numbered log files. The oldest two are merged when there are too many.
+
+    A merge drops lines until the rest fits in one file (see ``retention``). The merged file has
+    *gaps* if lines are missing after the first line that was kept.
+    """
 
     def __init__(self, folder: Path, gaps_line: Callable[[bytes], bytes] | None = None) -> None:
         """Open a directory. ``gaps_line`` builds the last line of a merged file that has gaps."""
@@ -251,11 +292,14 @@ class _LineFiles:
         """The reason why the latest append failed, or "" if it succeeded."""
         self._gaps_line = gaps_line
         self.last_at_start = self._repair()
+        """The revision of the last intact line when the directory was opened, or 0."""
 
     def lines(self, since: str, written: Future[None]) -> Iterator[bytes]:
+        """Wait for ``written``, then yield the intact lines from the time ``since`` onward."""
         written.result()
         for path in self._files():
             with path.open("rb") as file:
+                # ``readline`` completes the line in which the chunk would otherwise end.
                 while chunk := file.read(_CHUNK_BYTES) + file.readline():
                     recent = [line for line in chunk.splitlines(True) if _time(line) >= since]
                     intact = [line for line in recent if _parse(line) is not None]
@@ -273,8 +317,10 @@ class _LineFiles:
                 flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
                 with os.fdopen(os.open(self._file_with_room(), flags, 0o600), "ab") as file:
                     room = FILE_BYTES_MAX - file.tell()
-                    ends = list(accumulate(map(len, chunks)))
-                    count = bisect(ends, room) + 1  # The last chunk may exceed the room.
+                    end_offsets = list(accumulate(map(len, chunks)))
+                    # Write the chunks that fit and one more, so that the file becomes full and
+                    # the next iteration starts a new one.
+                    count = bisect(end_offsets, room) + 1
                     file.write(b"".join(chunks[:count]))
                 chunks = chunks[count:]
             self.failure = ""
@@ -284,13 +330,16 @@ class _LineFiles:
             self.failure = str(error)
 
     def _file_with_room(self) -> Path:
+        """Return the file to append to. If a new one is needed, first merge the excess files."""
         files = self._files()
         if files and files[-1].stat().st_size <= FILE_BYTES_MAX:
             return files[-1]
 
         self._folder.mkdir(0o700, parents=True, exist_ok=True)
-        # Make room for a new file. Each merge removes one.
-        for older, newer in pairwise(files[: 2 - FILES_MAX]):
+        # The limit must cover the new file and one file into which the oldest ones are merged.
+        untouched_count = FILES_MAX - 2
+        oldest = files[:-untouched_count]
+        for older, newer in pairwise(oldest):
             self._merge(older, newer)
 
         number = int(files[-1].stem) + 1 if files else 1
@@ -302,9 +351,10 @@ class _LineFiles:
         try:
             flags = os.O_WRONLY | os.O_TRUNC | os.O_CREAT
             with os.fdopen(os.open(merged, flags, 0o600), "wb") as file:
-                last = copy_fairly((older, newer), file, FILE_BYTES_MAX)
-                if last and self._gaps_line is not None:
-                    file.write(self._gaps_line(last))
+                last_line = copy_fairly((older, newer), file, FILE_BYTES_MAX)
+                has_gaps = bool(last_line)  # ``copy_fairly`` returns b"" if there are no gaps.
+                if has_gaps and self._gaps_line is not None:
+                    file.write(self._gaps_line(last_line))
                 file.flush()
                 sync_file(file.fileno())
             merged.replace(newer)
@@ -364,8 +414,10 @@ def _second_text(unix_s: int) -> str:
 def _describe(command: Command | Operation, outcome: Outcome) -> _Registration | dict[str, Any]:
     """Build the audit record for a command, including the error code if it was rejected."""
     if type(command) is Register and type(outcome) is int:
-        # This is a fast path for the most common command. It is about ten times faster than the
-        # generic code below. For an instance on a node, both must produce the same line.
+        # This is a fast path for a successful registration, the most common write. It is about
+        # ten times faster than the generic code below. An instance on a node takes it only if
+        # both would produce the same line. The generic code would add a name, and would omit an
+        # empty host or port.
         instance = command.instance
         if not instance.node or (instance.host and instance.port and not instance.name):
             return _Registration(
@@ -380,6 +432,8 @@ def _describe(command: Command | Operation, outcome: Outcome) -> _Registration |
 
     fields: dict[str, Any] = {"what": _name_of(type(command))}
     if isinstance(command, Transact):
+        # A refusal is recorded for the whole transaction, so each operation gets the neutral
+        # outcome 0.
         fields["operations"] = [_describe(operation, 0) for operation in command.operations]
     elif isinstance(command, Override):
         fields |= _override_fields(command)
@@ -423,6 +477,7 @@ def _application_fields(command: PutApplication) -> dict[str, Any]:
 
 
 def _entry_fields(source: str, change: EntryChange, entry: Entry | None) -> dict[str, Any]:
+    """Build the audit record for a change to a declared entry, such as a service."""
     fields: dict[str, Any] = {"what": f"{change.action}-entry", "entry": key_text(change.key)}
     match entry:
         case DeclaredService(rollout=plan):
@@ -432,6 +487,7 @@ def _entry_fields(source: str, change: EntryChange, entry: Entry | None) -> dict
             if entry.calls is not None:
                 fields["calls"] = msgspec.to_builtins(entry.calls)
             if plan is not None:
+                # The URLs of webhooks may contain secrets.
                 plan = msgspec.structs.replace(plan, check_url="", notify_url="")
                 fields |= {"rollout": msgspec.to_builtins(plan), "automatic": entry.automatic}
         case DeclaredWorker():
@@ -466,25 +522,29 @@ def _rule_fields(rule: RoutingRule | None) -> dict[str, Any]:
 
 @cache
 def _name_of(kind: type) -> str:
+    """Return the name of a command in the log, such as "set-health" for ``SetHealth``."""
     return _WORDS.sub("-", kind.__name__).lower()
 
 
 def _granted(grants: Grants) -> dict[str, Any]:
+    """Return the grants that are not empty, by name."""
     return {name: value for name, value in msgspec.structs.asdict(grants).items() if value}
 
 
 @cache
 def _searched_fields(kind: type[msgspec.Struct]) -> list[str]:
-    return [name for name in kind.__struct_fields__ if name in {*_WITH_FURTHER, *_LOGGED_FIELDS}]
+    """Return the fields of a struct that ``_fields`` must read, in the order of declaration."""
+    return [name for name in kind.__struct_fields__ if name in {*_NESTED_FIELDS, *_LOGGED_FIELDS}]
 
 
 def _fields(value: msgspec.Struct) -> dict[str, Any]:
+    """Collect the ``_LOGGED_FIELDS`` of a struct and of its nested structs in one flat dict."""
     fields: dict[str, Any] = {}
     for name in _searched_fields(type(value)):
         inner = getattr(value, name)
-        if name in _WITH_FURTHER and inner is not None:
+        if name in _NESTED_FIELDS and inner is not None:
             fields |= _fields(inner)
-        elif name in _LOGGED_FIELDS and (inner or name in ("is_enforced", "is_drained")):
+        elif name in _LOGGED_FIELDS and (inner or name in _LOGGED_IF_FALSE):
             fields[name] = _granted(inner) if isinstance(inner, Grants) else inner
 
     return fields

@@ -28,6 +28,7 @@ class AccessWarnings:
         self._node = node
         self._clients = clients
         self._exposed: dict[str, tuple[Principal, str]] = {}
+        """The principal and address of each token that was sent in plaintext, by identity name."""
 
     def exposed(self, principal: Principal, address: str) -> None:
         """Record that a token was sent in plaintext.
@@ -37,6 +38,7 @@ class AccessWarnings:
         name = principal.identity.name
         if name not in self._exposed:
             log.warning("%s", _exposure(name, address))
+            # Forget the exposed tokens that are no longer valid, for which ``refresh`` raises.
             for other, (earlier, _) in list(self._exposed.items()):
                 try:
                     earlier.refresh()
@@ -126,6 +128,7 @@ class AccessWarnings:
         for name, identity in table.by_name.items():
             if len(identity.credentials) <= 1 or rule_name_of(name):
                 continue
+            # The last credential is the current token, which has replaced the others.
             for token in identity.credentials[:-1]:
                 ms = left_ms(self._node, token.until_ms)
                 if 0 < ms < WARN_OF_END_MS:

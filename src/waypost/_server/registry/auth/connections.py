@@ -9,6 +9,10 @@ All APIs use this module, so the following rules are implemented in one place:
 - A proxy may share an HTTP, xDS or Nacos connection among tenants, so there only a request or a
   stream has an identity.
 - The memory that a connection holds counts in the same way, even if authentication is off.
+
+The security mode is "open" until the registry is secured, then "mixed" while tokens are optional,
+and "enforced" once they are required. An *account* is the name of the identity or network that a
+connection counts toward (see ``tenants``), and a ``Usage`` holds the counters of one account.
 """
 
 import asyncio
@@ -49,7 +53,7 @@ class ClientInfo(Holder):
     """The address, protocol and principal of a connection, or of its current request."""
 
     __slots__ = (
-        "_all",
+        "_tracker",
         "address",
         "client_id",
         "fingerprint",
@@ -69,7 +73,7 @@ class ClientInfo(Holder):
         is_exposed: bool,
     ) -> None:
         super().__init__(connection_tracker, protocol)
-        self._all = connection_tracker
+        self._tracker = connection_tracker
         self.address = address
         self.fingerprint = ""
         self.client_id = ""
@@ -113,9 +117,10 @@ class ClientInfo(Holder):
 
     def count_toward_account(self, account: str) -> None:
         """Count the connection toward an identity that a node has confirmed to an agent."""
-        self._count_with(self._all.usage_of_account(account))
+        self._count_with(self._tracker.usage_of_account(account))
 
     def _count_with(self, usage: Usage | None) -> None:
+        """Count the connection and its bytes toward ``usage``, or toward nobody if it is None."""
         self._count_for(usage)
         self.is_counted = True
         if self._held:
@@ -129,25 +134,31 @@ class ClientInfo(Holder):
         """
         self.principal = principal
         self._count_for(None)
+        # Stop counting the unread responses toward the previous account.
         if self._unread is not self.usage:
             self.note_unread(0)
         self._move_held(self.usage)
 
     def forget(self) -> None:
-        """Drop the principal, because the next request may have another. See ``lapsed``."""
+        """Drop the principal at the end of a request, because the next one may have another.
+
+        The connection stays counted toward the old principal for now (see ``Holdings.lapsed``).
+        """
         if (principal := self.principal) is not None and principal.last_request.at_ns:
-            # Calling ``remember`` for each request would add 4% to a lookup.
-            principal.last_request.at_ns = self._all.clients.clock()
+            # A nonzero time means that ``SeenClients`` still lists this client, so only the time
+            # is updated. Calling ``remember`` for each request would add 4% to a lookup.
+            principal.last_request.at_ns = self._tracker.clients.clock()
         elif self.insecure_reason or (principal is not None and self.protocol == HTTP):
-            self._all.clients.remember(self)
+            self._tracker.clients.remember(self)
         if self._usage is not None:
-            self._all.lapsed.add(self)
+            self._tracker.lapsed.add(self)
 
         self.principal = None
         self.is_counted = False
         self.insecure_reason = ""
 
     def _adopt(self, principal: Principal | None) -> Principal | None:
+        """Make a principal the client's own, record the login, and return the principal."""
         before = self.principal
         self.principal = principal
         if principal is not None and (before is None or before.identity is not principal.identity):
@@ -159,11 +170,16 @@ class ClientInfo(Holder):
             self.insecure_reason = NO_TLS if self.is_exposed else ""
 
         if self.protocol == HTTP or (self.insecure_reason and self.protocol != NATIVE):
-            self._all.clients.remember(self)
+            self._tracker.clients.remember(self)
         return principal
 
     def _find_principal(self, token: str, token_hashes: Sequence[bytes]) -> Principal | None:
-        node = self._all.node
+        """Return the principal for the credentials, or None for an anonymous client.
+
+        ``token`` takes precedence over ``token_hashes``. Among the hashes, a valid one is
+        preferred, and then an expired one, which gives a better error than an unknown one.
+        """
+        node = self._tracker.node
         table = node.catalog.identities
         known = [token_hash for token_hash in token_hashes if token_hash in table.by_token_hash]
         known += [token_hash for token_hash in token_hashes if token_hash in table.by_expired_hash]
@@ -175,9 +191,11 @@ class ClientInfo(Holder):
                 principal: Principal | None = Principal(node.writes, token_hash)
             else:
                 principal = principal_of(node, token, is_local=is_local)
+            # An identity with a rule name belongs to a workload that logged in by a trust rule.
             if principal is not None and rule_name_of(principal.identity.name):
                 self._require_unexpired(principal)
         except Unauthenticated:
+            # A missing TLS connection is reported in preference to a bad token.
             self.require_tls(None)
             if self.protocol == NATIVE or node.catalog.identities.is_enforced:
                 raise
@@ -189,9 +207,9 @@ class ClientInfo(Holder):
         if principal is not None:
             principal.protocol = self.protocol
             principal.address = principal.address or self.address
-            principal.usage = self._all.usage_of(principal, self.address)
+            principal.usage = self._tracker.usage_of(principal, self.address)
             if self.protocol == HTTP:
-                principal.needs = self._all.clients.http_needs_of(principal.identity.name)
+                principal.needs = self._tracker.clients.http_needs_of(principal.identity.name)
         return principal
 
     def _require_unexpired(self, principal: Principal) -> None:
@@ -199,24 +217,24 @@ class ClientInfo(Holder):
 
         The catalog keeps such a token for a moment after an outage, but only for open connections.
         """
-        node = self._all.node
+        node = self._tracker.node
         if has_passed(node, principal.until_ms) and not node.is_cut_off:
             raise IdentityExpired(principal.identity.name)
 
     def require_tls(self, principal: Principal | None) -> None:
         """Raise ``Denied`` if the connection uses plaintext where TLS is required."""
-        node = self._all.node
+        node = self._tracker.node
         if not self.is_exposed or (mode := node.catalog.mode) == "open":
             return
 
-        remedy = self._all.ways_to_tls.get(self.protocol)
+        remedy = self._tracker.ways_to_tls.get(self.protocol)
         if remedy is None and not node.keys.fingerprint:
             return  # Allow plaintext, because a node without a certificate cannot offer TLS.
 
         if principal is not None and principal.has_token:
-            self._all.warnings.exposed(principal, self.address)
+            self._tracker.warnings.exposed(principal, self.address)
         elif mode == "mixed":
-            return
+            return  # A client without a token may use plaintext until authentication is enforced.
 
         if not remedy:
             remedy = (
@@ -236,8 +254,8 @@ class ClientInfo(Holder):
         Raises:
             Overloaded: The network has too many connections.
         """
-        if self._all.is_enforced or self._all.is_agent:
-            self._count_for(self._all.usage_of(None, self.address))
+        if self._tracker.is_enforced or self._tracker.is_agent:
+            self._count_for(self._tracker.usage_of(None, self.address))
 
     def count_by_token(self, token: str) -> None:
         """Count the connection toward a valid token's identity, or else toward its network.
@@ -248,11 +266,11 @@ class ClientInfo(Holder):
             Overloaded: The identity or network has too many connections.
         """
         try:
-            principal = principal_of(self._all.node, token) if token else None
+            principal = principal_of(self._tracker.node, token) if token else None
         except Unauthenticated:
             principal = None
 
-        usage = None if principal is None else self._all.usage_of(principal, self.address)
+        usage = None if principal is None else self._tracker.usage_of(principal, self.address)
         if usage is None:
             self.count_as_unauthenticated()
         else:
@@ -263,19 +281,19 @@ class ClientInfo(Holder):
         """The counters that this client's memory counts toward, or None if it has no limits."""
         if self.principal is not None:
             return self.principal.usage
-        is_current = self._usage is not None and self not in self._all.lapsed
-        return self._usage if is_current else self._all.usage_of(None, self.address)
+        is_current = self._usage is not None and self not in self._tracker.lapsed
+        return self._usage if is_current else self._tracker.usage_of(None, self.address)
 
     @property
     def account(self) -> str:
         """The account in whose turns the scheduler runs this client's work."""
         if self.principal is None:
-            return self._all.account_of("", self.address)
+            return self._tracker.account_of("", self.address)
         return identity_account(self.principal)
 
     def note(self, what: str, about: str = "", *, by: str = "") -> None:
         """Record an event of this client in the access log."""
-        trail = self._all.node.audit_trail
+        trail = self._tracker.node.audit_trail
         if trail is not None:
             if not by:
                 by = ANYONE if self.principal is None else self.principal.identity.name
@@ -284,16 +302,16 @@ class ClientInfo(Holder):
     def note_refusal(self, error: WaypostError) -> None:
         """Record that the client was rejected, and notify the observers of expired tokens."""
         if isinstance(error, IdentityExpired):
-            for callback in self._all.on_expired_token:
+            for callback in self._tracker.on_expired_token:
                 callback(error.name)
         self.note("refused", f"{self.address}: {error.code}", by=ANYONE)
 
     def leave(self) -> None:
         """Stop tracking this connection. Call this method after the connection has closed."""
         if self.client_id:
-            self._all.clients.note_departure(self)
+            self._tracker.clients.note_departure(self)
         super().leave()
-        self._all.present.discard(self)
+        self._tracker.present.discard(self)
 
 
 class ConnectionTracker(Holdings):
@@ -310,6 +328,7 @@ class ConnectionTracker(Holdings):
         super().__init__(limits, files, clock)
         self._node = node
         self.present: set[ClientInfo] = set()
+        """The open connections."""
         if node is not None:
             self.clients = SeenClients(node, self.present, clock)
             self.warnings = AccessWarnings(node, self.clients)
@@ -318,7 +337,9 @@ class ConnectionTracker(Holdings):
         self.on_expired_token: list[Callable[[str], None]] = []
         """Callbacks that receive the identity of each expired token that is refused."""
         self._by_identity: dict[str, Usage] = {}
+        """The counters of identities, which are kept between their connections."""
         self._in_use: WeakValueDictionary[str, Usage] = WeakValueDictionary()
+        """The counters from ``usage_of_account``, which vanish with their last reference."""
 
     @property
     def node(self) -> Node:
@@ -368,7 +389,8 @@ class ConnectionTracker(Holdings):
         Return None for an admin, because admins have no limits.
         """
         if principal is None or not principal.has_token:
-            # On an agent, clients without a token never get more than one tenant's share.
+            # Where a node needs no token, each network is a tenant of its own. In enforced mode
+            # and on an agent, all clients without a token share the limits of one tenant.
             is_tenant = self._node is not None and not self.is_enforced
             return self.usage_of_account(account_at(self.network_of(address), is_tenant=is_tenant))
 
@@ -378,7 +400,7 @@ class ConnectionTracker(Holdings):
         who = principal.identity.name
         if who not in self._by_identity:
             self._forget_revoked()
-            self._by_identity[who] = self._new(who)
+            self._by_identity[who] = self._new_usage(who)
         return self._by_identity[who]
 
     def account_of(self, token: str, address: str) -> str:
@@ -393,7 +415,7 @@ class ConnectionTracker(Holdings):
         """Return the counters of an account, which exist only while they are in use."""
         usage = self._in_use.get(account)
         if usage is None:
-            usage = self._new(account)
+            usage = self._new_usage(account)
             self._in_use[account] = usage
         return usage
 
@@ -401,9 +423,11 @@ class ConnectionTracker(Holdings):
         """Drop the counters of revoked identities, once they outnumber the existing ones."""
         names = self.node.catalog.identities.by_name
         if len(self._by_identity) > 2 * len(names):
-            self._by_identity = {who: use for who, use in self._by_identity.items() if who in names}
+            self._by_identity = {
+                name: usage for name, usage in self._by_identity.items() if name in names
+            }
 
-    def _new(self, who: str) -> Usage:
+    def _new_usage(self, who: str) -> Usage:
         return Usage(who, self.limits, self._ledger)
 
 

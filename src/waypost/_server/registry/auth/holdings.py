@@ -1,7 +1,12 @@
 """Count the files and the memory that client connections hold, toward the accounts in ``limits``.
 
-Every client begins without a token, so when that tenant is full, the network that holds the most
-loses a connection to a newcomer. ``connections`` decides which account a connection counts toward.
+``tenants`` defines accounts and tenants, and ``connections`` decides which account a connection
+counts toward. A connection holds one *unit* of each resource in ``connection_limits``, and also
+bytes for its unfinished requests and its watches. The parameter ``what`` names a resource.
+
+Every client begins in the tenant of the clients without a token, so a full tenant would lock out
+everyone. To make room for a newcomer, the node then *displaces* (closes) a connection of the
+network that holds the most.
 """
 
 import asyncio
@@ -40,10 +45,13 @@ class Holder(ABC):
     def __init__(self, holdings: "Holdings", protocol: str) -> None:
         self._holdings = holdings
         self._has_left = False
+        """Whether ``leave`` has been called, after which nothing is counted any more."""
         self._usage: Usage | None = None
+        """The usage that counts this connection's units, if any."""
         self._held: dict[str, tuple[Usage, int]] = {}
         """The bytes that this connection holds for each purpose, and the usage that counts them."""
         self._unread: Usage | None = None
+        """The usage that counts the client's unread responses, or None if none are counted."""
         self.protocol = protocol
         self.transport: asyncio.BaseTransport | None = None
         self.refuse: Callable[[], bool] | None = None
@@ -60,12 +68,17 @@ class Holder(ABC):
         """The counters that this client's memory counts toward, or None if it has no limits."""
 
     def _count_for(self, usage: Usage | None) -> None:
+        """Count the connection's units toward ``usage``, or release them if it is None."""
         if usage is not self._usage and (usage is None or not self._has_left):
             self._move_units(usage)
         # This comes last, so that the connection's own lapsed units cannot cause a refusal.
         self._holdings.lapsed.discard(self)
 
     def _move_units(self, usage: Usage | None) -> None:
+        """Take the units from ``usage``, then return the previous ones.
+
+        If ``usage`` has no room for one of the units, the connection keeps its previous units.
+        """
         limits = self._holdings.connection_limits(self.protocol)
         if usage is not None:
             for taken, (what, limit) in enumerate(limits):
@@ -86,7 +99,11 @@ class Holder(ABC):
         self._count_for(None)
 
     def _take(self, usage: Usage, what: str, limit: int, count: int) -> None:
-        """Reserve connections or bytes, if necessary by closing others without a token."""
+        """Reserve connections or bytes, or raise ``Overloaded``.
+
+        At a limit, this first releases the lapsed connections, and then displaces connections
+        without a token, until there is room or nothing is left to displace.
+        """
         while True:
             try:
                 usage.take(what, limit, count, is_shared=what not in _PER_TENANT)
@@ -279,6 +296,7 @@ class Holdings:
 
         for candidate in accounts:
             for older in self.displaceable.get((candidate, what), ()):
+                # The connections are listed oldest first, so all further ones are newer.
                 if older is client:
                     break
                 if older.give_way():

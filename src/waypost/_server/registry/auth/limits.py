@@ -2,6 +2,11 @@
 
 ``tenants`` defines the tenants and the shares of their subjects. Admins have no limits. Stored data
 is counted separately, when the log is applied (see ``catalog.ownership``).
+
+An *account* is one identity or address. It is a *subject* if it shares its tenant with other
+accounts, as the workloads of one trust rule do. Pending writes are counted at three levels: for the
+account, for its tenant, and for all tenants. The parameter ``what`` names a resource, in the words
+that its error message uses.
 """
 
 from collections.abc import Callable, Generator
@@ -73,7 +78,8 @@ class _Pending:
     __slots__ = ("bytes", "commands")
 
     def __init__(self) -> None:
-        self.commands = self.bytes = 0
+        self.commands = 0
+        self.bytes = 0
 
 
 class _Tenant:
@@ -83,7 +89,9 @@ class _Tenant:
         self.pending = _Pending()
         self.unread = UnreadResponses()
         self.second_ns = now_ns
+        """The start of the current window of the write rate limit."""
         self.writes_left = writes
+        """The commands that remain in this window. A large write can make the number negative."""
 
 
 class Ledger:
@@ -95,6 +103,7 @@ class Ledger:
         self.resources: dict[str, SharedLimit] = {}
         self.tenants = WeakValueDictionary[str, _Tenant]()
         self.locked_minute = 0
+        """The minute of the clock for which the ``_LOCKED`` resource currently counts."""
 
 
 class Usage:
@@ -112,8 +121,10 @@ class Usage:
         )
         self.unread = self._tenant.unread
         self._pending = _Pending()
-        self._second_ns = self._written = 0
-        """The window in which a subject last wrote, and its number of commands in that window."""
+        self._second_ns = 0
+        """The start of the rate limit window in which this subject last wrote."""
+        self._written = 0
+        """The number of commands that this subject wrote in that window."""
 
     def take(self, what: str, limit: int, count: int = 1, *, is_shared: bool = False) -> None:
         """Reserve ``count`` units of a resource, or raise ``Overloaded``.
@@ -128,8 +139,8 @@ class Usage:
         # Every HTTP request passes here. Below a quarter of the limit, any account has room.
         is_near_limit = count > 0 and 4 * (resource.total + count) > limit
         if is_near_limit and resource.room(self.account) < count:
-            has_room = resource.room_of_tenant(self._tenant_name) >= count
-            raise self._too_many(what, limit, is_own=has_room, is_shared=is_shared)
+            tenant_has_room = resource.room_of_tenant(self._tenant_name) >= count
+            raise self._too_many(what, limit, is_own=tenant_has_room, is_shared=is_shared)
 
         resource.add(self.account, count)
 
@@ -175,6 +186,8 @@ class Usage:
             self._require_room("pending writes", "commands", _WAITING_COMMANDS_MAX)
             self._require_room("bytes of pending writes", "bytes", _WAITING_BYTES_MAX)
 
+        # Check the write rate. A subject gets only a fair part of what its tenant has left.
+        # ``_begin_second`` raises unless the current window is over.
         if self._is_subject:
             written = self._written if self._second_ns == tenant.second_ns else 0
             if not fair_room(tenant.writes_left, written):
@@ -206,13 +219,18 @@ class Usage:
         of_all.bytes -= size
 
     def _require_room(self, what: str, field: str, limit: int) -> None:
-        """Raise ``Overloaded`` if the account or its tenant has its share of the pending writes."""
+        """Raise ``Overloaded`` if the account or its tenant has its share of the pending writes.
+
+        ``field`` is the counter of ``_Pending`` to check, and ``limit`` is its limit for one
+        tenant.
+        """
         own = getattr(self._pending, field)
         of_tenant = getattr(self._tenant.pending, field)
         of_all = getattr(self._ledger.pending, field)
         if not of_tenant:
             return  # Large writes can overdraw the capacity, which must not stop an idle tenant.
 
+        # A tenant is bound by its share of the common capacity, and by its own limit.
         capacity = _WAITING_TENANTS * limit
         share = fair_room(capacity - of_all, of_tenant)
         room = min(share, limit - of_tenant)

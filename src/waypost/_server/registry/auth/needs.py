@@ -43,7 +43,11 @@ _NAME_CHARS_MAX: Final = 1_024
 
 
 class Needs:
-    """The permissions that one connection, or all HTTP requests of one identity, have used."""
+    """The permissions that one connection, or all HTTP requests of one identity, have used.
+
+    New needs collect in ``resolved`` (lookups of services) and ``_others``. ``expire`` moves them
+    to ``_earlier`` with a timestamp, so that recording a need does not have to read the clock.
+    """
 
     __slots__ = ("__weakref__", "_earlier", "_others", "_watched", "resolved")
 
@@ -64,6 +68,7 @@ class Needs:
         elif len(self.resolved) < NEEDS_MAX:
             self.resolved[name] = None
         else:
+            # A client that resolves too many services is recorded as one that lists them.
             self._others[LIST, ""] = None
 
     def add_command(self, command: Command | Operation) -> None:

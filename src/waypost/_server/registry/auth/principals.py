@@ -6,6 +6,11 @@ unless authentication is enforced, so an open registry pays nothing for these ch
 Each write is logged with the name and generation of its identity. If the identity is changed or
 revoked before the write is applied, the catalog rejects the write. Its permissions are then checked
 again here, and it is retried.
+
+An *identity* is a name with *grants* (permissions) in the catalog, and its *generation* tells its
+versions apart. A *principal* is a client that acts as an identity. The security mode is "open"
+(grants are not checked), "mixed" (tokens are optional, but the grants of a token are checked) or
+"enforced" (every client is checked).
 """
 
 import copy
@@ -91,7 +96,8 @@ class IdentityExpired(TokenExpired):
 def not_admitted(node: Node, message: str) -> Unauthenticated:
     """Build the error for a client that the catalog does not admit.
 
-    A node that lags may lack a new token or trust rule, so it does not confirm the error.
+    The cluster id in the error confirms that the node is up to date. A node that lags leaves the id
+    out, because it may only lack a new token or trust rule.
     """
     return Unauthenticated(message, cluster=node.cluster if node.age_ms <= CUT_OFF_MS else "")
 
@@ -128,9 +134,11 @@ class Principal:
         self.sha256 = sha256
         self._name = name
         self._role: Callable[[Identity], Identity] | None = None
+        """The function that was passed to ``acting_as``, if any."""
         self.identity: Identity
-        self.protocol = self.address = ""
-        """The client's protocol and host, which are recorded in the audit log."""
+        self.protocol = ""
+        self.address = ""
+        """The client's host. The audit log records it together with the protocol."""
         self.is_limited = False
         """True if requests are checked against the identity's grants.
 
@@ -140,11 +148,14 @@ class Principal:
         self.usage: Usage | None = None
         """The counters that track this principal's resource usage, or None if no limits apply."""
         self.needs = Needs()
+        """The permissions that the client has used (see ``needs``)."""
         self.last_request = LastRequest()
         self.session = ""
         """The session that is attached to the client's native connection, if any."""
         self._acts_for: ActFor | None = None
+        """The cached value of ``acts_for``."""
         self._allowed: set[tuple[str, str]] = set()
+        """The ``subject_of`` keys of the commands that were allowed since the last ``refresh``."""
         self.refresh()
 
     @property
@@ -192,6 +203,7 @@ class Principal:
     def refresh(self) -> None:
         """Reload the identity's grants, or raise ``Unauthenticated`` if the token is invalid."""
         table = self._writes.catalog.identities
+        # An unknown token gets the name "", which no identity has.
         name = table.by_token_hash.get(self.sha256, "") if self.sha256 else self._name
         identity = table.by_name.get(name) or IMPLIED.get(name)
         if identity is None:
@@ -213,13 +225,19 @@ class Principal:
                     continue
                 if not may(self.identity, command):
                     raise denied_command(self.identity, command)
+                # Commands with a cache key are registrations and leases. Those are not recorded as
+                # needs, because the catalog has their owners.
                 if subject is None:
                     self.needs.add_command(command)
                 elif len(self._allowed) < _PERMISSION_CACHE_MAX:
                     self._allowed.add(subject)
 
     def require_request(self, kind: int, what: str, service: ServiceName = "") -> None:
-        """Raise ``Denied`` unless the principal may send a native request of this kind."""
+        """Raise ``Denied`` unless the principal may send a native request of this kind.
+
+        ``what`` describes the action for the error message, as in "take a snapshot". An allowed
+        request is recorded in ``needs``.
+        """
         if self.is_limited and not may_request(self.identity, kind, service):
             raise denied(self.identity, f"{what} {service!r}" if service else what)
         self.needs.add((kind, what), service)
@@ -258,8 +276,8 @@ class Principal:
         """
         acts_for = self.acts_for
         usage = self.usage
-        whole = [acts_for, *commands]
-        part = encode_part(whole)
+        attributed = [acts_for, *commands]
+        part = encode_part(attributed)
 
         if usage is not None:
             try:
@@ -273,9 +291,11 @@ class Principal:
         if client:
             # Writes are deduplicated by their origin. A retry needs a different origin, or it would
             # be treated as a duplicate and receive the same rejection as the first attempt.
+            # Each retry therefore adds one "!".
             origin = Origin(f"{acts_for.name}/{client}{'!' * retries}", request_id)
 
-        self._writes.offer(part, write, request_id, origin, protocol, whole if is_decoded else None)
+        decoded = attributed if is_decoded else None
+        self._writes.offer(part, write, request_id, origin, protocol, decoded)
 
     def offer_again(
         self,
@@ -296,7 +316,7 @@ class Principal:
             self.offer(commands, owner, request_id, client, protocol, retries=retries)
 
 
-_OPERATOR: Final = Identity(OPERATOR, Grants(admin=True), 0)
+_OPERATOR: Final = Identity(OPERATOR, Grants(admin=True), generation=0)
 
 
 class OperatorPrincipal(Principal):
@@ -460,7 +480,11 @@ PROTOCOL: Final[ContextVar[str]] = ContextVar("protocol", default="")
 
 
 def origin_of(client: str, principal: Principal | None) -> str:
-    """Return the origin of a client's registrations, which limits where the node may connect."""
+    """Return the origin of a client's registrations, which limits where the node may connect.
+
+    The origin is normally ``client``, the client's address. It is ``ANYWHERE`` for an admin, and
+    for an identity that may operate all services without a namespace.
+    """
     if principal is None:
         return client
     # Addresses have no namespace, so a team without namespaces needs only the grant '*'.

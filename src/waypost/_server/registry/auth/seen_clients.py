@@ -2,6 +2,9 @@
 
 A client with a connection of its own counts until the connection closes, so a finished command does
 not count. An HTTP or DNS client never reports that it has stopped, so it counts for ``RECENT_S``.
+
+A client's *needs* are the permissions that it has used (see ``needs``). Its *insecure reason* is
+``NO_TOKEN`` or ``NO_TLS`` if enforced authentication would reject it, and is otherwise empty.
 """
 
 import asyncio
@@ -79,14 +82,18 @@ class SeenClients:
         self._present = present
         self.clock = clock
         self._recent: dict[_Key, tuple[LastRequest, Principal | None]] = {}
+        """The polling clients, each with the time and the principal of its last request."""
         self._shares = SharedLimit(_RECENT_MAX)
+        """Divides the entries of ``_recent`` among the tenants."""
         self.departed: dict[str, dict[str, SeenClient]] = {}
         """The native clients that left last, by tenant and id. They may use another node now."""
         self._http_needs: WeakValueDictionary[str, Needs] = WeakValueDictionary()
         self._dns = Needs()
+        """The needs of all DNS clients together."""
         self.dns_lookups: dict[tuple[ServiceName, ...], str] = {}
         """The services of the latest DNS queries, each with the namespace of its client."""
         self._expired_ns = clock()
+        """The time at which ``_expire`` last removed old entries."""
         node.on_tick.append(self._expire)
 
     def http_needs_of(self, identity: str) -> Needs:
@@ -107,7 +114,7 @@ class SeenClients:
             if principal is not None:
                 self._drop_older_tokens(key, principal)
             if not self._shares.take(name):
-                return
+                return  # The client stays unlisted, because its share of the entries is used up.
             last = LastRequest()
 
         last.at_ns = self.clock()
@@ -200,16 +207,18 @@ class SeenClients:
     def _drop(self, key: _Key) -> None:
         if known := self._recent.pop(key, None):
             last, _ = known
+            # Principals still refer to this object. The 0 tells them that the entry is gone.
             last.at_ns = 0
             identity, *_ = key
             self._shares.add(identity, -1)
 
     def _collect_dns(self) -> None:
-        dns_namespace = self._node.catalog.identities.by_name.get(
-            DNS, IMPLIED[DNS]
-        ).grants.namespace
+        """Move the queries from ``dns_lookups`` into the needs of the ``dns`` identity."""
+        dns_identity = self._node.catalog.identities.by_name.get(DNS, IMPLIED[DNS])
+        dns_namespace = dns_identity.grants.namespace
         for services, namespace in self.dns_lookups.items():
-            # An agent applies the grants of ``dns`` in its own namespace.
+            # An agent applies the grants of ``dns`` in its own namespace. A name in the client's
+            # namespace therefore needs the grant for the same name in the namespace of ``dns``.
             for name in services:
                 is_own = namespace_of(name) == namespace
                 short = name.removeprefix(f"{namespace}/")

@@ -5,6 +5,12 @@ Writes go through the log and return their outcomes. Reads go through the ``Read
 
 The native API encodes its own writes and submits them to the node in bulk. All other APIs call the
 coroutines of ``NodeRegistry``.
+
+An instance is either permanent or kept alive by a session. The session of a native client lives on
+its connection. An instance that is registered here with a TTL gets a session of its own, a *lease*,
+which ``renew`` extends. An *incarnation* is a number that distinguishes the successive
+registrations of one instance id. The *origin* of a session limits the addresses to which the node
+may connect for it (see ``origin_of``).
 """
 
 import asyncio
@@ -93,7 +99,9 @@ class Registered(msgspec.Struct, frozen=True, gc=False):
     instance: Instance
     """The instance that was submitted, with its service name in canonical form."""
     is_new: bool
+    """Whether this node knew no instance with the same id before."""
     has_new_address: bool
+    """Whether the instance is new, or its address differs from the one that was registered."""
 
 
 class NodeRegistry:
@@ -189,6 +197,7 @@ class NodeRegistry:
         if why:
             validate_why(why)
 
+        # A permanent instance has no session.
         session = _lease_of(instance.service, instance.id) if ttl_ms else ""
         command: Register | RegisterChecked = Register(instance, session, health, why, cause)
         if checks is not None:
@@ -206,9 +215,11 @@ class NodeRegistry:
         elif row is not None and has_new_address:
             command = without_old_checks(node.catalog, command)
 
+        # Renew the lease if this node already owns it with the same durations. Otherwise, attach it
+        # in the same write as the registration.
         commands: list[Command] = [command]
         owned = node.owned(session) if session else None
-        grace_ms = min(suspect_ms, ttl_ms) or ttl_ms
+        grace_ms = min(suspect_ms, ttl_ms) if suspect_ms else ttl_ms
         origin = origin_of(sender, principal)
         has_same_lease = (
             owned is not None
@@ -229,15 +240,16 @@ class NodeRegistry:
         # An Attach creates the session even if the registration is rejected, so track its lease.
         if needs_attach:
             attachment = Attachment(unwrap(done.outcomes[0]))
-            node.own_session(session, attachment, ttl_ms, grace_ms, None, origin)
+            node.own_session(session, attachment, ttl_ms, grace_ms, connection=None, origin=origin)
 
         try:
-            return Registered(
-                done.revision, unwrap(done.outcomes[-1]), instance, row is None, has_new_address
-            )
+            incarnation = unwrap(done.outcomes[-1])
+            is_new = row is None
+            return Registered(done.revision, incarnation, instance, is_new, has_new_address)
         except UnknownSession:  # Another node has just expired the session.
             self.node.sessions.ended(session)
 
+        # The node no longer tracks the expired session, so this attempt attaches a new one.
         return await self.register(
             instance,
             ttl_ms=ttl_ms,
@@ -254,8 +266,9 @@ class NodeRegistry:
     ) -> Revision:
         """Renew the lease of an instance that was registered with ``register``."""
         lease = _lease_of(service, instance_id)
-        # This grant includes the permission to see the service, so no filtered view is needed.
-        require(Attach(lease, self.node.name, 0, 0))
+        # A renewal needs the same grant as attaching the lease, so this command is only checked,
+        # never written. The grant also allows seeing the service, so no filtered view is needed.
+        require(Attach(lease, self.node.name, ttl_ms=0, grace_ms=0))
         if self.node.is_cut_off:
             await self.node.freshness.require_majority()
 
@@ -284,7 +297,8 @@ class NodeRegistry:
             self.node.sessions.renewed(owned, self.node.clock(), origin)
         else:
             await self._renew_elsewhere(record.session, origin, is_suspect=is_suspect)
-            self.unfiltered.record(service, instance_id)  # An eviction may have come first.
+            # This lookup raises if the instance was evicted before the renewal took effect.
+            self.unfiltered.record(service, instance_id)
         return self.node.revision
 
     async def _renew_elsewhere(self, lease: str, origin: str, *, is_suspect: bool) -> None:
@@ -305,7 +319,9 @@ class NodeRegistry:
 
         done = await self.write([Attach(lease, node.name, session.ttl_ms, session.grace_ms)])
         attachment = Attachment(unwrap(done.outcomes[0]))
-        node.own_session(lease, attachment, session.ttl_ms, session.grace_ms, None, origin)
+        node.own_session(
+            lease, attachment, session.ttl_ms, session.grace_ms, connection=None, origin=origin
+        )
 
     async def deregister(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:
         """Remove an instance. An incarnation of 0 matches any incarnation."""
@@ -355,13 +371,13 @@ class NodeRegistry:
         await self.set_health(service, instance_id, "draining", "drain requested", incarnation)
         if is_stopping and not self._may_have_usable_instance(service):
             revision = self.visible().record(service, instance_id).revision
-            return Drained(revision, 0, 0, (), is_last=True)
+            return Drained(revision, watchers=0, unseen=0, unreached=(), is_last=True)
         return await self.confirm_drain(service, instance_id, deadline_ms)
 
     async def confirm_drain(self, service: str, instance_id: str, deadline_ms: int) -> Drained:
         """Wait until every watcher has acknowledged the last change of a draining instance."""
-        # If the instance was already draining, the last write changed nothing, so watchers never
-        # receive that write's revision.
+        # Wait for the revision of the record, not for that of the latest write. If the instance
+        # was already draining, that write changed nothing, and watchers never receive it.
         revision = self.visible().record(service, instance_id).revision
         watches = self.node.observers.watches
         peers = self.node.peers
@@ -377,13 +393,14 @@ class NodeRegistry:
 
         return Drained(
             revision,
-            own.watchers + others.watchers,
-            own.unseen + others.unseen,
-            others.unreached,
+            watchers=own.watchers + others.watchers,
+            unseen=own.unseen + others.unseen,
+            unreached=others.unreached,
             connections=own.connections + others.connections,
         )
 
     def _may_have_usable_instance(self, service: str) -> bool:
+        """Return True if any site has a usable instance, or too many instances to check."""
         sites = () if self._sites is None else self._sites.others.values()
         catalogs = self.node.catalog, *(site.catalog for site in sites)
         for catalog in catalogs:
@@ -442,13 +459,14 @@ class NodeRegistry:
     async def backup(self, consistency: Consistency) -> tuple[Revision, Iterator[bytes]]:
         """Take a snapshot, and return its revision and the chunks of the snapshot file."""
         require_request(wire.BACKUP, "take a snapshot")
+        # In mixed mode, a client without a token has no principal and passes the check above.
         if PRINCIPAL.get() is None and self.node.catalog.mode == "mixed":
             raise Denied("Taking a snapshot requires an admin token.")
         if consistency == "linearizable":
             await self.node.barrier()
 
         revision, chunks = self.node.dump()
-        snap = SnapshotMeta(revision, NO_BALLOT, KIND_BATCH, 0)
+        snap = SnapshotMeta(index=revision, ballot=NO_BALLOT, kind=KIND_BATCH, chain=0)
         return revision, backup(snap, chunks, cluster=int(self.node.cluster, 16))
 
     async def cluster(self, request: ClusterRequest) -> ClusterState:
@@ -462,6 +480,7 @@ class NodeRegistry:
         if request.operation == "upgrade":
             await node.barrier()
             await self.cluster_version.upgrade(self.write)
+            # Only a node that can have peers has a list of members to report.
             if peers.are_possible:
                 return await peers.handle(ClusterRequest("status"))
             # An in-memory node can be upgraded too, but its cluster has no members.
@@ -508,4 +527,5 @@ class NodeRegistry:
 
 
 def _lease_of(service: str, instance_id: str) -> str:
+    """Return the id of the session that ``register`` creates for an instance with a TTL."""
     return f"{LEASE_PREFIX}{service}/{instance_id}"

@@ -88,6 +88,10 @@ class Writer:
         self._node = node
         self._loop = asyncio.get_running_loop()
         self._open: dict[tuple[Usage | None, ActFor, str], _Combined] = {}
+        """The registrations of this event loop iteration, by sender.
+
+        A sender is the combination of usage counters, ``ActFor`` command and protocol.
+        """
 
     def submit(self, principal: Principal | None, commands: list[Command]) -> Done:
         """Submit commands that are valid and authorized, and return a future for their outcomes.
@@ -102,13 +106,14 @@ class Writer:
 
         done: Done = self._loop.create_future()
         if principal is None or not _REGISTERING.issuperset(map(type, commands)):
-            self._flush()
+            self._flush()  # Earlier registrations must stay ahead of this write.
             _submit_alone(self._node, principal, commands, PROTOCOL.get(), done)
             return done
 
         key = principal.usage, principal.acts_for, PROTOCOL.get()
         if (combined := self._open.get(key)) is None:
             if not self._open:
+                # The flush serves all senders, so it must not inherit this request's context.
                 self._loop.call_soon(self._flush, context=Context())
             combined = self._open[key] = _Combined(self._node, *key)
         combined.members.append((principal, commands, done))
@@ -130,6 +135,7 @@ class _Combined:
         self._acts_for = acts_for
         self._protocol = protocol
         self.members: list[tuple[Principal, list[Command], Done]] = []
+        """The requests that share the write, each with its commands and its future."""
         self._size = 0, 0
         """The number of commands and of bytes that count toward the limits."""
 
@@ -167,7 +173,7 @@ class _Combined:
         node.offer(part, self, request_id, None, self._protocol, decoded)
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
-        self._end()
+        self._end_pending_write()
         awaited = self._node.awaited
         first = outcomes[0]
         has_identity_changed = type(first) is Refused and first.code == IDENTITY_CHANGED
@@ -176,21 +182,24 @@ class _Combined:
         elif awaited.forget(request_id):
             for principal, commands, done in self.members:
                 own_id = awaited.expect([(done, len(commands))])
-                principal.offer_again(commands, awaited, own_id, None, self._protocol)
+                principal.offer_again(
+                    commands, awaited, own_id, client=None, protocol=self._protocol
+                )
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        self._end()
+        self._end_pending_write()
         # A full disk accepts some members on their own, such as a registration beside a removal.
         if not isinstance(error, ReadOnly) or len(self.members) == 1:
             self._node.awaited.failed(request_id, error)
         elif self._node.awaited.forget(request_id):
             self._split()
 
-    def _end(self) -> None:
+    def _end_pending_write(self) -> None:
         if self._usage is not None:
             self._usage.end_write(*self._size)
 
     def _split(self) -> None:
+        """Submit each member as a write of its own."""
         for principal, commands, done in self.members:
             try:
                 principal.require(commands)  # Its grants may have changed since the request.
@@ -208,6 +217,7 @@ def _submit_alone(
     done: Done,
     client: str | None = None,
 ) -> None:
+    """Submit commands as one write. With a ``client`` id, the write is safe to repeat."""
     node.admit("deregister" if _LEAVING.issuperset(map(type, commands)) else "register")
     request_id = node.awaited.expect([(done, len(commands))])
     if principal is None:

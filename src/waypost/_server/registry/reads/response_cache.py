@@ -120,6 +120,8 @@ class ResponseCache:
             return chosen, len(encoded_query) + sum(map(len, chosen))
 
         def version() -> Version:
+            # The revision 0 accepts any build. The service's revision is passed as the state, which
+            # must be equal.
             return Version(0, catalog.service_revision(service))
 
         key = service, encoded_query

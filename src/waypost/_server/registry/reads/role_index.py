@@ -31,7 +31,10 @@ class ServiceRoles(Roles):
 
     def __init__(self, rows: list[Row], rule: RoutingRule | None, revision: Revision = 0) -> None:
         super().__init__()
-        self.began = self._latest = revision
+        self.began = revision
+        """The revision from which the changes of roles are known."""
+        self._latest = revision
+        """The last revision that has changed the service."""
         self.queue = rows
         self._rule = rule
         self.removed: dict[int, None] = {}
@@ -39,6 +42,7 @@ class ServiceRoles(Roles):
         self.changed_at: dict[Candidate, Revision] = {}
         """The revision at which each group's role last changed, in ascending order."""
         self._applied = -1
+        """The revision that the roles reflect, or -1 before the first update."""
         self._work: Steps[None] | None = None
         """The update in progress. Any stream continues it, so a stream may be canceled."""
 

@@ -56,7 +56,9 @@ class SharedResponses:
 
     def __init__(self) -> None:
         self._entries = OrderedDict[Hashable, _Entry]()
-        self._size = self._builds = 0
+        self._size = 0
+        self._builds = 0
+        """The number of builds that have begun."""
         self._waiting: dict[Hashable, list[Wakeup]] = {}
         """The requests that are waiting for each value that is being built."""
         self._lanes = WeakValueDictionary[Hashable, asyncio.Lock]()
@@ -83,9 +85,9 @@ class SharedResponses:
         distinct queries for one service therefore use little memory and do not delay other lanes.
         """
         needed = version()
-        builds = self._builds
+        earlier_builds = self._builds
         while (value := self.find(key, *needed)) is None:
-            if key in self._entries and self._entries[key].number > builds:
+            if key in self._entries and self._entries[key].number > earlier_builds:
                 return cast("_T", self._entries[key].value)  # Its build began after this call.
             if key not in self._waiting:
                 return await self._build(key, version, build, lane)

@@ -19,6 +19,11 @@ event loop (see ``scheduler``). Changes that occur during a round form the batch
 
 Invariant: Between rounds, a watcher that is not lagging has been sent all changes up to the
 catalog's revision.
+
+An *internal* watcher is a cache or an index in this process. It receives each batch at once,
+without a round. A watcher is *lagging* while it is being skipped, and *suspended* if it may have
+missed a change because of an exception. A suspended watcher also lags, and resumes with a snapshot.
+A *bookmark* tells a watcher that nothing has changed up to a revision.
 """
 
 import asyncio
@@ -64,6 +69,7 @@ class ChangeBatch:
         self.rerouted = rerouted
         """The services whose rules or call settings may have changed in the catalog."""
         self.encoded: dict[str, Any] = {}
+        """The encodings of the batch by API, which each API stores for its other watchers."""
 
     @cached_property
     def anonymous(self) -> "ChangeBatch":
@@ -119,7 +125,12 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Watcher:
-    """The state of one watch, including the last revisions that were sent and acknowledged."""
+    """The state of one watch, including the last revisions that were sent and acknowledged.
+
+    Each delivery advances ``sent``. A drain raises ``awaited`` to its own revision. The node then
+    asks the client to confirm what was sent, and records that in ``requested``. The client's
+    response advances ``seen``.
+    """
 
     __slots__ = (
         "awaited",
@@ -151,7 +162,9 @@ class Watcher:
         Otherwise a revision is considered applied as soon as it has been sent.
         """
         self.send_request: Callable[[int], None] | None = None
+        """Asks the client to confirm a revision, or None if the client cannot be asked."""
         self.sent = 0
+        """The revision up to which the reader has been sent all changes."""
         self.awaited = 0
         """The highest revision for which a drain has waited."""
         self.requested = 0
@@ -159,6 +172,7 @@ class Watcher:
         self.seen = 0
         """The highest confirmed revision. The client has usually applied later ones too."""
         self.is_lagging = False
+        """Whether new batches are skipped until ``Watches`` brings the watcher up to date."""
         self.is_dropped = False
         """Whether the client has lost its connection, and may keep calling the same instances."""
         self.is_active = False
@@ -195,8 +209,10 @@ class _Barrier:
         self.service = service
         self.instance_id = instance_id
         self.connections = 0
+        """The connections to the draining instance that the watchers have reported so far."""
         self.revision = revision
         self.total = 0
+        """The number of watchers, including those that are no longer in ``waiting``."""
         self.waiting: set[Watcher] = set()
         self.done = asyncio.Event()
 
@@ -205,8 +221,12 @@ class _Barrier:
         revision = self.revision
         self.total += len(watchers)
         for watcher in watchers:
-            if watcher.send_request and not watcher.is_dropped:  # It must count its connections.
-                watcher.seen = watcher.requested = 0
+            if watcher.send_request and not watcher.is_dropped:
+                # A confirmation also reports the client's open connections. Discard earlier
+                # confirmations, so that the client is asked again and reports the current number.
+                watcher.seen = 0
+                watcher.requested = 0
+
             applied = watcher.seen if watcher.confirms else watcher.sent
             if applied < revision:
                 self.waiting.add(watcher)
@@ -214,7 +234,11 @@ class _Barrier:
 
 
 Relay = Callable[[ServiceName, float], Awaitable[tuple[int, int]]]
-"""Waits like ``Watches.all_seen`` for an API's clients to confirm a service's current state."""
+"""Waits like ``Watches.all_seen`` for an API's clients to confirm a service's current state.
+
+It takes the service and a timeout in seconds. It returns the number of clients, and the number of
+those that did not confirm.
+"""
 
 
 class Watches:
@@ -230,13 +254,17 @@ class Watches:
         self._catalog = catalog
         self._run = run
         self._crashed = crashed
+        """Reports a reader's exception, or None if the exception should propagate."""
         self._suspended: dict[Watcher, None] = {}
         """The watchers whose state is unknown after an exception. They lag until ``repair``."""
         self._by_service: dict[str, dict[Watcher, None]] = {}
+        """The watchers of clients by service name or ``ALL``. The inner dicts are ordered sets."""
         self._internal: dict[str, dict[Watcher, None]] = {}
+        """The internal watchers, in the same form."""
         self._next_round: dict[str, list[ChangeBatch]] = {}
         """The batches that have not been sent yet, for each service with a round in progress."""
         self._barriers: list[_Barrier] = []
+        """One barrier for each drain that is currently waiting."""
         self.relays: list[Relay] = []
         """The APIs that pass changes from an internal watch on to clients that confirm them."""
         self.coalesced = 0
@@ -246,7 +274,10 @@ class Watches:
         return sum(map(len, (*self._by_service.values(), *self._internal.values())))
 
     def begin(self, service: str, reader: Reader, since: int, options: WatchOptions) -> Watcher:
-        """Start a watch, bring its reader up to date, and then send the reader each change."""
+        """Start a watch, bring its reader up to date, and then send the reader each change.
+
+        ``since`` is the revision that the client already has, or 0 if it has none.
+        """
         watcher = Watcher(service, reader, confirms=options.confirms, sees_by=options.sees_by)
         send_request = options.send_request
         watcher.only = options.only
@@ -295,6 +326,7 @@ class Watches:
                 self._resume(watcher)
 
     def _suspend(self, watcher: Watcher, error: Exception) -> None:
+        """Report a reader's exception, and pause its watch until ``repair`` unless it has ended."""
         if self._crashed is None:
             raise error
 
@@ -327,10 +359,12 @@ class Watches:
         watcher.is_active = False
         discard_from(by_service, watcher.service, watcher)
 
+        # The client of a dropped or lagging watcher may still call a draining instance, so drains
+        # continue to count that watcher as unconfirmed.
         if not (watcher.is_dropped or watcher.is_lagging):
             for barrier in self._barriers:
                 barrier.waiting.discard(watcher)
-            self._release()
+            self._release_finished_barriers()
 
     def publish(self, entry: EntryChanges, rerouted: Collection[ServiceName] = ()) -> None:
         """Send an entry's changes to their watchers. Unwatched changes are not decoded."""
@@ -340,8 +374,8 @@ class Watches:
             return
 
         is_all_watched = ALL in clients or ALL in internal
-        names = ChainMap(clients, internal) if internal else clients
-        watched = entry.unpacked(None if is_all_watched else names)
+        watched_names = ChainMap(clients, internal) if internal else clients
+        watched = entry.unpacked(None if is_all_watched else watched_names)
         changed: dict[str, list[Change]] = {service: [] for service in rerouted}
         for change in watched:
             changed.setdefault(change.record.instance.service, []).append(change)
@@ -350,7 +384,7 @@ class Watches:
 
         batches: dict[str, ChangeBatch] = {}
         for service, changes in changed.items():
-            if (changes or rerouted) and service in names:
+            if (changes or rerouted) and service in watched_names:
                 batches[service] = ChangeBatch(entry.revision, changes, _among(rerouted, service))
 
         for service, batch in batches.items():
@@ -358,6 +392,7 @@ class Watches:
                 self._send(watcher, batch, batch.revision)
 
         for service, batch in batches.items():
+            # A round in progress picks up the batch when it ends. Otherwise, start a round.
             if service in self._next_round:
                 self._next_round[service].append(batch)
             elif service in clients:
@@ -413,6 +448,7 @@ class Watches:
             self._resume(watcher)
 
     def _resume(self, watcher: Watcher) -> None:
+        """End a watcher's lag by sending what it has missed, or a snapshot if it was suspended."""
         watcher.is_lagging = False
         try:
             if watcher in self._suspended and watcher.sent <= self._catalog.revision:
@@ -464,7 +500,7 @@ class Watches:
                 if watcher.seen >= barrier.revision and watcher in barrier.waiting:
                     barrier.waiting.remove(watcher)
                     barrier.connections += connections.get(barrier.instance_id, 0)
-            self._release()
+            self._release_finished_barriers()
 
     async def all_seen(
         self, service: str, revision: int, timeout_s: float, instance_id: str = ""
@@ -482,6 +518,7 @@ class Watches:
         return Confirmations(watchers, unseen, barrier.connections)
 
     async def _watchers_seen(self, barrier: _Barrier, timeout_s: float) -> tuple[int, int]:
+        """Wait for a barrier. Return the number of watchers, and how many did not confirm."""
         for name in (barrier.service, ALL):
             barrier.add(self._by_service.get(name, ()))
         if not barrier.waiting:
@@ -506,25 +543,32 @@ class Watches:
                 watcher.request_confirmation()
 
     def _bring_up(self, watcher: Watcher) -> None:
+        """Send a watcher one step of the changes that it has missed, or a snapshot.
+
+        If more steps are needed, the watcher is marked as lagging and the next step is scheduled.
+        """
         if watcher.sent > self._catalog.revision:
-            return
+            return  # The watcher comes from a node that is ahead of this one.
 
         until = self._end_of_step(watcher)
         service = watcher.service
         changes = None if until is None else self._catalog.since(service, watcher.sent, until)
         rerouted = self._catalog.rule_history.services_after(watcher.sent)
+        # None means that a snapshot is cheaper, or that a history does not reach back far enough.
         if until is None or changes is None or rerouted is None:
             self._send_snapshot(watcher)
             return
 
         latest = _coalesced(changes)
-        if len(latest) > _FEW_CHANGES and len(latest) > self._size(service):
+        if len(latest) > _FEW_CHANGES and len(latest) > self._instance_count(service):
             self._send_snapshot(watcher)
             return
 
         if latest or _among(rerouted, service):
-            # The history omits some changes of rules, so assume one.
-            watcher.deliver(ChangeBatch(until, latest, rerouted if service == ALL else (service,)))
+            # The history omits some changes of rules. A watcher of one service is therefore
+            # always told that its rules may have changed.
+            maybe_rerouted = rerouted if service == ALL else (service,)
+            watcher.deliver(ChangeBatch(until, latest, maybe_rerouted))
         else:
             watcher.sent = until
             watcher.reader.send_bookmark(until)
@@ -536,14 +580,18 @@ class Watches:
     def _end_of_step(self, watcher: Watcher) -> int | None:
         """Return the last revision to send in one step, or None if a snapshot is cheaper."""
         blocks = self._catalog.history.blocks_after(watcher.sent, watcher.service)
-        sizes = list(accumulate(block.size for block in blocks))
-        if not sizes or sizes[-1] <= _REPLAYED_BYTES:
+        running_bytes = list(accumulate(block.size for block in blocks))
+        if not running_bytes or running_bytes[-1] <= _REPLAYED_BYTES:
             return self._catalog.revision
 
-        is_internal = not watcher.is_active  # An internal watcher must never lag.
-        if is_internal or sum(block.count for block in blocks) > self._size(watcher.service):
+        is_internal = not watcher.is_active
+        if is_internal:
+            return None  # A watcher lags between two steps, which an internal watcher must not do.
+
+        missed_count = sum(block.count for block in blocks)
+        if missed_count > self._instance_count(watcher.service):
             return None
-        return blocks[bisect(sizes, _REPLAYED_BYTES)].revision
+        return blocks[bisect(running_bytes, _REPLAYED_BYTES)].revision
 
     def _send_snapshot(self, watcher: Watcher) -> None:
         watcher.sent = self._catalog.revision
@@ -554,12 +602,12 @@ class Watches:
         records = Records(list(by_name), [service.rows for service in by_name.values()])
         watcher.reader.send_snapshot(watcher.sent, records)
 
-    def _size(self, service: str) -> int:
+    def _instance_count(self, service: str) -> int:
         if service == ALL:
             return self._catalog.services.instance_count
         return len(self._catalog.service(service) or ())
 
-    def _release(self) -> None:
+    def _release_finished_barriers(self) -> None:
         for barrier in self._barriers:
             if not barrier.waiting:
                 barrier.done.set()

@@ -14,6 +14,10 @@ when it loses its session.
 
 All times use this node's monotonic clock. If the node stalls, every lease is extended by the length
 of the stall, because the node could not receive renewals (Lifeguard, Dadgar et al., DSN 2018).
+
+An *attachment* is the number that a session gets each time it is attached to a node. It lets the
+node and the catalog ignore reports about an earlier attachment. To *reconcile* a session is to
+start or stop tracking it, as the catalog requires.
 """
 
 import heapq
@@ -36,9 +40,11 @@ delayed update is only a fallback.
 """
 _RETEST_NS_MIN: Final = 1_000_000_000
 _RETEST_NS_MAX: Final = 5_000_000_000
-"""The interval between the tests of a silent session, which is otherwise 1/8 of the silence.
+"""The bounds of the interval between the port tests of a silent session.
 
-A dying process may close its port just after its connection, and a long silence must be cheap.
+Within these bounds, the interval is 1/8 of the silence so far. Early tests are frequent, because a
+dying process may close its port just after its connection. Later tests are rare, so that a long
+silence is cheap.
 """
 _STALE_MAX: Final = 1_024
 """The number of extra stale entries that are allowed before the heap is rebuilt.
@@ -48,7 +54,11 @@ This allowance prevents frequent rebuilds of a small heap.
 
 
 Report = Callable[[SessionId, Attachment, int], Suspect | Expire | None]
-"""``catalog.leases.report_of_silence`` for the current catalog."""
+"""``catalog.leases.report_of_silence`` for the current catalog.
+
+It takes a session, its attachment and its silence in milliseconds. It returns the command to
+propose, or None if there is nothing new to report.
+"""
 Find = Callable[[SessionId], Session | None]
 """A function that looks up a session in the catalog by id."""
 
@@ -117,11 +127,18 @@ class OwnedSession:
         self.attachment = attachment
         self.ttl_ns = ttl_ns
         self.grace_ns = grace_ns
+        """How long the session outlives a broken connection.
+
+        For a lease that is renewed by requests, it is the idle time after which the session becomes
+        silent (see ``_trusted_ns``).
+        """
         self.last_contact_ns = now_ns
         self.due_ns = now_ns
         """The time of the session's current heap entry."""
         self.connection: SessionConnection | None = None
+        """The open connection of the client, or None if the session has none."""
         self.silent: _Silent | None = None
+        """The state of the silence, or None while the session is not silent."""
         self.origin = ""
         """The client's address, which determines the addresses that the node may test."""
 
@@ -139,6 +156,7 @@ class OwnedSessions:
         self._propose = propose
         self._held: dict[str, OwnedSession] = {}
         self._unchecked: list[SessionId] = []
+        """The sessions that the next ``reconcile_changed`` compares with the catalog."""
         self._left_to_apis: deque[tuple[int, SessionId]] = deque()
         """A queue of (deadline, session id) pairs for sessions that have recently changed.
 
@@ -146,8 +164,13 @@ class OwnedSessions:
         the session.
         """
         self._heap: list[tuple[int, int, str, Attachment]] = []
-        """The checks to come, as (due time, push number, session id, attachment)."""
+        """The checks to come, as (due time, push number, session id, attachment).
+
+        Rescheduling adds an entry and leaves the old one in the heap. ``tick`` ignores a *stale*
+        entry, whose time or attachment no longer matches the session.
+        """
         self._pushes = 0
+        """The number of entries so far, which orders the entries that have the same due time."""
         self.on_due: Callable[[int], None] = lambda _: None
         """A callback for ``next_due_ns``, whenever that becomes earlier."""
         self.test_port: Callable[[OwnedSession], None] | None = None
@@ -181,15 +204,17 @@ class OwnedSessions:
         if before is not None and before.connection not in (None, connection):
             before.connection.session_moved()
         if before is not None and before.attachment == attachment:
-            owned.silent = before.silent  # The leader's report has overtaken the API's handler.
+            # This attachment is already tracked if the leader reported it as silent before the
+            # API's handler got here. Keep that state, because only a new attachment ends it.
+            owned.silent = before.silent
 
         self._held[session] = owned
         # Later log entries may already have changed the session. Queue the session, so that the
         # next tick compares it with the catalog.
         self._unchecked.append(session)
 
-        first_ns = min(owned.ttl_ns // PINGS_PER_LEASE, _trusted_ns(owned))
-        self._push(owned, owned.last_contact_ns + first_ns)
+        first_check_after_ns = min(owned.ttl_ns // PINGS_PER_LEASE, _trusted_ns(owned))
+        self._push(owned, owned.last_contact_ns + first_check_after_ns)
         return owned
 
     def renewed(self, owned: OwnedSession, now_ns: int, origin: str = "") -> None:
@@ -291,14 +316,18 @@ class OwnedSessions:
         until_ns = now_ns + min(owned.grace_ns, owned.ttl_ns)
         is_dead = self.test_port is None or owned.grace_ns == 0
         owned.silent = _Silent(
-            connection.was_reset, is_dead=is_dead, grace_until_ns=until_ns, on_death=on_death
+            may_be_filtered=connection.was_reset,
+            is_dead=is_dead,
+            grace_until_ns=until_ns,
+            on_death=on_death,
         )
         self._check(owned, now_ns)
 
     def silenced(self, session: Session, now_ns: int) -> None:
         """Make a client attach again, because the leader has reported its session as silent."""
         owned = self._held.get(session.id)
-        if session.node == self._me and (owned is None or owned.attachment <= session.attachment):
+        has_attached_again = owned is not None and owned.attachment > session.attachment
+        if session.node == self._me and not has_attached_again:
             self._reconcile(session.id, session, now_ns)
             _fall_silent(self._held[session.id])
 
@@ -363,6 +392,7 @@ class OwnedSessions:
         ping_interval_ns = owned.ttl_ns // PINGS_PER_LEASE
         if owned.connection is not None and idle_ns >= ping_interval_ns:
             owned.connection.ping()
+        # Pings are due at whole multiples of the interval after the last contact.
         next_ping_ns = (idle_ns // ping_interval_ns + 1) * ping_interval_ns
         self._push(owned, owned.last_contact_ns + min(next_ping_ns, trusted_ns))
 
@@ -375,8 +405,8 @@ class OwnedSessions:
         self._push(owned, min(due_ns, silent.grace_until_ns) if is_in_grace else due_ns)
 
         if silent.is_dead and not is_in_grace:
-            has_ended = idle_ns >= _trusted_ns(owned)
-            why = "lease expired: its port is closed" if has_ended else "connection lost"
+            has_lease_ended = idle_ns >= _trusted_ns(owned)
+            why = "lease expired: its port is closed" if has_lease_ended else "connection lost"
             self._propose(Expire(owned.id, owned.attachment, why))
             return
 
@@ -389,6 +419,7 @@ class OwnedSessions:
             self.test_port(owned)
 
     def _push(self, owned: OwnedSession, at: int) -> None:
+        """Schedule a session's next check for the time ``at``, in place of its earlier one."""
         self._pushes += 1
         owned.due_ns = at
         heapq.heappush(self._heap, (at, self._pushes, owned.id, owned.attachment))
@@ -417,7 +448,8 @@ class OwnedSessions:
 def _fall_silent(owned: OwnedSession) -> _Silent:
     """Mark a session as silent, and close its connection.
 
-    The table may evict some of its instances, which a client notices only when it attaches again.
+    The catalog may evict some instances of a silent session. The client notices that only when it
+    attaches again, and closing the connection makes it do so.
     """
     connection = owned.connection
     owned.connection = None
@@ -431,7 +463,11 @@ def _fall_silent(owned: OwnedSession) -> _Silent:
 
 
 def _trusted_ns(owned: OwnedSession) -> int:
-    """Return how long a session may be idle before it becomes silent."""
+    """Return how long a session may be idle before it becomes silent.
+
+    That is normally its TTL. A lease that is renewed by requests may have a shorter grace period,
+    after which its instance becomes suspect.
+    """
     is_suspected_first = 0 < owned.grace_ns < owned.ttl_ns and owned.id.startswith(LEASE_PREFIX)
     return owned.grace_ns if is_suspected_first else owned.ttl_ns
 

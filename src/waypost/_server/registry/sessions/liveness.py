@@ -94,6 +94,7 @@ class Liveness:
         """The proposals without an outcome. Repeating them would only slow down a slow log."""
         self._sweeper = Sweeper(self._propose, hold_ms)
         self._serving_since_ns = clock()
+        """The time at which the node started or last regained its quorum."""
         self.sessions = OwnedSessions(name, self._propose, self.report)
         self.expired = 0
         """The number of instances that this node has evicted."""
@@ -102,9 +103,17 @@ class Liveness:
         self._lost_nodes = LostNodes(name, owners, self._propose, self.report)
 
         self._was_cut_off = False
+        """Whether ``tick`` has seen a loss of the quorum that ``end_outage`` has not yet ended."""
         self._moved_ns = clock() + STARTING_NS
-        """The time of the last client redirect during the current loss of quorum."""
-        self._swept_ns = self._ended_ns = 0
+        """The time from which ``MOVE_NS`` must pass before the next redirect of the clients.
+
+        It starts in the future, to delay the first redirect. It is 0 while the node has a quorum,
+        so that the node redirects at once when it loses the quorum.
+        """
+        self._swept_ns = 0
+        """The time at which this node last proposed to purge revoked identities."""
+        self._ended_ns = 0
+        """The time at which ``_expire_credentials`` last found something due."""
         self._renewals_until_ns = 0
         """The time until which workloads may renew the tokens that expired during an outage."""
 
@@ -176,10 +185,12 @@ class Liveness:
         self.sessions.tick(now_ns)
 
         if writes.leads:
+            # With the etcd engine, every node may append, but there is no leader.
             if writes.leader_nid:
                 self._lost_nodes.tick(now_ns)
             is_due = now_ns - self._swept_ns >= SWEEP_NS
-            if is_due and catalog.identities.revoked:  # The request that began it may have failed.
+            # The request that revoked an identity may have failed before the purge was complete.
+            if is_due and catalog.identities.revoked:
                 self._swept_ns = now_ns
                 self._propose(PurgeRevoked())
             self._expire_credentials(now_ns)
@@ -207,12 +218,18 @@ class Liveness:
             self._lost_nodes.begin(now_ns)
 
     def _expire_credentials(self, now_ns: int) -> None:
+        """Propose ``ExpireCredentials`` if a token is due to expire or to be forgotten.
+
+        The same command serves as the entry that only records the cluster time. After an outage,
+        expired tokens from logins do not trigger it until ``_renewals_until_ns``.
+        """
         catalog = self._writes.catalog
         clock = self._writes.cluster_clock
         if now_ns - self._ended_ns < SWEEP_NS:
             return
 
         now_ms = clock.stamp(catalog, now_ns)
+        # A time of 0 means that nothing is scheduled.
         is_due = 0 < catalog.identities.next_end_ms <= now_ms
         can_forget = 0 < catalog.identities.next_forget_ms <= now_ms
         if is_due or can_forget or clock.take_record_due(catalog, now_ns):
@@ -252,7 +269,8 @@ class Liveness:
         key = _key_of(command)
         if key not in self._pending:
             self._pending.add(key)
-            self._writes.offer(encode_part([command]), _Proposal(self, command), 0)
+            request_id = 0  # Unused, because each proposal has an owner of its own.
+            self._writes.offer(encode_part([command]), _Proposal(self, command), request_id)
 
     def committed(self, command: Command, outcome: Outcome) -> None:
         """Handle the successful commit of a command that this node proposed."""
@@ -260,6 +278,7 @@ class Liveness:
         if isinstance(command, Expire):
             self.sessions.expired(command.session, command.attachment)
         if isinstance(command, Expire | Sweep) and isinstance(outcome, int):
+            # The outcome is the number of evicted instances.
             self.expired += outcome
 
     def failed(self, command: Command, error: WaypostError) -> None:
@@ -270,7 +289,10 @@ class Liveness:
 
 
 def _key_of(command: Command) -> Command:
-    """Return a value that is equal for the repetitions of a report."""
+    """Return a value that is equal for the repetitions of a report.
+
+    Each repetition of a ``Suspect`` has a longer silence, so the key leaves that field out.
+    """
     return Suspect(command.session, command.attachment) if isinstance(command, Suspect) else command
 
 

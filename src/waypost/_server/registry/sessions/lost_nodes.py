@@ -87,9 +87,13 @@ class _Migration:
         self.expected = count
         """The number of sessions that the node would have if none had moved since the last stop."""
         self.took_ns = 0
-        self._looked_ns = self._until_ns = now_ns
+        """The total time for which the node's leases have been stopped."""
+        self._looked_ns = now_ns
+        self._until_ns = now_ns
+        """The time until which the leases are stopped."""
 
     def look(self, count: int, now_ns: int) -> None:
+        """Update the measurement. ``count`` is the number of sessions that the node still has."""
         stopped_ns = max(0, min(now_ns, self._until_ns) - self._looked_ns)
         self.took_ns = min(self.took_ns + stopped_ns, MIGRATION_NS_MAX)
         self._looked_ns = now_ns
@@ -114,6 +118,7 @@ class LostNodes:
         self._owners = owners
         self._propose = propose
         self._since_ns = 0
+        """The time of the last ``begin``. No silence is counted from an earlier time."""
         self._extended_ns: dict[str, int] = {}
         """Each node's last contact before the latest stall, plus the length of the stalls since."""
         self._looked_ns = 0
@@ -178,4 +183,5 @@ class LostNodes:
             if (command := self._report(session, attachment, silent_ms)) is not None:
                 self._propose(command)
                 if isinstance(command, Expire):
+                    # An expired session must not count as one that has moved.
                     self._migrations[name].expected -= 1

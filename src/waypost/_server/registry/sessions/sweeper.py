@@ -2,6 +2,10 @@
 
 A pass reads the services that have a silent instance, over several ticks if necessary. It finds
 reused addresses in the history, so a registration has no extra cost.
+
+The steps of a pass are generators that yield the number of bytes that they have read, so that
+``tick`` can pause the pass. A *census* counts the instances of one service for the table. The
+registry *returns* when this node starts or regains its quorum, at the time ``returned_ms``.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -39,7 +43,12 @@ class Sweeper:
         self._pass: Iterator[int] | None = None
         """The running pass, which yields the size of each record that it reads."""
         self._due_ms = 0
+        """The cluster time before which no new pass begins."""
         self._latest: _Registrations = {}
+        """The latest registration at the address of each silent instance.
+
+        The time is 0 if the history has shown no registration at that address.
+        """
         self._searched: Revision = 0
         """The revision up to which ``_latest`` covers the history."""
 
@@ -70,6 +79,7 @@ class Sweeper:
         self._pass = None
 
     def _run(self, catalog: Catalog, now_ms: int, serving_ms: int) -> Iterator[int]:
+        """Run one pass, which decides about each silent instance and proposes the evictions."""
         keys = list(catalog.services.silent)
         returned_ms = now_ms - serving_ms
         yield from self._search_history(catalog, keys, returned_ms)
@@ -89,13 +99,14 @@ class Sweeper:
                 continue
 
             silent_ms = now_ms - silence.heard_ms
+            owned_ms = _owned_ms(record, silence, returned_ms)
             case = Case(
                 record,
                 silence,
                 services[service],
                 min(silent_ms, serving_ms),
                 self._hold_ms,
-                self._has_lost_address(record, _owned_ms(record, silence, returned_ms)),
+                self._has_lost_address(record, owned_ms),
                 _is_revoked(catalog, key),
             )
             if (result := decide(case)).evicts:
@@ -106,16 +117,17 @@ class Sweeper:
         for start in range(0, len(evictions), _EVICTIONS_PER_WRITE):
             self._propose(Sweep(tuple(evictions[start : start + _EVICTIONS_PER_WRITE])))
             self._due_ms = now_ms + _RETRY_MS
-            yield _BYTES_PER_TICK
+            yield _BYTES_PER_TICK  # This ends the tick, so that each tick proposes one write.
 
-    def _has_lost_address(self, record: Record, heard_ms: int) -> bool:
+    def _has_lost_address(self, record: Record, owned_ms: int) -> bool:
+        """Return True if another provider registered the record's address after ``owned_ms``."""
         registration = self._latest.get((record.instance.host, record.instance.port))
         if registration is None or record.instance.port == NO_PORT:
             return False
 
         at_ms, key, session = registration
         is_own = key == key_of(record) or (session != "" and session == record.session)
-        return at_ms > max(heard_ms, 0) and not is_own
+        return at_ms > max(owned_ms, 0) and not is_own
 
     def _search_history(
         self, catalog: Catalog, keys: list[InstanceKey], returned_ms: int
@@ -131,6 +143,8 @@ class Sweeper:
                 if address not in self._latest:
                     new_since_ms.append(_owned_ms(record, record.silence, returned_ms))
 
+        # Continue where the last search ended. For an address that is new in ``latest``, go back to
+        # the time at which its instance last had it.
         history = catalog.history
         after = self._searched
         if new_since_ms:
@@ -165,7 +179,9 @@ def _take_census(catalog: Catalog, service: ServiceName) -> Generator[int, None,
 def _owned_ms(record: Record, silence: Silence, returned_ms: int) -> int:
     """Return the last time at which an instance is known to have had its address.
 
-    All leases begin again when the registry returns, although no provider has been heard yet.
+    That is normally the last contact. However, all leases begin again when the registry returns,
+    although no provider has been heard. A contact at about that time is therefore no evidence, and
+    the record's own ``since_ms`` is used.
     """
     is_restarted = silence.source != "restore" and abs(silence.heard_ms - returned_ms) < _RETURN_MS
     if is_restarted and record.since_ms < returned_ms:

@@ -83,10 +83,11 @@ class Sites:
         self.changed(self.own_name, services)
         # The local call settings also apply to a name that selects another site.
         catalog = self._node.catalog
-        ruled = catalog.rule_history.services_after(self._revision)
+        with_new_rules = catalog.rule_history.services_after(self._revision)
         self._revision = catalog.revision
         for site in self.others.values():
-            names = site.catalog.service_names() if ruled is None else ruled
+            # None means that the history is too short, so any service may have changed.
+            names = site.catalog.service_names() if with_new_rules is None else with_new_rules
             if names:
                 self.changed(site.name, names)
 

@@ -6,6 +6,11 @@ call that fails at one site can be retried at another. ``orders.b`` resolves to 
 site b, unless a service has that exact name.
 
 Invariant: A cached ``Lookup`` equals the result of a fresh lookup.
+
+"Here" is the local site. A node keeps a copy of the catalog of each remote site. A site is
+*awaited* while the node still expects its first copy, and ``Site.cluster`` is empty until that copy
+arrives. While a site is disconnected, its instances are not *current*, and carry ``AS_OF_KEY`` in
+their metadata. A *split* is the way in which a routing rule divides the calls among instances.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -49,6 +54,7 @@ class Lookup(msgspec.Struct, frozen=True):
     sites: Sequence[Site]
     """The other sites that the result depends on."""
     includes_here: bool
+    """Whether the result depends on the local site."""
     is_plain: bool
     """True if the result contains only local data and is unaffected by remote sites."""
     version: int
@@ -84,25 +90,27 @@ class Lookups:
         self.version = 0
 
     def find(self, name: ServiceName) -> Lookup:
+        """Return the lookup for a name, from the cache if possible."""
         lookup = self._cache.get(name)
         if lookup is None:
             lookup = self._find(name)
             if lookup.instances:  # Don't cache unknown names, because their number is unbounded.
                 self._cache[name] = lookup
-                is_needed = self._awaits_site() and len(self._served) < _SERVED_MAX
-                if is_needed and any(map(is_resolvable, lookup.instances.values())):
+                should_record = self._awaits_site() and len(self._served) < _SERVED_MAX
+                if should_record and any(map(is_resolvable, lookup.instances.values())):
                     self._served.add(name)
         return lookup
 
     def missing(self, name: ServiceName, ages_ms: Mapping[str, int] | None = None) -> list[Site]:
         """Return the disconnected sites of a name if its lookup must not replace a client's cache.
 
-        That is the case if the lookup has no usable instance and a site has not been copied yet. It
-        is also the case if the lookup has no current instance and the client has newer data from a
-        site. ``ages_ms`` contains the age of the client's data from each site.
+        This happens in two cases. In the first, the lookup has no usable instance, and a site that
+        might have one has not been copied yet. In the second, the lookup has no current instance,
+        and the client has newer data from a disconnected site than this node. ``ages_ms`` contains
+        the age of the client's data from each site.
 
-        The first case does not apply to a name that this node has resolved without the site. Its
-        clients have cached those instances instead, and an error would hide their removal.
+        The first case does not apply to a name in ``_served``. Clients have cached the instances
+        that this node returned for that name, and an error would hide their removal.
         """
         down = [site for site in self.sites.values() if site.unready_reason or not site.cluster]
         if not down:
@@ -126,6 +134,7 @@ class Lookups:
         return any(site.is_awaited for site in self.sites.values())
 
     def forget(self, names: Iterable[ServiceName]) -> None:
+        """Drop the cached lookups of names whose data has changed, and advance ``version``."""
         self.version += 1
         if self._served and not self._awaits_site():
             self._served.clear()
@@ -226,6 +235,7 @@ def _spills_to(name: ServiceName, here: Catalog, sites: list[Site]) -> list[Site
         for site in sites
     }
 
+    # A lower rank is better.
     best = min(ranks.values())
     if best >= own:
         return []
@@ -235,7 +245,12 @@ def _spills_to(name: ServiceName, here: Catalog, sites: list[Site]) -> list[Site
 def _split_of(
     name: ServiceName, here: Catalog, chosen: list[Site], *, is_spilled: bool
 ) -> tuple[RoutingRule | None, Weights]:
-    """Return the rule and the weights with which each site's instances follow their own split."""
+    """Return the rule and the weights with which each site's instances follow their own split.
+
+    If all serving sites have the same split, its rule applies. Otherwise there is no rule, and
+    weights express the splits. ``is_spilled`` means that the remote sites serve instead of the
+    local one.
+    """
     serving = [site.catalog for site in chosen]
     if not is_spilled:
         serving.insert(0, here)
@@ -249,7 +264,8 @@ def _split_of(
         weights |= weights_across(splits)
 
     if is_spilled and not is_same_split(rule, here.routing(name)):
-        # Under another rule, a local version that must not be called could receive calls.
+        # The result still lists the local instances, but not the local rule. A version that this
+        # rule excludes could then receive calls, so the local instances get the weight 0.
         local_weights = weights_across([(list(here.records(name)), here.routing(name))])
         weights |= dict.fromkeys(local_weights, 0)
     return rule, weights

@@ -39,6 +39,7 @@ class MergedCatalog:
         return self._here().revision + self._lookups.version
 
     def granted_as(self, name: ServiceName) -> tuple[ServiceName, ...]:
+        """Return the names of which a grant must cover at least one to resolve ``name``."""
         lookup = self._lookups.find(name)
         return (lookup.service,) if lookup.instances else (lookup.service, name)
 

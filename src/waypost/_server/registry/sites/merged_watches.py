@@ -41,8 +41,11 @@ class MergedWatches:
         self._lookups = lookups
         self._by_name: dict[ServiceName, dict[_MergingReader, None]] = {}
         self._outdated: set[_MergingReader] = set()
+        """The readers that may need a snapshot. A *round* sends these snapshots."""
         self._round: asyncio.Handle | None = None
+        """The handle of the round that is scheduled or running, if any."""
         self._rests_until = 0.0
+        """The event loop's time before which the next round does not start."""
 
     def begin(
         self,

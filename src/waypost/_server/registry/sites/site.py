@@ -99,14 +99,14 @@ class Site:
 
     def set_unready_reason(self, unready_reason: str) -> None:
         """Record why the site is disconnected. An empty reason marks the site as connected."""
-        has_turned = bool(unready_reason) != bool(self.unready_reason)
+        has_link_changed = bool(unready_reason) != bool(self.unready_reason)
         self.unready_reason = unready_reason
-        if not has_turned:
+        if not has_link_changed:
             return
 
         if unready_reason:
             now_ms = time.time_ns() // 1_000_000
-            self.as_of_ms = max(1, now_ms - self.age_ms)
+            self.as_of_ms = max(1, now_ms - self.age_ms)  # 0 would mean "connected".
         else:
             self.as_of_ms = 0
         self.notify(self.catalog.service_names())
@@ -123,6 +123,8 @@ class Site:
         """
         catalog = self.catalog
         self.revision = revision
+        # The replica's revision must advance with each change, even if the remote site's revision
+        # has not.
         entry = EntryChanges(max(revision, catalog.revision + 1))
 
         rerouted: list[ServiceName] = []
@@ -135,6 +137,7 @@ class Site:
         changed = {*entry.services(), *rerouted}
         catalog.revision = entry.revision if changed else max(revision, catalog.revision, 1)
         if changed:
+            # The replica keeps no history, so a watcher that missed this change needs a snapshot.
             catalog.history.begin_after(entry.revision, 0)
             self.responses.forget(changed)
             self.watches.publish(entry, rerouted)
@@ -163,6 +166,7 @@ class Site:
     def _update_service(
         self, name: ServiceName, rows: dict[InstanceId, Row | None], entry: EntryChanges
     ) -> None:
+        """Store a service's new rows, and add each actual change to ``entry``."""
         table = self.catalog.services
         service = table.by_name.setdefault(name, ServiceEntry(name))
         table.instance_count -= len(service)

@@ -38,14 +38,17 @@ class FilteredView(ReadView):
 
     def __init__(self, whole: ReadView, principal: Principal) -> None:
         self._whole = whole
+        """The unfiltered view."""
         self._principal = principal
         self._catalog = FilteredCatalog(whole, principal.identity, principal.needs)
         self._siblings: dict[ReadView, FilteredView] = {}
+        """The filtered views of other sites for the same principal, by their unfiltered view."""
 
     # Members filtered by grants
 
     @property
     def catalog(self) -> FilteredCatalog:
+        # The principal has a new identity object after its grants have changed.
         if self._catalog.identity is not self._principal.identity:
             self._catalog = FilteredCatalog(
                 self._whole, self._principal.identity, self._principal.needs
@@ -225,7 +228,8 @@ class _FilteredReader:
         ]
         rerouted = list(filter(self._shows, batch.rerouted))
         if len(changes) == len(batch.changes) and len(rerouted) == len(batch.rerouted):
-            self._reader.send_changes(batch)  # Its readers share one encoding.
+            # Nothing is hidden. Pass the original batch, whose encoding all its readers share.
+            self._reader.send_changes(batch)
         # If the reader may not see any of the changes, send nothing. The reader still receives the
         # new revision with the next periodic bookmark message.
         elif changes or rerouted:

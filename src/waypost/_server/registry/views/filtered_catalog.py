@@ -6,6 +6,11 @@ passwords.
 
 These classes inherit nothing from the catalog, so they expose only the members written here.
 Revisions are those of the whole catalog. They show that something changed, but not which entry.
+
+``shows``, ``allows`` and ``require`` all test whether the identity may resolve a service.
+``allows`` only answers. ``shows`` and ``require`` also record the service in ``Needs``, the
+permissions that the client has used, and ``require`` raises instead of returning False. In every
+class, ``_whole`` is the unfiltered counterpart.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -65,8 +70,11 @@ class FilteredCatalog:
         self.identity = identity
         self.spans_sites = view.catalog.spans_sites
         self._shows_all = may_request(identity, wire.WATCH)
+        """Whether the identity may see every service."""
         self._shows_own = may_see_namespace(identity.grants, identity.grants.namespace)
+        """Whether the identity may see every service of its own namespace."""
         self._shows_unnamed = may_see_namespace(identity.grants, "")
+        """Whether the identity may see every service without a namespace (no "/" in its name)."""
         self._last_shown: ServiceName | None = None
         """The last service name that passed the permission check.
 
@@ -111,6 +119,7 @@ class FilteredCatalog:
     def events(self) -> EventLog:
         shown = EventLog()
         events = self._whole.events.latest
+        # An identity sees the events that it may fire.
         shown.latest.extend(
             event for event in events if may(self.identity, FireEvent("", event.name))
         )
@@ -121,6 +130,7 @@ class FilteredCatalog:
         return _FilteredHistory(self._whole.history, self)
 
     def shows(self, name: ServiceName) -> bool:
+        """Return True if the identity may see a service, and if so, record that it uses it."""
         is_shown = self._shows_all or name == self._last_shown or self.allows(name)
         if is_shown and name and name not in self._needs.resolved:
             self._needs.add(RESOLVE, name)
@@ -147,11 +157,13 @@ class FilteredCatalog:
         return True
 
     def shows_node(self, name: NodeName) -> bool:
-        """Return True if the identity may see an instance on a node.
+        """Return True if the identity may see a node.
 
-        A node without instances is in no namespace, so the grant ``*`` of any namespace shows it.
-        A registered node stays visible without a namespace, or any token could hide it there by
-        registering an instance on it.
+        A node is visible if one of its instances is. A node without instances is in no namespace,
+        so it is visible to every identity that sees its whole namespace.
+
+        An identity that sees all services without a namespace also sees every registered node.
+        Otherwise, any token could hide a node from it by registering an instance on that node.
         """
         if self._shows_all or (self._shows_unnamed and name in self._whole.nodes.entries):
             return True
@@ -164,9 +176,15 @@ class FilteredCatalog:
         return self._whole.granted_as(name)
 
     def shows_check_results(self) -> bool:
+        """Return True if the identity sees the target and output of every visible check."""
         return self.identity.grants.viewer or self.identity.grants.admin
 
     def shows_checks(self, name: ServiceName) -> bool:
+        """Return True if the identity may change the checks of a service, and so sees all fields.
+
+        The name "" selects the checks of nodes. The commands below only stand for the required
+        grant.
+        """
         if not name:
             return may(self.identity, DropNode(""))
         return may(self.identity, Deregister(name, ""))
@@ -342,11 +360,13 @@ class _FilteredChecks:
 
 
 def _without_credentials(state: CheckState) -> CheckState:
+    """Remove the fields of a check that may contain credentials, such as its headers."""
     check = structs.replace(state.check, headers={}, body="", args=(), external="")
     return structs.replace(state, check=check)
 
 
 def _without_secrets(state: CheckState) -> CheckState:
+    """Remove the credentials of a check, and also its target, notes and output."""
     check = _without_credentials(state).check
     check = structs.replace(check, target="", notes="", tls_server_name="", registered_from="")
     return structs.replace(state, check=check, output="")

@@ -2,6 +2,9 @@
 
 The index is built on first use and then updated through a watch. Index entries can be stale, so
 each lookup verifies that the instance still has the property.
+
+The index is the ``Reader`` of its own watch. A *key* is a value of the property. A *place* is the
+service and id of an instance, and a *hint* is an entry that maps a key to a place.
 """
 
 from collections.abc import Callable, Collection, Hashable, Iterator
@@ -36,6 +39,7 @@ class InstanceIndex(Generic[_Key]):
         self._reads = reads
         self._keys_of = keys_of
         self._stop: Callable[[], None] | None = None
+        """Ends the watch, or is None while the index does not watch the catalog."""
         self._begin_anew()
 
     def _begin_anew(self) -> None:
@@ -48,7 +52,9 @@ class InstanceIndex(Generic[_Key]):
         self._added = 0
         """The number of instances indexed since the last rebuild, including removed instances."""
         self._building = self._build()
+        """The steps of the current build. A build stops when another one has replaced it here."""
         self._has_begun = False
+        """Whether ``find_at_once`` has started the current build."""
 
     async def find(self, key: _Key) -> list[Record]:
         """Return the instances with a property value, sorted by service and id."""
@@ -90,6 +96,7 @@ class InstanceIndex(Generic[_Key]):
         hints = self._hints.get(key)
         if isinstance(hints, dict):
             hints.pop(place, None)
+        # Remove the key if this place was its only hint, or if its dict is now empty.
         is_last = hints in (place, {})
         if is_last:
             del self._hints[key]

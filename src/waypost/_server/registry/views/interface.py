@@ -137,7 +137,10 @@ class ReadView(ABC):
 
     @abstractmethod
     def require_fresh(self, max_stale_ms: int = -1, min_revision: Revision = 0) -> None:
-        """Raise ``TooStale`` if the view is too old or has not reached ``min_revision``."""
+        """Raise ``TooStale`` if the view is too old or has not reached ``min_revision``.
+
+        A negative ``max_stale_ms`` allows data of any age.
+        """
 
     @property
     @abstractmethod
@@ -362,7 +365,8 @@ class ReadView(ABC):
                 await self.barrier()
                 return revision <= self.revision
 
-        self.require_fresh(-1, revision)
+        # The barrier has failed. This raises unless the revision has arrived in the meantime.
+        self.require_fresh(min_revision=revision)
         return True
 
     def record(self, service: ServiceName, instance_id: InstanceId) -> Record:

@@ -44,6 +44,7 @@ class Feed:
     def __init__(self, reads: ReadView, service: str, since: int, options: WatchOptions) -> None:
         self._reads = reads
         self._is_named = bool(service or options.only)
+        """Whether the watch selects its services by name, instead of covering all of them."""
         self._pending: list[FeedItem] = []
         self._pending_changes = 0
         self._wake = asyncio.Event()
@@ -63,6 +64,7 @@ class Feed:
         names = records.services() if self._is_named else ()
         remote = {name: reads.catalog.routing(name) for name in names if not reads.is_local(name)}
         self._pending = [FeedSnapshot(revision, records, remote)]
+        # A snapshot counts as a full buffer, so delivery pauses until the reader takes it.
         self._pending_changes = _PENDING_CHANGES_MAX
         self._wake.set()
 
@@ -123,7 +125,7 @@ async def follow(
             grants = principal.identity.grants if principal else None
             sees_by = principal is not None and principal.sees_authors(service)
             feed = Feed(reads, service, since, WatchOptions(sees_by=sees_by, only=only))
-            since = 0
+            since = 0  # After a change of grants, the next feed starts with a snapshot.
             try:
                 while True:
                     item = await feed.take()

@@ -32,10 +32,16 @@ class LocalView(ReadView):
         self._responses: ResponseCache = node.observers.responses
         self._watches: Watches = node.observers.watches
         self._head: tuple[Revision, int, bytes] = (-1, 0, b"")
-        """The cached header of the last ``Resolved`` message, as (revision, age, encoded bytes)."""
+        """The cached header of the last ``Resolved`` message, as (revision, age, encoded bytes).
+
+        The initial revision -1 matches no real one.
+        """
         self._local = self
+        """The view of the local site. Only that view fills the two caches of views below."""
         self._at_site: dict[str, ReadView] = {}
+        """The views of remote sites, by site name."""
         self._across: dict[frozenset[str], ReadView] = {}
+        """The merged views, by the set of sites that they always include."""
 
     @property
     def name(self) -> str:
@@ -74,6 +80,7 @@ class LocalView(ReadView):
         return self._node.freshness.barrier()
 
     def require_fresh(self, max_stale_ms: int = -1, min_revision: Revision = 0) -> None:
+        # A negative ``max_stale_ms`` allows data of any age.
         if 0 <= max_stale_ms < self.age_ms:
             raise TooStale(
                 f"{_shown_age(self.age_ms)}, but the request allows at most {max_stale_ms} ms. "

@@ -43,7 +43,10 @@ class ClusterClock:
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self._wall_ms = wall_ms
         self._time: ClusterTime | None = None
-        self._recorded_ms = self._recorded_wall_ms = 0
+        self._recorded_ms = 0
+        """The cluster time at which ``take_record_due`` last returned True."""
+        self._recorded_wall_ms = 0
+        """The wall clock's time at that moment."""
 
     @property
     def is_running(self) -> bool:
@@ -75,7 +78,10 @@ class ClusterClock:
             self._time = ClusterTime(peer_ms, now_ns)
 
     def take_record_due(self, catalog: Catalog, now_ns: int) -> bool:
-        """Return True if the leader should write an entry now, only to record the time."""
+        """Return True if the leader should write an entry now, only to record the time.
+
+        The clock remembers a True result, and assumes that the caller writes that entry.
+        """
         now_ms = self.stamp(catalog, now_ns)
         wall_ms = self._wall_ms()
 

@@ -61,6 +61,7 @@ PART_BYTES_MAX: Final = 1 << 20
 """The maximum payload size of a frame. The value equals the size limit of one log entry."""
 
 Send = Callable[[int, int, bytes], bool]
+"""Sends a frame, given the node id, the kind and the body. Returns False if it was not sent."""
 
 
 class _Sent:
@@ -72,18 +73,28 @@ class _Sent:
         self.leader = leader
         self.proposal = proposal
         self.since_ns = since_ns
+        """The time from which the writes have waited for a leader, which a retry keeps."""
         self.sent_ns = sent_ns
 
 
 class Forwarding:
-    """The queue of this node's writes while another node is the leader."""
+    """The queue of this node's writes while another node is the leader.
+
+    A write waits in ``_open`` until it is sent, in ``_sent`` until the leader responds, and in
+    ``_committed`` until this node has applied its entry. A retry moves it back to ``_open``.
+    ``waiting_commands`` and ``waiting_bytes`` count the writes in all three stages.
+
+    A leader is given by its node id, and 0 means that there is no leader to send to.
+    """
 
     def __init__(self, send: Send, clock: Callable[[], int]) -> None:
         self.send = send
         self._clock = clock
         self._open = Proposal()
         self._since_ns = 0
+        """The time from which the writes in ``_open`` have waited. ``HOLD_NS`` counts from it."""
         self._sent: dict[int, _Sent] = {}
+        """The batches that await the leader's response, by request id."""
         self._committed: list[tuple[int, int, Proposal, Forwarded]] = []
         """A heap of the batches that this node has yet to apply, by log index and request id."""
         self._uncertain: set[Origin] = set()
@@ -125,6 +136,7 @@ class Forwarding:
         """Send queued writes to the leader, up to the limit of frames in flight."""
         while leader and self._open.items and len(self._sent) < UNDER_WAY_MAX:
             proposal = self._open
+            # ``cut`` shortens the proposal to one frame, and returns the remaining writes.
             self._open = proposal.cut(PART_BYTES_MAX, PARTS_MAX)
             self._last_request_id += 1
             forward = Forward(
@@ -163,6 +175,8 @@ class Forwarding:
             return
 
         kind = ERRORS_BY_CODE.get(message.code, Unavailable)
+        # After TimedOut, the leader may still commit the batch. After Unavailable, it will not, so
+        # every write is safe to send again.
         if kind is TimedOut:
             self._repeat_or_fail(sent)
         elif kind is Unavailable:
@@ -319,6 +333,7 @@ class Forwarding:
 
     def _respond(self, proposal: Proposal, message: Forwarded) -> None:
         self._uncount(proposal)
+        # The leader omits the revisions if they all equal the index.
         revisions = message.revisions or [message.index] * len(message.outcomes)
         proposal.completed(revisions, message.outcomes, report_to_loop)
 
@@ -335,7 +350,11 @@ class Forwarding:
 
 
 class RemoteOwner:
-    """Collects the results of a batch of forwarded writes and sends them to the follower."""
+    """Collects the results of a batch of forwarded writes and sends them to the follower.
+
+    The leader queues each write with its position in the batch as the request id, so that is what
+    ``completed`` receives. ``_request_id`` is the id that the follower gave to the whole batch.
+    """
 
     __slots__ = ("_index", "_missing", "_outcomes", "_request_id", "_revisions", "_send", "_src")
 
@@ -344,9 +363,11 @@ class RemoteOwner:
         self._src = src
         self._request_id = request_id
         self._missing = parts
+        """The number of writes without a result, or a negative number after a failure."""
         self._outcomes: list[list[Outcome]] = [[]] * parts
         self._revisions = [0] * parts
         self._index = 0
+        """The highest revision among the writes, which the follower must apply to respond."""
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         self._outcomes[request_id] = outcomes

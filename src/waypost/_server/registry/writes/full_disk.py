@@ -12,6 +12,10 @@ its clients, and one for the writes that nodes make about its sessions and check
 spend only half as much as is still free, so it gets at most a third of the reserve. This is a
 stricter form of the rule in ``tenants``. A subject's spending counts twice, so that it leaves half
 of its tenant's part to the other subjects.
+
+A *removal* is a write that may end the use of an instance, and a *return* is the writes that make
+it usable again. A *subject* is an identity that shares its tenant with others (see ``tenants``). A
+write is *carried over* if it was accepted for the previous entry but did not fit into it.
 """
 
 from collections import Counter
@@ -38,6 +42,7 @@ _REMOVING: Final = (
     commands.Suspect,
     commands.Sweep,
 )
+# The commands that may use the reserve.
 _ESSENTIAL: Final = (
     *_REMOVING,
     commands.ActFor,
@@ -62,6 +67,8 @@ _ESSENTIAL: Final = (
     commands.SetMutualTls,
     commands.SetHealth,
 )
+# The commands with which a node removes what has expired. They are not charged to any budget if
+# their subject has no owner.
 _EVICTING: Final = (
     commands.Expire,
     commands.ExpireCredentials,
@@ -98,7 +105,9 @@ class Reserve:
 
     def __init__(self, has_room: Callable[[int], bool]) -> None:
         self._has_room = has_room
+        """Returns whether the log still has the given number of bytes free."""
         self._spent: Counter[_Budget] = Counter()
+        """The bytes that each budget has used since the disk became full."""
         self._charged: Counter[_Budget] = Counter()
         """The part of ``_spent`` that the latest batch has added."""
 
@@ -160,10 +169,10 @@ class Reserve:
         if not identity and isinstance(first, _EVICTING):
             return True
 
-        is_sent = bool(protocol) or isinstance(first, commands.ActFor)
+        is_from_client = bool(protocol) or isinstance(first, commands.ActFor)
         client = origin.client if origin else ""
         size = len(part) + len(protocol) + len(client) + WRITE_BYTES
-        budgets = (identity, is_sent), (tenant_of(identity), is_sent)
+        budgets = (identity, is_from_client), (tenant_of(identity), is_from_client)
         return self._charge(budgets, size, is_carried_over=is_carried_over)
 
     def _charge(self, budgets: Sequence[_Budget], size: int, *, is_carried_over: bool) -> bool:
@@ -176,8 +185,11 @@ class Reserve:
             if not is_carried_over:
                 spent[budget] += size
 
-        # Other writes may have used the space since this write was accepted.
-        needed = size + ENTRY_BYTES if is_carried_over else 2 * sum(spent.values())
+        if is_carried_over:
+            # The budget has allowed this write, but other writes may have used the space since.
+            needed = size + ENTRY_BYTES
+        else:
+            needed = 2 * sum(spent.values())  # A budget may spend half as much as is still free.
         if not self._has_room(needed):
             return False
 
@@ -187,6 +199,7 @@ class Reserve:
         return True
 
     def _has_room_for_returns(self, identity: str) -> bool:
+        """Return True if an identity may remove instances, because there is room for returns."""
         # A return may need both budgets: the client registers, and a node reports the check.
         names = {identity, tenant_of(identity)}
         by_clients = sum(self._spent[name, True] for name in names)
@@ -221,6 +234,7 @@ def _is_removal(write: Sequence[commands.Command], catalog: Catalog) -> bool:
 
 
 def _ends_use(command: commands.Command | commands.Operation, catalog: Catalog) -> bool:
+    """Return True if a command may stop an instance from receiving calls."""
     match command:
         case commands.Register(instance, health=health) if health not in _USABLE:
             return _is_usable(instance.service, instance.id, catalog)

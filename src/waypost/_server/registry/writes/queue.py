@@ -69,7 +69,9 @@ class WriteQueue:
         self.shut_out: tuple[str, ...] = ()
         """The names of the writes to refuse (see ``names_of``)."""
         self.leads = False
+        """Whether this node appends to the log itself. With the etcd engine, every node does."""
         self.leader_nid = 0
+        """The leader's node id, or 0 if there is none, as with the etcd engine."""
 
         self._replica = replica
         self._clock = clock
@@ -78,10 +80,18 @@ class WriteQueue:
         self.cluster_clock = ClusterClock(wall_ms)
 
         self._is_flush_due = False
+        """Whether a call of ``flush`` is already scheduled."""
         self._is_retry_due = False
+        """Whether a call of ``_retry`` is already scheduled."""
         self._is_gathering = False
+        """Whether flushes are postponed so that more sessions can join the open batch.
+
+        Gathering starts when a flush has emptied the queue while ``_is_crowded`` was set. It ends
+        after ``GATHER_S``, or with the first write that does not come through ``gather``.
+        """
         self._gathering_end: Timer | None = None
         self._latest_session = ""
+        """The session of the last ``gather``, so that a client does not count as its own crowd."""
         self._is_crowded = False
         """Whether a session in the open batch has arrived while another write was pending."""
         self._timers = timers
@@ -126,7 +136,8 @@ class WriteQueue:
         if self.failure is not None:
             owner.failed(request_id, self.failure)
             return
-        # Forwarded writes can only fail together, so the node that receives a write decides.
+        # Forwarded writes are exempt, because refusing one would fail its whole batch. The node
+        # that received such a write from its client has already applied its own --shut-out.
         if self.shut_out and not isinstance(owner, RemoteOwner) and self.is_shut_out(commands):
             why = "The node refuses this write because of --shut-out. Ask the registry's operator."
             owner.failed(request_id, ReadOnly(why))  # Clients retry this without a failover.
@@ -157,6 +168,8 @@ class WriteQueue:
                 self._is_crowded = True
         self._latest_session = session
 
+        # ``offer`` normally ends the gathering and schedules a flush. This write must do neither,
+        # so both flags are restored afterwards.
         was_gathering = self._is_gathering
         was_flush_due = self._is_flush_due
         self._is_flush_due = True  # Keep ``offer`` from scheduling a flush.
@@ -205,6 +218,7 @@ class WriteQueue:
         if not self.leads:
             self.forwarding.flush(self.leader_nid)
         elif self._replica.has_open_batch and not log.is_busy:
+            # Each entry carries the cluster time, which all nodes use when they apply it.
             stamp_ms = self.cluster_clock.stamp(self._replica.catalog, self._clock())
             batch_id, payload = self._replica.seal(stamp_ms, self._wall_ms())
             log.append(payload, batch_id)
@@ -288,6 +302,7 @@ class WriteQueue:
         for item in proposal.items:
             _, _, owner, request_id, origin, _ = item
             is_safe_to_retry = is_certain or origin is not None
+            # A forwarded write is returned to its follower, which decides about the retry.
             if isinstance(owner, RemoteOwner) or not is_safe_to_retry:
                 owner.failed(request_id, error)
             else:
@@ -307,6 +322,8 @@ class WriteQueue:
     def _retry(self) -> None:
         self._is_retry_due = False
         if self._log is not None and self.failure is None:
+            # The writes to retry wait in ``forwarding``. Rerouting sends them to the leader, or
+            # moves them to the open batch if this node leads.
             self.changed(self._log)
 
     def take(self, src: int, kind: int, body: bytes) -> None:
@@ -327,6 +344,7 @@ class WriteQueue:
         owner = RemoteOwner(self.forwarding.send, src, message.request_id, len(message.parts))
         waiting_bytes = self._replica.waiting_bytes
 
+        # ``failed`` rejects the whole batch, and ignores its first argument.
         if self._log is None or not self._log.can_append:
             owner.failed(0, Unavailable("This node is not the leader."))
             return
@@ -338,6 +356,7 @@ class WriteQueue:
             owner.failed(0, Overloaded(why))
             return
 
+        # The follower sends an empty list if no write has an origin, or none has a protocol.
         origins = message.origins or [None] * len(message.parts)
         protocols = message.protocols or [""] * len(message.parts)
         writes = list(zip(message.parts, origins, protocols, strict=True))

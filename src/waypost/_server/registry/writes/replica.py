@@ -7,6 +7,9 @@ decode the entry. Outcomes are matched to writes by position, which avoids a fut
 
 Invariants: Every write gets exactly one ``completed`` or ``failed`` call. Each entry is applied
 exactly once, in index order. A transaction is always the last write in its entry.
+
+A *part* is the encoded form of one write. To *seal* the open batch is to close it for new writes
+and encode it as a log entry.
 """
 
 from bisect import bisect
@@ -157,6 +160,7 @@ class Replica:
         self.waiting_bytes = 0
         self._open = Proposal()
         self._sealed: dict[int, tuple[Proposal, LogBatch]] = {}
+        """The batches that await their commit, by batch id, each with its decoded log entry."""
         self._last_batch_id = 0
 
     @property
@@ -219,6 +223,7 @@ class Replica:
         self._uncount(proposal)
 
         revisions = [index] * len(proposal.items)
+        # A duplicate write reports the revision of the original write.
         for number, revision in applied.repeated.items():
             revisions[number] = revision
         proposal.completed(revisions, applied.outcomes, self._on_bug)
@@ -282,7 +287,7 @@ def _writes_in_next_entry(items: list[Item]) -> int:
             if type(command) is not ActFor:
                 cost += cost_of(command)
 
-        if cost > COMMANDS_PER_WRITE_MAX and count:
+        if cost > COMMANDS_PER_WRITE_MAX and count > 0:  # The first write always fits.
             return count
         if commands and type(commands[-1]) is Transact:
             return count + 1
