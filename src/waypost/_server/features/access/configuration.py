@@ -2,6 +2,10 @@
 
 The catalog decides on the changes (``catalog/declarations.py``). This module adds the checks that
 need the network, and writes nothing to the log if nothing would change.
+
+A *source* is a named set of files that declares entries. The *applicant* is the identity that
+applies them. A *pipeline* is an applicant that may operate services, but is not an admin. The
+*origin* of a webhook limits the addresses to which a node may connect for it.
 """
 
 import asyncio
@@ -98,7 +102,7 @@ class ConfigurationOperations:
         self._refuse_silent_replacement(command, changes)
 
         warnings = self._evidence_warnings(command)
-        warnings += self._unpruned(request.configuration, applicant)
+        warnings += self._prune_warnings(request.configuration, applicant)
         result = replace(self._result(command, changes), warnings=warnings)
 
         writes = [change for change in changes if change.action in ("add", "change", "take")]
@@ -121,7 +125,10 @@ class ConfigurationOperations:
         return replace(result, warnings=result.warnings + await self._warnings(command, writes))
 
     def _refuse_silent_replacement(self, command: Apply, changes: list[EntryChange]) -> None:
-        """Protect an identity from 'waypost allow', whose name a program may have by accident."""
+        """Refuse to change an identity that no file has declared, unless it is taken over.
+
+        Such an identity comes from 'waypost allow', and a program may have its name by accident.
+        """
         if command.takes_over:
             return
 
@@ -134,7 +141,7 @@ class ConfigurationOperations:
                     "has declared it. Pass --take-over to replace them, and keep its token."
                 )
 
-    def _unpruned(self, configuration: Apply, applicant: Applicant) -> list[str]:
+    def _prune_warnings(self, configuration: Apply, applicant: Applicant) -> list[str]:
         """Return a warning if a pipeline's prune leaves identities behind."""
         sources = self._node.catalog.declarations.sources
         if applicant.grants.admin or not configuration.prunes:
@@ -159,6 +166,7 @@ class ConfigurationOperations:
         return [name for name in wanted if name not in self._node.catalog.enforced]
 
     async def _validated(self, configuration: Apply, applicant: Applicant) -> Apply:
+        """Validate and normalize all entries, and return the command that applies them."""
         validate_header(configuration)
         entries = dict[EntryKey, Entry]()
         async for key, written in cooperatively(configuration.entries().items()):
@@ -170,7 +178,8 @@ class ConfigurationOperations:
                 if isinstance(entry, DeclaredService) and applicant.may_read((kind, name)):
                     entry = self._with_stored_urls(name, entry)
 
-            # A file's programs bring their identities along, which must not stop a pipeline.
+            # A file also declares the identities of its programs, which only an admin may do. Skip
+            # the unchanged ones, so that a pipeline can apply the same file.
             is_unchanged = kind == "identities" and entry == self._shown((kind, name), None)
             is_skipped = is_unchanged and applicant.grants.operate and not applicant.grants.admin
             if not is_skipped:
@@ -197,9 +206,10 @@ class ConfigurationOperations:
 
         services = dict(command.services)
         stored = self._node.catalog.declarations.services
-        # The client's address allows nothing, as a CI runner's soon belongs to another machine.
+        # The client's address is left out of the origin. The webhook would be allowed to call it,
+        # but a CI runner's address soon belongs to another machine.
         origin = origin_of("", PRINCIPAL.get())
-        admitted_urls = {""}
+        admitted_urls = {""}  # An empty URL means that the webhook is not set.
         for change in writes:
             with _about(change.key):
                 if change.kind == "trust" and change.action != "take":
@@ -242,6 +252,7 @@ class ConfigurationOperations:
         ]
 
     async def _warnings(self, command: Apply, writes: list[EntryChange]) -> list[str]:
+        """Load the new trust rules' keys, and list what the admin still has to do."""
         rules = [command.trust[change.name] for change in writes if change.kind == "trust"]
         failures = await asyncio.gather(*map(self._issuers.load, rules))
         warnings = [
@@ -261,6 +272,7 @@ class ConfigurationOperations:
         return warnings
 
     async def _export(self, applicant: Applicant, namespace: str) -> ConfigurationResult:
+        """Return the stored entries that an applicant may read. The namespace "" selects all."""
         catalog = self._node.catalog
         changes = list[EntryChange]()
         entries = dict[EntryKey, Entry]()
@@ -292,12 +304,14 @@ class ConfigurationOperations:
         return ConfigurationResult(changes, Apply("").with_entries(entries), warnings)
 
     def _result(self, command: Apply, changes: list[EntryChange]) -> ConfigurationResult:
+        """Return the changes, with the stored values of the entries that they affect."""
         keys = (change.key for change in changes if change.action != "keep")
         wanted = command.entries()
         entries = {key: entry for key in keys if (entry := self._shown(key, wanted.get(key)))}
         return ConfigurationResult(changes, Apply("").with_entries(entries))
 
     def _shown(self, key: EntryKey, wanted: Entry | None) -> Entry | None:
+        """Return the result of ``stored_entry`` without its secrets."""
         entry = stored_entry(self._node.catalog, key, wanted)
         return entry.without_secrets if isinstance(entry, DeclaredService) else entry
 

@@ -1,5 +1,12 @@
 """Admin operations on identities, grants and the registry's security mode.
 
+There are three security modes. In *open* mode, nobody has to authenticate. In *mixed* mode, the
+nodes authenticate each other with the cluster secret, and in *enforced* mode the grants also limit
+every client. A node has a *fingerprint* if the cluster has a secret.
+
+An *operator* has authenticated with that secret or through the Unix socket, and may do more than an
+admin with a token. A *holder* is a machine for which a separate token of an identity was obtained.
+
 While an open registry has no admin, any client may call these operations. This is how the first
 admin is created.
 """
@@ -58,6 +65,7 @@ INVITE_MS: Final = 3_600_000
 
 One hour is long enough to set up a machine, and short enough to limit the risk of a leaked invite.
 """
+_SHA256_BYTES: Final = 32
 
 
 class IdentityOperations:
@@ -85,6 +93,7 @@ class IdentityOperations:
             principal.refresh()
         self._require_admin(or_viewer=is_read)  # The first check may have used stale data.
 
+        # Each operation sets only some of these fields, which ``AccessState`` describes.
         outcome = 0
         sent_to = list[str]()
         keys_failure = ""
@@ -98,20 +107,22 @@ class IdentityOperations:
             case "enforce":
                 await self._enforce(request)
             case "open":
-                await self._step_back(request)
+                await self._lower_mode(request)
             case "invite" | "rotate-secret" | "finish-rotation":
-                sent_to = await self._change_trust(request)
+                sent_to = await self._manage_secret(request)
             case "trust":
                 # Add the rule even if its keys cannot be loaded, as the issuer may start later.
                 rule = self.admit_rule(request.rule)
                 command = PutTrustRule(rule, request.replaces)
-                await self._check(request, command)
+                await self._require_harmless(request, command)
                 outcome, ended = await self._change_rule(rule.name, command)
                 keys_failure = await self._issuers.load(rule)
             case "distrust":
                 outcome, ended = await self._change_rule(request.name, DropTrustRule(request.name))
             case "allow" | "rotate" | "revoke":
                 outcome, warning = await self._change_identity(request)
+                if _revokes_built_in(request):
+                    outcome = 0  # The outcome of a revocation is the number of removed instances.
 
         table = node.catalog.identities
         known = {**IMPLIED, **table.by_name} if table.is_enforced else table.by_name
@@ -121,17 +132,17 @@ class IdentityOperations:
             if request.name in ("", name)
         ]
         return AccessState(
-            table.is_enforced,
-            views,
-            0 if _ends_implied(request) else outcome,
-            node.fingerprint,
-            node.catalog.mode,
-            sent_to,
-            self._addresses(),
-            [rule.as_added for rule in oldest_first(table.rules.values())],
-            keys_failure,
-            ended,
-            warning,
+            is_enforced=table.is_enforced,
+            identities=views,
+            outcome=outcome,
+            fingerprint=node.fingerprint,
+            mode=node.catalog.mode,
+            sent_to=sent_to,
+            addresses=self._addresses(),
+            rules=[rule.as_added for rule in oldest_first(table.rules.values())],
+            keys_failure=keys_failure,
+            ended=ended,
+            warning=warning,
         )
 
     async def _handle_for_holder(self, request: AccessRequest) -> AccessState:
@@ -140,13 +151,14 @@ class IdentityOperations:
         principal = PRINCIPAL.get()
         name = request.name
         validate_identity_name(name)
-        if len(request.sha256) != 32:
+        if len(request.sha256) != _SHA256_BYTES:
             raise Invalid("The request needs the SHA-256 hash of a token.", field="sha256")
 
         await node.barrier()
         if principal is not None:
             principal.refresh()
 
+        # An admin may name any holder. An identity with a ``deploy`` grant is its own holder.
         holder = request.holder
         grants = identity_grants(principal)
         if principal is None or grants.admin or not grants.deploy:
@@ -161,17 +173,19 @@ class IdentityOperations:
             await self._commit(ObtainToken(name, request.sha256, holder))
 
         table = node.catalog.identities
-        identity = table.by_name.get(name) or Identity(name, Grants(), 0)
+        identity = table.by_name.get(name) or Identity(name, Grants(), generation=0)
+        # Only a token without an expiry counts as valid.
         is_valid = any(
             credential.sha256 == request.sha256 and not credential.until_ms
             for credential in identity.credentials
         )
+        only_namespace = Grants(namespace=identity.grants.namespace)
         return AccessState(
-            table.is_enforced,
-            [IdentityView(name, Grants(namespace=identity.grants.namespace), 0, 0, 0)],
-            int(is_valid),
-            node.fingerprint,
-            node.catalog.mode,
+            is_enforced=table.is_enforced,
+            identities=[IdentityView(name, only_namespace, tokens=0, ends_in_ms=0, instances=0)],
+            outcome=int(is_valid),
+            fingerprint=node.fingerprint,
+            mode=node.catalog.mode,
             addresses=self._addresses(),
         )
 
@@ -209,7 +223,8 @@ class IdentityOperations:
         validate_trust_rule(rule)
         if self._node.catalog.mode == "open" or not self._node.fingerprint:
             raise Rejected("Trust rules need a secured registry. Run 'waypost secure' first.")
-        # Otherwise, an admin could make the nodes send any file, such as the secret, to any host.
+        # The nodes send this file to the issuer. If any admin could set it, an admin could have the
+        # cluster secret sent to a host of their choice.
         if rule.token_file:
             _require_operator("make the nodes send a file to an issuer")
         return rule
@@ -219,8 +234,8 @@ class IdentityOperations:
         command = _command_of(request, has_operators=bool(self._node.fingerprint))
         warning = ""
         if request.operation != "revoke":
-            await self._check(request, command)
-        if request.operation == "rotate" and request.ms:
+            await self._require_harmless(request, command)
+        if request.operation == "rotate" and request.ms:  # The old tokens stay valid for a while.
             warning = await self._rotation_warning(request)
 
         outcome = await self._commit(command)
@@ -233,7 +248,7 @@ class IdentityOperations:
         return outcome, warning
 
     async def _rotation_warning(self, request: AccessRequest) -> str:
-        """Name the clients whose tokens a rotation ends later, and the holders that it spares."""
+        """List the clients that still use an old token, and the tokens that stay valid."""
         identity = self._node.catalog.identities.by_name.get(request.name)
         if identity is None:
             return ""
@@ -267,6 +282,7 @@ class IdentityOperations:
     async def _change_rule(self, rule: str, command: Command) -> tuple[int, Ended]:
         """Commit a command, and remove the resources of the identities that it revokes."""
         node = self._node
+        # Count what the rule's identities own now, because the command may remove it.
         before = dict[str, Ended]()
         token_hashes = list[bytes]()
         async for identity in cooperatively(list(node.catalog.identities.by_name.values())):
@@ -292,13 +308,15 @@ class IdentityOperations:
     # Changing the security mode
 
     async def _secure(self, request: AccessRequest) -> list[str]:
+        """Change from open to mixed mode, and return the nodes that were sent the secret."""
         security = self._node.peers.security
-        await self._check(request, Secure(self._node.fingerprint))
+        await self._require_harmless(request, Secure(self._node.fingerprint))
         return await security.secure(may_send=request.sends_secret)
 
     async def _enforce(self, request: AccessRequest) -> None:
+        """Change to enforced mode. If other nodes can join, the registry must be secured first."""
         node = self._node
-        command = SetAccess(True, has_operators=bool(node.fingerprint))
+        command = SetAccess(is_enforced=True, has_operators=bool(node.fingerprint))
         is_unsecured = not node.fingerprint or node.catalog.trust.is_reopened
         if is_unsecured and node.peers.are_possible and not node.catalog.identities.is_enforced:
             raise Rejected(
@@ -306,15 +324,19 @@ class IdentityOperations:
                 "secure' first."
             )
 
-        await self._check(request, command)
+        await self._require_harmless(request, command)
         if not request.anyway and node.engine.status.engine == "etcd":
             await node.engine.require_private_log()
         await self._commit(command)
 
-    async def _step_back(self, request: AccessRequest) -> None:
+    async def _lower_mode(self, request: AccessRequest) -> None:
+        """Change from enforced to mixed mode, or from mixed to open mode.
+
+        A registry without a cluster secret has no mixed mode, so it becomes open at once.
+        """
         node = self._node
         if not node.fingerprint:
-            await self._commit(SetAccess(False))
+            await self._commit(SetAccess(is_enforced=False))
             return
         _require_operator("lower the security mode")
 
@@ -326,13 +348,14 @@ class IdentityOperations:
             )
 
         if node.catalog.mode == "enforced":
-            await self._commit(SetAccess(False), Secure(node.fingerprint))
+            await self._commit(SetAccess(is_enforced=False), Secure(node.fingerprint))
         else:
             await self._commit(Reopen())
 
     # The cluster secret
 
-    async def _change_trust(self, request: AccessRequest) -> list[str]:
+    async def _manage_secret(self, request: AccessRequest) -> list[str]:
+        """Invite a node, or begin or finish a rotation. Return the nodes that got a new secret."""
         security = self._node.peers.security
         if not self._node.fingerprint or self._node.catalog.trust.is_reopened:
             raise Rejected(
@@ -344,25 +367,32 @@ class IdentityOperations:
             _require_operator("share the secret of an open registry")
 
         if request.operation == "rotate-secret":
-            await self._check(request, RotateSecret("", self._node.fingerprint, (), 0))
+            # This command is never committed. It only shows the check that the secret would end.
+            trial = RotateSecret(
+                fingerprint="", previous=self._node.fingerprint, node_keys=(), epoch=0
+            )
+            await self._require_harmless(request, trial)
             return await security.rotate(request.secret, request.without, request.learners)
         if request.operation == "invite":
             security.require_joinable()
             await self._commit(PutInvite(request.sha256, request.name, INVITE_MS))
         else:
-            await self._check(request, FinishRotation())
+            await self._require_harmless(request, FinishRotation())
             await self._commit(FinishRotation())
         return []
 
-    async def _check(self, request: AccessRequest, command: Command) -> None:
+    async def _require_harmless(self, request: AccessRequest, command: Command) -> None:
+        """Raise ``Rejected`` if a command would cut off clients, unless the request allows that."""
         if not request.anyway:
             await self.in_use.require_harmless(command)
 
     async def _commit(self, *commands: Command) -> int:
+        """Write commands to the log, and return their highest outcome. Raise if one is refused."""
         done = await self._registry.write_setting(list(commands))
         return max(map(unwrap, done.outcomes))
 
     def _require_admin(self, *, or_viewer: bool) -> None:
+        """Raise ``Denied`` without the role, unless the registry is open and has no admin yet."""
         principal = PRINCIPAL.get()
         catalog = self._node.catalog
         grants = identity_grants(principal)
@@ -377,12 +407,14 @@ class IdentityOperations:
 
     def _view(self, identity: Identity) -> IdentityView:
         left_ms = ends_in_ms(self._node, identity)
-        instances = self._node.catalog.owners.total_of(identity.name).instances
-        tokens = len(identity.credentials)
-        is_expired = not left_ms and bool(identity.expired)
-        holders = _holders_of(identity)
         return IdentityView(
-            identity.name, identity.grants, tokens, left_ms, instances, is_expired, holders
+            name=identity.name,
+            grants=identity.grants,
+            tokens=len(identity.credentials),
+            ends_in_ms=left_ms,
+            instances=self._node.catalog.owners.total_of(identity.name).instances,
+            is_expired=not left_ms and bool(identity.expired),
+            holders=_holders_of(identity),
         )
 
 
@@ -400,7 +432,7 @@ def _require_operator(what: str) -> None:
         )
 
 
-def _ends_implied(request: AccessRequest) -> bool:
+def _revokes_built_in(request: AccessRequest) -> bool:
     """Return True if the request revokes a built-in identity.
 
     Deleting a built-in identity would restore its default grants. It is therefore revoked by
@@ -411,14 +443,18 @@ def _ends_implied(request: AccessRequest) -> bool:
 
 def _command_of(request: AccessRequest, *, has_operators: bool) -> Command:
     """Validate an allow, rotate or revoke request and convert it to a command."""
-    if request.operation != "revoke" or not rule_name_of(request.name):
+    # A workload's identity is named NAME@RULE. An admin may revoke it, but not create or change it.
+    revokes_workload = request.operation == "revoke" and rule_name_of(request.name)
+    if not revokes_workload:
         validate_identity_name(request.name)
-    if _ends_implied(request):
-        return PutIdentity(request.name, Grants(), b"", replaces=True)
+    if _revokes_built_in(request):
+        return PutIdentity(request.name, Grants(), sha256=b"", replaces=True)
     if request.operation == "revoke":
         return RevokeIdentity(request.name, has_operators)
 
-    if len(request.sha256) not in (0, 32) or (request.name in WITHOUT_TOKEN and request.sha256):
+    has_wrong_length = len(request.sha256) not in (0, _SHA256_BYTES)
+    has_needless_token = request.name in WITHOUT_TOKEN and request.sha256
+    if has_wrong_length or has_needless_token:
         raise Invalid(
             f"The sha256 field has {len(request.sha256)} bytes. Send the SHA-256 hash of the "
             f"token, or leave the field empty for {' and '.join(map(repr, WITHOUT_TOKEN))}.",
@@ -436,5 +472,10 @@ def _command_of(request: AccessRequest, *, has_operators: bool) -> Command:
         raise Invalid("An identity without a token cannot expire. Omit the lifetime.", field="ms")
     grants = validate_identity(request.name, request.grants)
     return PutIdentity(
-        request.name, grants, request.sha256, request.ms, request.replaces, request.previous
+        request.name,
+        grants,
+        sha256=request.sha256,
+        lifetime_ms=request.ms,
+        replaces=request.replaces,
+        previous=request.previous,
     )

@@ -5,6 +5,10 @@ compares the copy with the original. If anything is lost, every node compares th
 clients. The catalog adds the registrations and locks, so they count even while their node is down.
 
 The result names the clients of all tenants. Only admins and viewers may receive it.
+
+A *need* is an action with the name that it applies to, such as resolving one service. A node
+records the needs of its clients (see ``auth.needs``). An *effect* is the end of a sentence that
+tells the admin what would happen to a client, or "" if nothing would.
 """
 
 import asyncio
@@ -67,19 +71,27 @@ class Loss(msgspec.Struct, frozen=True):
     tokens: dict[bytes, str] = {}
     """The identity of each token that ends."""
     fingerprint: str = ""
+    """The previous fingerprint if the change ends its validity, or else ""."""
     ends_secret: bool = False
+    """Whether the change replaces the cluster secret."""
     new_mode: str = ""
+    """The security mode after the change, or "" if it stays the same."""
 
 
 class Findings(msgspec.Struct, frozen=True):
     """The effect of a loss on the clients of one node."""
 
     lines: list[str]
+    """A description of each affected client."""
     wait_s: float
     """The time until the clients from before the node's restart have reconnected."""
     departed: dict[str, str] = {}
-    """A line for each client that has left, by id. It counts if the client is still connected."""
+    """A line for each client that has left, by id.
+
+    The line counts only if some node lists that id in ``connected``, so the client has moved there.
+    """
     connected: list[str] = []
+    """The ids of this node's clients whose identities lose grants."""
 
 
 class InUseCheck:
@@ -90,6 +102,7 @@ class InUseCheck:
         self._node = registry.node
         self._clients = registry.connection_tracker.clients
         self._restarted_ns = self._node.clock() if self._node.keys.were_stored else 0
+        """The time at which this node restarted, or 0 if it has no secret from an earlier run."""
         self._channel = peers.channel("find clients in use", self._respond)
 
     async def require_harmless(self, command: Command) -> None:
@@ -137,7 +150,8 @@ class InUseCheck:
         async def on_peer(name: str) -> Findings:
             with suppress(Unavailable):
                 return msgspec.msgpack.decode(await self._channel.call(name, body), type=Findings)
-            lines = await self._disconnected(loss, name, set())
+            # The peer is unreachable, so only the sessions in the catalog show its clients.
+            lines = await self._disconnected(loss, name, connected=set())
             return Findings(first_lines(lines), self._wait_s(node.peers.last_contact_ns(name)))
 
         others = sorted({*node.peers.serving, *node.catalog.sessions.nodes} - {node.name})
@@ -150,15 +164,18 @@ class InUseCheck:
         return encode(await self._here(msgspec.msgpack.decode(body, type=Loss), None))
 
     def _wait_s(self, since_ns: int) -> float:
+        """Return the time that clients still need to reconnect after an event. 0 means no event."""
         if not since_ns:
             return 0
         elapsed_s = (self._node.clock() - since_ns) / 1e9
         return max(0, RECONNECT_S - elapsed_s)
 
     async def _here(self, loss: Loss, author: Principal | None) -> Findings:
+        """Find this node's clients that a loss affects, except for the author of the change."""
         sessions = set[str]()
 
         def is_other(principal: Principal | None, *_: str) -> bool:
+            """Select all clients but the author, and collect the connected sessions on the way."""
             sessions.add(principal.session if principal else "")
             return principal is None or principal is not author
 
@@ -170,7 +187,9 @@ class InUseCheck:
                 lines.append(f"{self._clients.describe(client)} and {effect}")
         lines += await self._disconnected(loss, self._node.name, sessions)
 
-        left = [item for tenant in self._clients.departed.values() for item in tenant.items()]
+        left = list[tuple[str, SeenClient]]()
+        for clients_of_tenant in self._clients.departed.values():
+            left += clients_of_tenant.items()
         departed = dict[str, str]()
         async for key, client in cooperatively(left):
             if effect := self._effect_on(client, loss, is_lost):
@@ -197,7 +216,8 @@ class InUseCheck:
 
         if client.token_hash in loss.tokens:
             # Only the claims of the old rule are stored, so the next login cannot be predicted.
-            is_revoked = None in loss.grants.get(client.identity, ())
+            before_and_after = loss.grants.get(client.identity, ())
+            is_revoked = None in before_and_after
             if rule_name_of(client.identity) and not is_revoked:
                 return "would need a new login, which fails unless a rule accepts its JWT"
             return "uses a token that ends"
@@ -220,7 +240,11 @@ class InUseCheck:
         return ""
 
     async def _disconnected(self, loss: Loss, node: str, connected: set[str]) -> list[str]:
-        """Describe the providers that may return to a node with any of their credentials."""
+        """Describe the providers that have lost their connection to a node, and may be locked out.
+
+        It is unknown which credentials such a provider uses. It is therefore listed if any token of
+        its identity ends, or if a fingerprint does. ``connected`` has the sessions to leave out.
+        """
         catalog = self._node.catalog
         lines = list[str]()
         names = set(catalog.identities.by_name if loss.fingerprint else loss.tokens.values())
@@ -244,6 +268,7 @@ class InUseCheck:
         return False
 
     def _owned_by(self, name: str, loss: Loss) -> Iterator[str]:
+        """Yield a line if a loss affects an identity's instances or locks in the catalog."""
         catalog = self._node.catalog
         held = set[Need]()
         for kind, resource in catalog.owners.resources_of(name):
@@ -255,6 +280,10 @@ class InUseCheck:
             yield f"{name} has instances or locks and {effect}"
 
     def _is_lost(self, loss: Loss, identity: str, need: Need) -> bool:
+        """Return True if an identity's grants allow a need before a loss, but not after it.
+
+        A need to list services or keys is lost if any existing one would no longer be visible.
+        """
         action, name = need
         across = self._registry.unfiltered.across_sites()
         parts: list[Need] = [need]
@@ -265,8 +294,8 @@ class InUseCheck:
             parts = [(needs.READ_KEY, key) for key in keys]
 
         had, has = loss.grants[identity]
-        before = FilteredCatalog(across, Identity(identity, had, 0))
-        after = FilteredCatalog(across, Identity(identity, has or Grants(), 0))
+        before = FilteredCatalog(across, Identity(identity, had, generation=0))
+        after = FilteredCatalog(across, Identity(identity, has or Grants(), generation=0))
         return any(not _allows(after, part) and _allows(before, part) for part in parts)
 
 
@@ -278,6 +307,7 @@ def _refusal(lines: list[str]) -> str:
 def _effect(
     identity: str, used: list[Need], loss: Loss, is_lost: Callable[[str, Need], bool]
 ) -> str:
+    """Describe the first thing that an identity could no longer do, or return ""."""
     before, after = loss.grants[identity]
     if after is None:
         return "would be revoked"
@@ -338,8 +368,9 @@ def loss_of(before: Catalog, command: Command) -> Loss:
         if sha256 not in new.by_token_hash
     }
     return Loss(
-        grants,
-        ended_tokens,
+        grants=grants,
+        tokens=ended_tokens,
+        # ``trust.previous`` is set only while a rotation of the secret is in progress.
         fingerprint="" if after.trust.previous else before.trust.previous,
         ends_secret=bool(after.trust.previous and not before.trust.previous),
         new_mode=new_mode,
@@ -377,6 +408,7 @@ def _includes(new: Grants, old: Grants) -> bool:
         return False
 
     for has, had in zip(astuple(new), astuple(old), strict=True):
+        # A field is a role (True includes False), the namespace, or a collection of patterns.
         is_single_value = isinstance(had, bool | str)
         is_included = has >= had if is_single_value else set(has) >= set(had)
         if not is_included:

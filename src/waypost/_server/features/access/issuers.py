@@ -72,14 +72,20 @@ def unverified_claims(text: str) -> dict[str, Any]:
 
 
 class Issuer:
-    """The cached keys of one issuer."""
+    """The cached keys of one issuer.
+
+    The keys are fetched again every ``REFRESH_NS``, and when a JWT matches none of them. If a fetch
+    raises an error, the previous keys stay in use until they are ``STALE_NS`` old.
+    """
 
     def __init__(self, rule: TrustRule, clock: Callable[[], int]) -> None:
         """Use only the key source of ``rule``, so that several rules can share the keys."""
         self._rule = rule
         self._clock = clock
         self._keys: list[_Key] = []
+        # These times start so far in the past that the first fetch is due at once.
         self._fetched_ns = clock() - STALE_NS
+        """The time at which a key set was last loaded."""
         self.attempted_ns = clock() - REFRESH_NS
         """The time at which the latest fetch ended, or began if it is still in progress."""
         self._requested_ns = clock() - RETRY_NS
@@ -119,9 +125,9 @@ class Issuer:
             Unauthenticated: Another check failed.
             Unavailable: This node has no recent keys of the issuer.
         """
-        tried = self._keys if self.has_keys else None
+        tried_keys = self._keys if self.has_keys else None
         check = partial(self._signer, text, rule)
-        if tried and (signer := await in_turn(check)):
+        if tried_keys and (signer := await in_turn(check)):
             return signer
 
         # The issuer may have a new key, even if this node has just fetched the keys by itself.
@@ -129,14 +135,14 @@ class Issuer:
         if self._fetching or self._clock() - self._requested_ns >= RETRY_NS:
             if not self._fetching:
                 self._requested_ns = self._clock()
-            await asyncio.wait([self.fetch()], timeout=_WAIT_S if tried else FETCH_S)
+            await asyncio.wait([self.fetch()], timeout=_WAIT_S if tried_keys else FETCH_S)
 
         if not self.has_keys:
             raise Unavailable(
                 "The keys of the JWT's issuer cannot be loaded. Ask an admin to check 'waypost "
                 "status'."
             )
-        has_new_keys = self._keys is not tried
+        has_new_keys = self._keys is not tried_keys
         signer = await in_turn(check) if has_new_keys else ""
         if not signer:
             raise Unauthenticated(
@@ -252,7 +258,7 @@ def _key_of(entry: Any) -> _Key | None:
         return None
 
     # Only an RSA key leaves a choice, because the curve of any other key implies its algorithm.
-    is_open = jwk.key_type == "RSA" and not entry.get("alg")
+    allows_any_rsa = jwk.key_type == "RSA" and not entry.get("alg")
     encoded = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    algorithms = _RSA if is_open else (jwk.algorithm_name,)
+    algorithms = _RSA if allows_any_rsa else (jwk.algorithm_name,)
     return _Key(jwk, algorithms, hashlib.sha256(encoded).hexdigest())

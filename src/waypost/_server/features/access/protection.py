@@ -2,6 +2,10 @@
 
 An inbound proxy polls for its admission. Each request confirms the admission that it applies, and
 reports the callers that it has seen. A service counts as enforced only once all have confirmed.
+
+An *admission* tells a proxy whether mutual TLS is enforced, and lists the identities that may call
+the service, each with its *stamp*. The stamp is a value in an identity's certificates. It is
+replaced to revoke them all.
 """
 
 import asyncio
@@ -64,6 +68,7 @@ class ServiceProtection:
         self._reports = InboundReports(self._node)
         self._stamps: dict[ServiceName, tuple[object, dict[str, str]]] = {}
         """The permitted callers of each service, with their ``IdentityTable.callers_version``."""
+        # The object registers itself with the node, so no reference is needed.
         ProtectionProblems(self._node, self._reports, self._admission)
 
     # Inbound proxies
@@ -85,6 +90,7 @@ class ServiceProtection:
         return await self._admission(service)
 
     async def _admission(self, service: ServiceName) -> Admission:
+        """Return a service's current admission. Its stamps are cached until the callers change."""
         catalog = self._node.catalog
         table = catalog.identities
         trust = catalog.trust
@@ -102,10 +108,10 @@ class ServiceProtection:
             self._stamps[service] = version, stamps
 
         return Admission(
-            catalog.enforced.get(service, 0),
-            stamps,
-            (trust.fingerprint, trust.previous),
-            bool(catalog.call_settings(service).keep_connections),
+            enforced_at=catalog.enforced.get(service, 0),
+            stamps=stamps,
+            fingerprints=(trust.fingerprint, trust.previous),
+            keeps_connections=bool(catalog.call_settings(service).keep_connections),
         )
 
     # Operators
@@ -121,7 +127,7 @@ class ServiceProtection:
         require_request(wire.RESOLVE, "describe", service)
         await self._node.barrier()
 
-        if request.is_enforced is not None:
+        if request.is_enforced is not None:  # With None, the request only asks for the state.
             command = SetMutualTls(service, request.is_enforced)
             require(command)
             if request.is_enforced and service not in self._node.catalog.enforced:
@@ -190,8 +196,8 @@ class ServiceProtection:
         """Return the state of a service, without the parts that the principal may not see."""
         instances = await list_cooperatively(self._reports.instances_of(service))
         admission = await self._admission(service)
-        unconfirmed = list[str]()
-        outdated = list[str]()
+        unconfirmed = list[str]()  # These instances have not confirmed the current setting.
+        outdated = list[str]()  # These enforce it, but with an older admission.
         reports = list[InboundReport]()
         digest = admission.digest
         total = 0
@@ -231,7 +237,10 @@ class ServiceProtection:
         return await self.state_of(service) if self._reports.is_used_by(service) else None
 
     async def _callers(self, instances: list[Reported], admission: Admission) -> list[SeenCaller]:
-        """Merge the reports. The current grants decide, so that a new grant counts at once."""
+        """List the callers in all reports, with the verified ones last.
+
+        Each caller is judged again by the current grants, so that a new grant counts at once.
+        """
         verified = dict[tuple[str, Verdict], int]()
         others = dict[tuple[str, Verdict], int]()
         async for caller, ago_s in cooperatively(_reported_callers(instances, self._node.clock())):
@@ -247,7 +256,10 @@ class ServiceProtection:
         return [SeenCaller(name, verdict, ago_s) for (name, verdict), ago_s in listed]
 
     def _verdict_on(self, caller: ReportedCaller, admission: Admission) -> Verdict | None:
-        """Return None for a certificate that has not been used since its revocation."""
+        """Judge a reported caller by the current grants.
+
+        The result is None for a certificate that has not been used since its revocation.
+        """
         if not caller.stamp:
             return "plaintext"
         if admission.stamps.get(caller.name) == caller.stamp:

@@ -1,9 +1,12 @@
 """Slow down the senders of invalid JWTs, without delaying valid JWTs.
 
-Only its signature tells a valid JWT from a forged one, and both may come from the same proxy or
-agent. Any limit on failures would therefore let a forger block the logins at its address. Each
-JWT is therefore checked once without waiting (see ``trusted_issuers``). Only a JWT that fails waits
-here for the further checks, which try new keys and find the reason for a refusal.
+A valid JWT and a forged one differ only in their signatures, and both may come from the same proxy
+or agent. If the node limited the failures per address, a forger could block all logins from there.
+
+Instead, ``trusted_issuers`` checks every JWT once without waiting. Only a JWT that fails that check
+waits in this module's queue for further checks, which try new keys and find the reason for a
+refusal. The queue may use only a share of the CPU time. An *account* is the sender of a JWT: its
+identity if it has one already, and otherwise its address.
 """
 
 import asyncio
@@ -11,7 +14,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import partial
 from time import thread_time
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.tenants import FairQueue, SharedLimit, describe
@@ -26,6 +29,8 @@ One address may have a quarter of them, which take about a second to check.
 """
 _BURST_S: Final = 0.1
 """How far the checks may run ahead of their share, so that ordinary logins need no timer."""
+_BATCH_S: Final = _BURST_S / 10
+"""The extra time that the queue waits after it has used its share, so several checks can follow."""
 
 _T = TypeVar("_T")
 
@@ -41,15 +46,27 @@ async def at_once(check: Callable[[], _T]) -> _T:
     return check()
 
 
+class _QueuedCheck(NamedTuple):
+    account: str
+    check: Callable[[], object]
+    result: asyncio.Future[Any]
+
+
 class SignatureChecks:
     """The queue of a node's signature checks, in which tenants and addresses take turns."""
 
     def __init__(self) -> None:
         self._logins = SharedLimit(LOGINS_MAX)
-        self._queue = FairQueue[tuple[str, Callable[[], object], asyncio.Future[Any]]]()
+        """The logins in progress, plus the checks of canceled logins that are still queued."""
+        self._queue = FairQueue[_QueuedCheck]()
         self._paid_until_s = 0.0
-        """The time from which the checks so far are within their share."""
+        """The event loop time at which the checks have used up their share of the CPU time.
+
+        Each check moves this time forward. With a share of 25%, a check of 1 ms adds 4 ms. The
+        queue pauses while this time is more than ``_BURST_S`` in the future.
+        """
         self._is_scheduled = False
+        """Whether ``_run`` is running, or has arranged to be called again."""
 
     def has_room(self, account: str) -> bool:
         return self._logins.has_room(account)
@@ -76,23 +93,27 @@ class SignatureChecks:
 
     async def _in_turn(self, account: str, check: Callable[[], _T]) -> _T:
         result: asyncio.Future[_T] = asyncio.get_running_loop().create_future()
-        self._queue.push(account, (account, check, result))
+        self._queue.push(account, _QueuedCheck(account, check, result))
         if not self._is_scheduled:
             self._run()
         try:
             return await result
         finally:
-            if result.cancelled():  # The check counts until its turn, which bounds the queue.
+            # A canceled login leaves its check in the queue. Count that check until ``_run``
+            # discards it, or else a client could grow the queue without limit by disconnecting.
+            if result.cancelled():
                 self._logins.add(account)
 
     def _run(self) -> None:
+        """Run the queued checks. Continue later if the CPU share or the time slice is used up."""
         loop = asyncio.get_running_loop()
         slices = scheduler()
         self._is_scheduled = True
 
         while self._queue:
-            if (wait_s := self._paid_until_s - _BURST_S - loop.time()) > 0:
-                loop.call_later(wait_s + _BURST_S / 10, self._run)
+            wait_s = self._paid_until_s - _BURST_S - loop.time()
+            if wait_s > 0:
+                loop.call_later(wait_s + _BATCH_S, self._run)
                 return
             if not slices.has_time():
                 slices.defer(self._run, Priority.INPUT)
@@ -103,7 +124,7 @@ class SignatureChecks:
             assert waiting is not None
             account, check, result = waiting
             if result.cancelled():
-                self._logins.add(account, -1)
+                self._logins.add(account, -1)  # Release the count that ``_in_turn`` has added.
                 continue
 
             try:

@@ -2,6 +2,9 @@
 
 Every node loads the keys in the background, so that it reports a broken issuer before a login
 fails, and has recent keys when an outage of the issuer begins.
+
+A *candidate* is a rule whose issuer and claims match a JWT, before the signature is checked. A
+rule's *key source* says where its keys come from, and several rules may share one.
 """
 
 import asyncio
@@ -60,6 +63,8 @@ def _one_per_source(claims: dict[str, Any], candidates: list[Candidate]) -> list
 
 
 class _Login(NamedTuple):
+    """A login that has failed the first check. ``payload`` has the unverified claims."""
+
     text: str
     payload: dict[str, Any]
     sender: str
@@ -92,6 +97,7 @@ class TrustedIssuers:
         self._issuers: dict[tuple[str, ...], Issuer] = {}
         """The issuer of each key source, which all rules with that source share."""
         self._import: asyncio.Future[object] | None = None
+        """The import of ``issuers`` and its libraries, or None until a rule needs them."""
         self._checks = SignatureChecks()
         self._log = RefusalLog(node.clock)
         self._ticked_ns = node.clock()
@@ -164,8 +170,8 @@ class TrustedIssuers:
             for rule, _ in candidates:
                 issuer = self._issuers.get(rule.key_source)
                 key = issuer.accepting_key(text, rule) if issuer else ""
-                # A cache may be old, so it does not show that a rule lacks the key.
-                if key and (choice := choose(candidates, {rule.name: key}, ())):
+                # Cached keys may be old, so they cannot show that another rule lacks this key.
+                if key and (choice := choose(candidates, {rule.name: key}, lacking=())):
                     return choice
         return None
 
@@ -197,6 +203,7 @@ class TrustedIssuers:
 
         if miss is None:
             self._log.write(login.sender, f"Its issuer is {issuer}, which no trust rule has.")
+        # Only a client whose JWT is genuine learns which of its claims does not match.
         elif await login.in_turn(partial(self._issuer_of(miss.rule).knows, login.text, miss.rule)):
             self._log.write(login.sender, miss.for_log(), miss.rule.name)
             message = miss.for_client()
@@ -206,13 +213,14 @@ class TrustedIssuers:
 
     async def _choose(self, login: _Login, candidates: list[Candidate]) -> Choice:
         """Try all sources of keys at once, and wait only for those that can change the choice."""
+        # Only these rules can get the login. The others are tried to explain a refusal.
         rivals = [
             (rule, match)
             for rule, match in candidates
             if _has_audience(login.payload, rule.audience)
         ]
-        signers = dict[str, str]()
-        lacking = set[str]()
+        signers = dict[str, str]()  # The fingerprint of the signing key, by accepting rule.
+        lacking = set[str]()  # The rules whose current keys have not signed the JWT.
         refusals = list[_Refusal]()
 
         async def attempt(rule: TrustRule, match: Match) -> None:
@@ -229,14 +237,16 @@ class TrustedIssuers:
             while attempts:
                 done, attempts = await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
-                    task.result()
+                    task.result()  # Raise any unexpected error.
                 if choice := choose(rivals, signers, lacking):
                     return choice
         finally:
             for task in attempts:
                 task.cancel()
 
-        if signers and not any(isinstance(refusal.error, TokenExpired) for refusal in refusals):
+        has_expired = any(isinstance(refusal.error, TokenExpired) for refusal in refusals)
+        if signers and not has_expired:
+            # A rule accepts the JWT, but one that comes before it is not known to lack the key.
             names = ", ".join(repr(rule.name) for rule, _ in rivals if rule.name not in lacking)
             reason = f"Its key may belong to any of the trust rules {names}."
             fix = "Repair their keys, or give each rule its own audience."
@@ -250,6 +260,7 @@ class TrustedIssuers:
         raise likeliest.error
 
     def _report(self, login: _Login, rule: TrustRule, match: Match, error: WaypostError) -> None:
+        """Log why a rule has refused a JWT, and notify ``on_expired_jwt`` if it has expired."""
         reason = f"Its subject {quoted(match.claims['sub'])} matches the trust rule {rule.name!r}"
         if not _has_audience(login.payload, rule.audience):
             reason += f", which requires the audience {rule.audience!r}"
@@ -285,6 +296,7 @@ class TrustedIssuers:
         return self._issuers[source]
 
     def _tick(self) -> None:
+        """Once a second, drop the unused issuers, and refresh the keys that have waited longest."""
         if (now_ns := self._node.clock()) - self._ticked_ns < _SECOND_NS:
             return
         self._ticked_ns = now_ns

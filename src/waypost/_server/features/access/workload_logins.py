@@ -3,9 +3,10 @@
 Cluster time is divided into periods of a third of the rule's lifetime. All logins of one subject
 in one period receive the same token, which is derived from the cluster secret. Only the first of
 them writes to the log, so the stored state does not grow with the number of replicas or logins.
-A Consul client receives its own token instead, because it logs out when it stops. Nomad forgets
-some of these tokens, but a forgotten token looks like an idle one. A login at the limit therefore
-receives a shared token, instead of replacing an older one.
+
+A Consul client receives its own token instead, because it logs out when it stops. Nomad does not
+log out all of these tokens, so an identity can reach its limit. No older token can be dropped then,
+because a forgotten token looks like an idle one. The login receives a shared token instead.
 
 A token records the claims that its rule has accepted, so that a change of the rule can end the
 tokens of one subject and keep those of another subject with the same name.
@@ -91,6 +92,8 @@ class WorkloadLogins:
         if len(encode(claims)) > RECORDED_BYTES_MAX:
             claims = {}
 
+        # Try a token of its own, then a shared one with the claims, then a shared one without them.
+        # ``Rejected`` means that a limit is reached.
         if not is_shared:
             with suppress(Rejected):
                 return await issue(claims, is_shared=False)
@@ -115,6 +118,7 @@ class WorkloadLogins:
         *,
         is_shared: bool,
     ) -> LoginToken:
+        """Create or derive a token, and write it to the log unless the catalog already has it."""
         node = self._node
         identity = f"{name}@{rule.name}"
         now_ms = node.writes.cluster_ms(node.clock())
@@ -134,16 +138,16 @@ class WorkloadLogins:
                 raise Rejected(why)
             grants = grants_for(rule, name)
             command = LogIn(
-                identity,
-                subject,
-                rule,
-                grants,
-                new.sha256,
-                until_ms,
-                client.address,
-                claims,
-                is_shared,
-                precedents,
+                name=identity,
+                subject=subject,
+                rule=rule,
+                grants=grants,
+                sha256=new.sha256,
+                until_ms=until_ms,
+                address=client.address,
+                claims=claims,
+                is_shared=is_shared,
+                precedents=precedents,
             )
             done = await self._registry.write_as_node([command])
             unwrap(done.outcomes[0])
@@ -197,6 +201,7 @@ class WorkloadLogins:
         return ""
 
     def _token_if_shared(self, rule: TrustRule, name: str, stored: Credential) -> str:
+        """Derive the token of a stored credential again. Return "" if it is not a shared one."""
         token, _ = self._shared_token(rule, name, stored.claims, stored.until_ms - _span_ms(rule))
         return token if sha256_of(token) == stored.sha256 else ""
 

@@ -47,6 +47,7 @@ _PUBLIC_HEADERS: Final = frozenset(("accept", "content-type", "user-agent"))
 Any other header may hold a credential, as ``X-Api-Key`` does.
 """
 _IN_URLS: Final = "!#$%&'()*+,/:;=?@[]~"
+"""The characters that ``quote`` must keep, because they are valid in a URL."""
 _PASSWORD: Final = re.compile(r"(?<=://)([^/?#@:]*):[^/?#]*(?=@)")
 
 
@@ -114,7 +115,10 @@ class HttpResponseReader:
         # only protects proxies against request smuggling, and a probe is not a proxy.
         self._reader = ResponseReader(is_lenient=True)
         self._reader.expect(check.method.encode())
-        self._received = self._preludes = 0
+        self._received = 0
+        """The number of bytes that were read."""
+        self._preludes = 0
+        """The number of informational (1xx) responses before the final one."""
         self._head: Response | None = None
         """The head of the final response."""
         self._body = b""
@@ -176,7 +180,7 @@ class HttpResponseReader:
         check = self._check
         code = head.status
         text = f"{shown(check)}: {code} {head.reason[:200].decode('latin-1').strip()}"
-        elsewhere = None
+        elsewhere = None  # The check for a redirect that the probe should follow.
         advice = ""
 
         locations = [value for name, value in head.headers if name.lower() == b"location"]
@@ -252,7 +256,8 @@ def _redirected(check: Check, code: int, location: str) -> Check | None:
         before = urlsplit(check.target)
         after = urlsplit(target)
         is_absolute = bool(urlsplit(location).netloc)
-        # A server builds redirects from ``Host``, which may be a name that DNS does not know.
+        # A server builds redirects from ``Host``, which may be a name that DNS does not know. If
+        # the redirect names that host, keep connecting to the check's own address.
         host = next((value for name, value in check.headers.items() if name.lower() == "host"), "")
         if after.scheme == before.scheme and after.netloc in (host, f"{host}:{before.port}"):
             after = after._replace(netloc=before.netloc)

@@ -43,10 +43,14 @@ class ResponseReader(Protocol):
 
 
 class _Responder(msgspec.Struct):
-    """The server that received the latest request of a probe."""
+    """The server that received the latest request of a probe.
+
+    The probe updates this object as it proceeds, so that a timeout or an error can be described.
+    """
 
     host: str = ""
     address: str = ""
+    """The IP address that ``host`` was resolved to."""
     has_connected: bool = False
     """Whether any request of the probe has established its connection."""
     stage: str = ""
@@ -54,9 +58,10 @@ class _Responder(msgspec.Struct):
     redirect: str = ""
     """A note for the output if the latest request followed a redirect."""
     reader: ResponseReader | None = None
+    """The parser of the latest response. A TCP check has none."""
 
     def describe(self, check: Check, failure: str) -> str:
-        return f"{_head(check)}{self.redirect}: {failure} while {self.stage}."
+        return f"{_title(check)}{self.redirect}: {failure} while {self.stage}."
 
 
 class Probes:
@@ -75,7 +80,7 @@ class Probes:
     async def probe(self, check: Check) -> ProbeResult:
         """Probe a target once, within the check's timeout, which excludes name lookups."""
         if check.kind == "script":
-            return await self._run(check)
+            return await self._run_script(check)
 
         timeout_s = check.probe_timeout_ms / 1000
         responder = _Responder()
@@ -91,7 +96,7 @@ class Probes:
                 "critical", output, is_slow=True, is_unreachable=True, is_silent=is_silent
             )
         except NotDialled as error:
-            output = f"{_head(check)}: {error}"
+            output = f"{_title(check)}: {error}"
             return ProbeResult(
                 "critical", output, is_forbidden=not error.is_busy, is_busy=error.is_busy
             )
@@ -105,7 +110,7 @@ class Probes:
                 is_silent=not responder.has_connected,
             )
 
-    async def _run(self, check: Check) -> ProbeResult:
+    async def _run_script(self, check: Check) -> ProbeResult:
         if self._scripts is None:
             return ProbeResult(
                 "critical",
@@ -131,7 +136,7 @@ class Probes:
                 result = await self._probe(next_check, context, responder)
             left_s = ends_s - loop.time()
 
-            if result.elsewhere is None:
+            if result.elsewhere is None:  # There is no redirect to follow.
                 return result
             next_check = result.elsewhere
             # Omit the path and the query, which may differ in every redirect.
@@ -139,7 +144,7 @@ class Probes:
             responder.redirect = f" (redirected to {join_host_port(next_host, next_port)})"
 
         return ProbeResult(
-            "critical", f"{_head(check)}: redirected more than {REDIRECTS_MAX} times."
+            "critical", f"{_title(check)}: redirected more than {REDIRECTS_MAX} times."
         )
 
     async def _probe(
@@ -226,6 +231,7 @@ async def _exchange(
     context: ssl.SSLContext | None,
     responder: _Responder,
 ) -> ProbeResult:
+    """Connect to an address, send the check's request if it has one, and read the result."""
     request = b""
     reader: ResponseReader | None = None
     if check.kind == "http":
@@ -260,7 +266,7 @@ async def _exchange(
     finally:
         if transport is not None:
             transport.abort()
-        if connection.result.done():
+        if connection.result.done():  # Retrieve any error, or asyncio would log it as unhandled.
             with contextlib.suppress(BaseException):
                 connection.result.exception()
 
@@ -287,11 +293,13 @@ def where(check: Check) -> tuple[str, int, bool]:
 
 
 def _dialled(host: str | None) -> str:
+    """Return the host to connect to."""
     # Programs such as Nomad check the wildcard address that they listen on.
     return "localhost" if not host or host in ("0.0.0.0", "::") else host
 
 
-def _head(check: Check) -> str:
+def _title(check: Check) -> str:
+    """Return the start of a probe's output, which names the kind of check and its target."""
     if check.kind == "http":
         return http_probe.shown(check)
     return f"{'TCP connect' if check.kind == 'tcp' else 'gRPC check'} {check.target}"

@@ -7,6 +7,9 @@ tenant has a share of both.
 
 A native client requests a test after it has registered, and logs the result. An HTTP client cannot
 be called back, so ``BackgroundTests`` retains a failure until the client's next request.
+
+``seen_as`` is the address from which the provider's own connection has come. An *account* is the
+name under which a client's use of the shared limits is counted.
 """
 
 import asyncio
@@ -18,7 +21,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._net.host_port import join_host_port
 from waypost._net.os_errors import failure_reason
@@ -53,6 +56,13 @@ _RETAINED_MAX: Final = 2 * QUEUED_MAX
 """The maximum number of unfinished tests and unreported failures. Some providers never return."""
 
 
+class _FailedTest(NamedTuple):
+    host: str
+    port: int
+    seen_as: str
+    account: str
+
+
 class Reachability:
     """Opens test connections to advertised addresses."""
 
@@ -61,7 +71,7 @@ class Reachability:
         self._slots = Slots(SharedLimit(_DIALS_AT_ONCE_MAX))
         self._second_ends_s = 0.0
         self._this_second = SharedLimit(TESTS_PER_S_MAX)
-        self._failed: dict[InstanceKey, tuple[str, int, str, str]] = {}
+        self._failed: dict[InstanceKey, _FailedTest] = {}
         """The arguments of each instance's failed test, the least recently tested first."""
 
     async def test_instance(
@@ -71,7 +81,7 @@ class Reachability:
         result = await self.test(host, port, seen_as, account)
         self.forget(key)
         if not result.reachable and port != NO_PORT and len(self._failed) < _RETAINED_MAX:
-            self._failed[key] = host, port, seen_as, account
+            self._failed[key] = _FailedTest(host, port, seen_as, account)
         return result
 
     async def repeat_failed(self, count: int) -> list[InstanceKey]:
@@ -85,8 +95,7 @@ class Reachability:
         if test is None:
             return False
 
-        host, port, _, _ = test
-        return (host, port) == (instance.host, instance.port)
+        return (test.host, test.port) == (instance.host, instance.port)
 
     def forget(self, key: InstanceKey) -> None:
         """Discard an instance's failure, if it has one."""
@@ -95,8 +104,8 @@ class Reachability:
     async def _repeat(self, key: InstanceKey) -> None:
         """Repeat a failed test, and forget the failure if the port is now open."""
         if test := self._failed.pop(key, None):
-            self._failed[key] = test
-            if await self.port_state(*test) == "open":
+            self._failed[key] = test  # It is now the most recently tested one.
+            if await self.port_state(test.host, test.port, test.seen_as, test.account) == "open":
                 self.forget(key)
 
     async def test(self, host: str, port: int, seen_as: str, account: str = "") -> Verified:
@@ -210,7 +219,8 @@ class BackgroundTests:
             return
 
         if len(self._latest) >= _RETAINED_MAX:
-            del self._latest[next(iter(self._latest))]
+            oldest = next(iter(self._latest))
+            del self._latest[oldest]
         self._latest[key] = test = _Test(key, instance.host, instance.port, seen_as(), account)
         self._queue.append(test)
 
@@ -238,7 +248,7 @@ class BackgroundTests:
                 while self._queue:
                     test = self._queue.popleft()
                     test.is_queued = False
-                    if self._latest.get(test.key) is test:
+                    if self._latest.get(test.key) is test:  # Skip a replaced or dropped test.
                         group.create_task(self._perform(test))
                         await asyncio.sleep(BACKGROUND_INTERVAL_S)
 

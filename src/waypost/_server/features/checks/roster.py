@@ -53,9 +53,12 @@ class RosterEntry:
         self.follows: ServiceName = ""
         """The target service if this is an alias check that runs on this node, otherwise empty."""
         self.is_late = False
+        """Whether a probe became due while the previous one was pending, and must follow it."""
         self.is_mine = False
+        """Whether this node runs the check."""
         self.is_proposing = False
         self.is_slow = False
+        """Whether the latest probe timed out."""
         self.is_waiting = False
         """Whether the check is queued because too many probes are running."""
         self.prober: NodeName = ""
@@ -70,11 +73,13 @@ class RosterEntry:
         The value is 0 once this grace period is over.
         """
         self.streak = 0
+        """The consecutive results that differ from the status (see ``schedule.judge``)."""
         self.due_s = self.renewed_s = 0.0
         self.reap_from_s = 0.0
         """The event loop time before which ``deregister_after_ms`` has no effect."""
         self.timer: asyncio.TimerHandle | None = None
         self.second: asyncio.TimerHandle | None = None
+        """The timer that starts a second probe beside a slow one."""
         self.reap: asyncio.TimerHandle | None = None
 
     def cancel_probes(self) -> None:

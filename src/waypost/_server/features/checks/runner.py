@@ -9,8 +9,9 @@ probe is slow to complete, a second probe starts in parallel. A failure therefor
 failed probes, but is still detected within the interval plus the timeout. A new target has a grace
 period of one interval. In a cluster, another member runs the second probe (see ``peer_probes``).
 
-A probe without a connection reports a silence, about which ``catalog.eviction`` decides. For other
-timeouts, see ``catalog.timeouts``. A critical check is written again when its cause changes.
+If a probe cannot connect and a lost route may be the reason, its result is marked as *silent*.
+``catalog.eviction`` decides what that means for the instance, and ``catalog.timeouts`` does so for
+other timeouts. A critical check is written again when the cause of its failure changes.
 
 A check that was registered through an agent is probed by that agent. Its node only verifies that
 the agent exists, and deregisters the instance if the check stays critical.
@@ -22,6 +23,9 @@ Clients may have been unable to report TTL checks during the outage, so all TTLs
 The number of concurrent probes is limited by two separate pools, called lanes. If a critical
 check's probe times out, the check moves to the second lane until its target responds. Unresponsive
 targets therefore cannot delay the probes of healthy targets. Each tenant has a share of each lane.
+
+Each check has a ``RosterEntry`` with its timers and probes. Its ``streak`` counts the consecutive
+results that differ from the check's status, and is negative for worse results.
 """
 
 import asyncio
@@ -136,6 +140,7 @@ class _Lane:
         return self.free > 0 and self.shares.room(account) > 0
 
     def count(self, account: str, probes: int) -> None:
+        """Take slots for an account's probes, or release them if ``probes`` is negative."""
         self.free -= probes
         if account:
             self.shares.add(account, probes)
@@ -153,7 +158,10 @@ class CheckRunner:
         slots: tuple[int, int] = (SLOTS, SLOW_SLOTS),
         files: int = 1 << 20,
     ) -> None:
-        """Set up the runner. ``files`` is the open-file limit of the process."""
+        """Set up the runner. ``files`` is the open-file limit of the process.
+
+        ``slots`` has the sizes of the regular lane and of the lane for checks that time out.
+        """
         self._node = node
         self._probes = probes
         self._peer_probes = PeerProbes(node, peers, probes, files)
@@ -167,9 +175,11 @@ class CheckRunner:
         self._changed_targets: dict[ServiceName, None] = {}
         """The services whose alias checks are waiting to be reevaluated."""
         self._mirroring: asyncio.Task[None] | None = None
+        """The task that reevaluates those alias checks."""
 
         self._members: tuple[NodeName, ...] = (node.name,)
         self._living: tuple[NodeName, ...] = (node.name,)
+        """The members that share the checks now. ``_members`` also has the unreachable ones."""
         regular_slots, slow_slots = slots
         sockets_max = files // 8
         self._lane = _Lane(max(1, min(regular_slots, sockets_max)))
@@ -190,7 +200,9 @@ class CheckRunner:
         Later skipped probes are logged at debug level.
         """
         self.probed = 0
+        """The number of probes that have finished."""
         self.mine = 0
+        """The number of checks that are assigned to this node."""
 
     def start(self) -> None:
         """Start running health checks. Without checks, the runner uses almost no CPU time."""
@@ -246,7 +258,7 @@ class CheckRunner:
         self._is_cut_off = self._node.is_cut_off
 
     def _live_members(self) -> tuple[str, ...]:
-        """Return the members that share the checks.
+        """Update ``_members``, and return those that share the checks.
 
         A member that can still write to an external log keeps its checks even without a link to
         this node. Otherwise both would run them, and expire the TTLs that the other one renews.
@@ -264,6 +276,7 @@ class CheckRunner:
         )
 
     def _scan(self, *, is_first: bool = False) -> None:
+        """Apply the catalog's changes to the roster. The first scan grants no grace period."""
         self._scan_timer = None
         began_s = time.perf_counter()
         changes = self._roster.scan(self._node.catalog.checks)
@@ -282,6 +295,7 @@ class CheckRunner:
         self._scan_duration_s = time.perf_counter() - began_s
 
     def _assign(self, entry: RosterEntry) -> None:
+        """Find the node that should run a check, and start or stop the check here accordingly."""
         # Other nodes cannot take over a node-level check, because it has no address that they could
         # probe. Leave such a check assigned to its node, even while that node is down.
         _, _, checked_node, _ = entry.key
@@ -355,11 +369,13 @@ class CheckRunner:
         return not state.is_silent or silent_ms < session.ttl_ms or has_silent_session(record)
 
     def _probe_in(self, entry: RosterEntry, delay_s: float) -> None:
+        """Schedule a check's next probe, in place of the one that was scheduled."""
         if entry.timer is not None:
             entry.timer.cancel()
         entry.timer = self._loop.call_later(delay_s, self._probe_now, entry)
 
     def _probe_now(self, entry: RosterEntry) -> None:
+        """Start or queue a probe. If one is pending, ``is_late`` makes another follow it."""
         if not entry.is_mine:
             return
         if entry.probes or entry.is_waiting:  # Don't overlap with the previous probe.
@@ -390,6 +406,7 @@ class CheckRunner:
             lane.waiting.push(entry.account, entry)
 
     def _begin(self, entry: RosterEntry, lane: _Lane) -> None:
+        """Start a probe in a lane that has room, and schedule a second probe if one is needed."""
         entry.is_waiting = False
         if not entry.is_mine:
             return
@@ -420,6 +437,7 @@ class CheckRunner:
     def _ended(
         self, entry: RosterEntry, account: str, lane: _Lane, task: "asyncio.Task[None]"
     ) -> None:
+        """Release a finished probe's slot, and start the probes that were waiting."""
         entry.probes.discard(task)
         self._tasks.discard(task)
         lane.count(account, -1)
@@ -442,6 +460,10 @@ class CheckRunner:
         return result
 
     async def _run(self, entry: RosterEntry, member: NodeName) -> None:
+        """Run one probe from ``member``, and process its result.
+
+        This node is a *stand-in* if the check belongs on another node, which is unavailable.
+        """
         ACCOUNT.set(entry.account)
         check = entry.state.check
         best = self._best_node(entry, self._members)
@@ -472,6 +494,7 @@ class CheckRunner:
         assert task is not None
         entry.probes.discard(task)
 
+        # The target may accept connections only from its own machine, so this proves no failure.
         if is_stand_in and (result.is_refused or result.is_forbidden):
             return
         # A probe that was skipped because the node is busy reveals nothing about the target.
@@ -507,28 +530,37 @@ class CheckRunner:
         self._has_warned = True
 
     def _take_result(self, entry: RosterEntry, result: ProbeResult, *, is_sure: bool) -> None:
+        """Report a result, or schedule another probe to confirm it.
+
+        ``is_sure`` is True for a result that comes from the catalog, and not from a probe. Such a
+        result needs no confirmation and gets no grace period.
+        """
         state = self._proposals.state_of(entry)
         if state is None or entry.is_proposing:
             return
 
         check = state.check
+        # A check's first result is reported at once, without waiting for a streak.
         is_first = not state.output or entry.appears_by_s > 0
         if result.status != "critical" and confirmed_by(self._node.catalog, state):
             is_first = True
 
-        left_s = entry.appears_by_s - self._loop.time()
-        if left_s > 0 and result.status == "critical" and not is_sure:
+        grace_left_s = entry.appears_by_s - self._loop.time()
+        if grace_left_s > 0 and result.status == "critical" and not is_sure:
             # The status stays critical, but store the probe's output so that users can see why the
             # check is failing.
             if not state.output and state.status == "critical":
                 self._proposals.report(entry, result)
-            self._probe_in(entry, appears_in_s(check, left_s))
+            self._probe_in(entry, appears_in_s(check, grace_left_s))
             return
 
         entry.appears_by_s = 0.0
         must_change, entry.streak = judge(check, state.status, result.status, entry.streak)
-        if result.is_unreachable and entry.streak == -1 and self._is_shared(entry):
-            is_first = must_change = False  # Only one member has failed to reach the target so far.
+        is_first_failure = entry.streak == -1
+        if result.is_unreachable and is_first_failure and self._is_shared(entry):
+            # Only one member has failed to reach the target so far. Wait for another to confirm it.
+            is_first = False
+            must_change = False
         if _has_new_cause(state, result):
             must_change = True
 
@@ -619,6 +651,7 @@ class CheckRunner:
             return False
 
     async def _on_renewal(self, body: bytes) -> bytes:
+        """Renew a TTL check for another node. An empty response means that it was not renewed."""
         return b"\x01" if self._renew_own_ttl(_decode_key(body)) else b""
 
     def _renew_own_ttl(self, key: CheckKey) -> bool:

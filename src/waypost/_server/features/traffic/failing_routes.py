@@ -35,12 +35,14 @@ _STATUSES_MAX: Final = 4
 _SIBLINGS_MIN: Final = 3
 """The number of similar routes from which the segment that differs is probably a name."""
 _OTHERS: Final = "", ""
+"""The key for the failures that are not listed under a route and a version of their own."""
 
 
 class _Failures(msgspec.Struct, gc=False):
     """The failures of one route and version, since it was last forgotten."""
 
     owner: str
+    """The identity whose share of the memory includes this entry."""
     first_s: float
     last_s: float
     sides: tuple[dict[str, int], dict[str, int]]
@@ -48,8 +50,10 @@ class _Failures(msgspec.Struct, gc=False):
     instances: list[InstanceId] = []
     """The instances that have failed, with the latest one last."""
     weight: float = 0.0
+    """The number of failures at ``last_s``, in which older ones count less."""
 
     def rank(self, now_s: float) -> float:
+        """Return the weight, halved for each ``_HALF_LIFE_S`` since the last failure."""
         return self.weight * exp2(min(0, self.last_s - now_s) / _HALF_LIFE_S)
 
     def add(self, is_provider: bool, status: str, count: int, now_s: float) -> None:
@@ -77,11 +81,13 @@ class _Failures(msgspec.Struct, gc=False):
 
     @property
     def statuses(self) -> dict[str, int]:
+        """The counts of the side that has seen more failures, the most frequent status first."""
         larger = max(self.sides, key=lambda side: sum(side.values()))
         return {status: larger[status] for status in sorted(larger, key=lambda name: -larger[name])}
 
 
 _Routes = dict[tuple[str, str], _Failures]
+"""The failures of one service, by route and version."""
 
 
 def _count(statuses: dict[str, int], status: str, count: int) -> None:
@@ -93,7 +99,8 @@ def _count(statuses: dict[str, int], status: str, count: int) -> None:
 def _pattern_for(key: tuple[str, str], routes: _Routes, *, may_add: bool) -> tuple[str, str]:
     """Return the key with ``*`` for a segment in which many routes differ, or else ``_OTHERS``.
 
-    A reporter cannot tell a slug, as in /blog/first-post, from a word.
+    A reporter cannot tell a slug, as in /blog/first-post, from a word. A pattern that is not in
+    ``routes`` yet is returned only if ``may_add`` is true.
     """
     route, version = key
     segments = route.split("/")
@@ -136,6 +143,7 @@ class FailingRoutes:
 
         routes = self.services.setdefault(name, {})
         is_provider = reporter.source == "provider"
+        # ``others`` ends up as the errors without a route. Failed connections are left out.
         others = row.counts.errors - row.counts.statuses.get(CONNECT, 0)
         for route, status, count in row.routes:
             if failures := self._entry(routes, (route, row.version), reporter.identity, now_s):
@@ -149,6 +157,7 @@ class FailingRoutes:
 
     def _trim(self, routes: _Routes, rejected: str | None, now_s: float) -> None:
         """Move the rarest routes to a pattern for their siblings, or else to the other routes."""
+        # The entries that have received another route's failures are not removed themselves.
         exempt: set[tuple[str, str]] = {_OTHERS}
         while len(routes.keys() - {_OTHERS}) > ROUTES_MAX:
             ranks = {key: entry.rank(now_s) for key, entry in routes.items() if key not in exempt}
@@ -161,7 +170,8 @@ class FailingRoutes:
             self._limit.add(rarest.owner, -1)
 
             # One new pattern at a time ensures that the loop ends.
-            into = _pattern_for(rarest_key, routes, may_add=len(exempt) == 1)
+            has_used_pattern = len(exempt) > 1
+            into = _pattern_for(rarest_key, routes, may_add=not has_used_pattern)
             exempt.add(into)
             if failures := self._entry(routes, into, rarest.owner, rarest.first_s):
                 failures.merge(rarest)
@@ -169,8 +179,9 @@ class FailingRoutes:
     def _entry(
         self, routes: _Routes, key: tuple[str, str], identity: str, now_s: float
     ) -> _Failures | None:
+        """Find or create a route's entry. Return None if the identity has no room for another."""
         if key not in routes and self._limit.take(identity):
-            routes[key] = _Failures(identity, now_s, now_s, ({}, {}))
+            routes[key] = _Failures(owner=identity, first_s=now_s, last_s=now_s, sides=({}, {}))
         return routes.get(key)
 
     def of(

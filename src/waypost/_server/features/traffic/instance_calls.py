@@ -6,6 +6,9 @@ when attempts succeed again, when the instance restarts, or after ``RETAINED_S``
 
 The callers and the provider are judged separately, because both may report the same attempt.
 Times are in seconds, on a clock that never jumps.
+
+Latencies are histogram *buckets*, in which a higher number is slower. An attempt is *answered* if
+it has ended without an error.
 """
 
 from collections import Counter
@@ -37,11 +40,18 @@ RETAINED_S: Final = 330.0
 _UNCONFIRMED_S: Final = 240.0
 """How long a single attempt without a response counts, which is too short to raise an alert."""
 _EVIDENCE: Final = 3
-"""The number of attempts that shows a repair or a latency, and of periods that shows a pattern."""
+"""The smallest number of observations from which anything is concluded.
+
+This many successes show a repair or a latency, and this many periods with failures show a pattern.
+"""
 _UNANSWERED_MIN: Final = 2
 """The number of attempts without a response that shows a fault, because two cause an ejection."""
 _OTHERS_MIN: Final = 10
-"""The number of attempts on other instances that a comparison needs, and of retained periods."""
+"""The number of attempts on other instances that a comparison needs."""
+_PERIODS_MAX: Final = 10
+"""The number of periods that are retained for an instance."""
+_UNTIMED: Final = -1
+"""The value that replaces a latency bucket if too few attempts were timed."""
 _SILENT_S: Final = 1.5 * REPORT_S
 """The time within which every process that still calls an instance reports on it."""
 _SLOWER_BUCKETS: Final = 7
@@ -71,20 +81,25 @@ class InstanceFault(NamedTuple):
 
 
 class _Period(msgspec.Struct, gc=False):
+    """The attempts on one instance in the reports that arrive within half a report interval."""
+
     began_s: float
     answered: int = 0
     failed: int = 0
     quickest: int = BUCKETS
-    median: int = -1
-    """The highest median of the reports as a latency bucket, or -1 if no attempt was timed."""
+    """The lowest latency bucket. The initial value is above all buckets."""
+    median: int = _UNTIMED
+    """The highest median of the reports as a latency bucket, or ``_UNTIMED``."""
 
 
 class _Attempts(msgspec.Struct, gc=False):
     """The latest attempts on one instance, as its callers or its provider report them."""
 
     owner: str
+    """The identity whose share of the memory includes this entry."""
     periods: list[_Period] = []
     status: str = UNKNOWN
+    """The most frequent status of the failures in the latest report that had any."""
     answered_s: float = -inf
     total_at_answer: int = 0
     """The service's total of attempts at the time of this instance's latest success."""
@@ -96,7 +111,7 @@ class _Attempts(msgspec.Struct, gc=False):
         answered = counts.requests - counts.errors
         if not periods or now_s - periods[-1].began_s >= REPORT_S / 2:
             periods.append(_Period(now_s))
-            del periods[:-_OTHERS_MIN]
+            del periods[:-_PERIODS_MAX]
 
         period = periods[-1]
         period.answered += answered
@@ -138,6 +153,7 @@ class _Attempts(msgspec.Struct, gc=False):
         return level_of(failed, answered + failed) == "failing"
 
     def often_fail(self) -> bool:
+        """Return True if failures keep occurring among successes, at an abnormal rate."""
         # An outage that has ended leaves at most two periods with both successes and failures.
         mixed = [bool(period.failed and period.answered) for period in self.periods]
         failed = sum(period.failed for period in self.periods)
@@ -154,7 +170,9 @@ class _Attempts(msgspec.Struct, gc=False):
     def final_failures(self, total: int, reported_s: float) -> int:
         """Count the failures after which the instance has served no call in any later report.
 
-        The report with the failures also has the successes from before the fault.
+        The report with the failures also has the successes from before the fault, so its
+        successes are ignored. ``total`` and ``reported_s`` are those of the ``_Side``. The result
+        is 0 if the last success is so recent that the instance may still be serving calls.
         """
         failed = 0
         for period in reversed(self.periods):
@@ -167,6 +185,7 @@ class _Attempts(msgspec.Struct, gc=False):
         return failed if is_silent and (is_avoided or not self.periods[-1].answered) else 0
 
     def blocked_machines(self, reported_s: float) -> list[str]:
+        """Return the callers' machines that have had no response for longer than one report."""
         machines = list[str]()
         for machine, (count, first_s, last_s) in self.unanswered.items():
             has_lasted = reported_s > first_s + _SILENT_S
@@ -176,16 +195,16 @@ class _Attempts(msgspec.Struct, gc=False):
         return sorted(machines)
 
     def quickest(self) -> int:
-        """Return the lowest latency bucket of the latest responses, or -1 if there are too few."""
+        """Return the lowest latency bucket of the latest responses, or ``_UNTIMED``."""
         count = 0
         bucket = BUCKETS
         for period in reversed(self.periods):
-            if period.median >= 0:
+            if period.median != _UNTIMED:
                 count += period.answered
                 bucket = min(bucket, period.quickest)
             if count >= _EVIDENCE:
                 return bucket
-        return -1
+        return _UNTIMED
 
 
 class _Side(msgspec.Struct, gc=False):
@@ -193,6 +212,7 @@ class _Side(msgspec.Struct, gc=False):
 
     instances: dict[InstanceId, _Attempts] = {}
     total: int = 0
+    """The number of attempts on all instances so far."""
     reported_s: float = -inf
 
     def faults(self, now_s: float) -> Steps[dict[InstanceId, InstanceFault]]:
@@ -234,7 +254,7 @@ class _Side(msgspec.Struct, gc=False):
         self, quickest: dict[InstanceId, int]
     ) -> Steps[dict[InstanceId, InstanceFault]]:
         """Find the instances whose quickest responses are much slower than the others' usual."""
-        best = min((bucket for bucket in quickest.values() if bucket >= 0), default=BUCKETS)
+        best = min((bucket for bucket in quickest.values() if bucket != _UNTIMED), default=BUCKETS)
         limit = max(_SLOW_BUCKET, best + _SLOWER_BUCKETS)
         slow = {key: bucket for key, bucket in quickest.items() if bucket >= limit}
         if not slow:
@@ -256,7 +276,7 @@ class _Side(msgspec.Struct, gc=False):
             if attempts is None:
                 continue
             for period in attempts.periods:
-                if period.median >= 0:
+                if period.median != _UNTIMED:
                     responses[period.median] += period.answered
             yield
 
@@ -286,7 +306,8 @@ def _compare_failures(
         if fault.kind in ("failing", "flaky") and fault.detail != CONNECT:
             failed, attempts = latest[instance_id]
             others = total - Counter(failed=failed, attempts=attempts)
-            # At this instance's rate, they would have had twice the failures, and at least one.
+            # The instance stands out if, at its failure rate, a group of other instances would have
+            # had more than twice as many failures as it did. The test avoids a division by zero.
             is_worse = any(
                 failed * group["attempts"] >= (2 * group["failed"] + 1) * attempts
                 for group in (others, faultless)
@@ -324,6 +345,7 @@ class InstanceCalls:
         self._services: dict[ServiceName, _Service] = {}
         self._limit = SharedLimit(2 * ROWS_MAX)
         self._expired_s = -inf
+        """The time before which reports were discarded by the latest run of ``expire``."""
 
     def add(
         self, reporter: Reporter, name: ServiceName, rows: list[InstanceCounts], now_s: float
@@ -347,14 +369,16 @@ class InstanceCalls:
             if reporter.source == "tcp":
                 counts = _without_resets(counts)
 
-            slowest = max(counts.latency, default=-1)
+            slowest = max(counts.latency, default=_UNTIMED)
             if counts.errors or counts.client_errors or counts.overdue or slowest >= _SLOW_BUCKET:
                 self.unusual[name] = now_s
             is_answered = counts.requests > counts.errors
-            if is_answered and reporter.source != "tcp":  # Its responses may all be errors.
+            # A TCP connection does not show a success, because its responses may all be errors.
+            if is_answered and reporter.source != "tcp":
                 service.answered_s = now_s
             if slowest >= _OVERDUE_BUCKET:
                 service.long_call_s = now_s
+            # Overdue attempts count as failures, unless such long calls have recently succeeded.
             hung = counts.overdue if now_s - service.long_call_s > RETAINED_S else 0
 
             if row.is_long_poll:  # The latency of a long poll says nothing about its instance.
@@ -380,10 +404,11 @@ class InstanceCalls:
             return {}
         providers, callers = self._services[name].sides
 
-        now_s = self._expired_s + RETAINED_S
+        now_s = self._expired_s + RETAINED_S  # This is the time of the latest expiry.
         served = yield from providers.faults(now_s)
         called = yield from callers.faults(now_s)
         failing = {key: fault for key, fault in served.items() if fault.kind == "failing"}
+        # The callers' finding overrides the providers', unless the providers see a failure.
         faults = served | called | failing
         for key in served.keys() & called.keys():  # Only one side may know the other instances.
             stands_out = served[key].stands_out or called[key].stands_out

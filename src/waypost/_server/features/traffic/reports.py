@@ -2,6 +2,9 @@
 
 Reports are not written to the log, because losing some does no harm. The more reports arrive, the
 less often clients are asked to send them, which bounds the share of the node's CPU time.
+
+A report has one *row* for each instance that was called. Rows are also the unit in which the cost
+of a report is estimated. A *slot* is a period of ``SLOT_S`` seconds (see ``store``).
 """
 
 import asyncio
@@ -80,6 +83,8 @@ The counts must not be changed. The identity is "" for a client without a token.
 
 
 class _Versions(NamedTuple):
+    """The versions of a service's instances at one revision, and the time of that scan."""
+
     revision: Revision
     scanned_s: float
     names: frozenset[str]
@@ -93,6 +98,8 @@ class _RankedRoute(NamedTuple):
 
 
 class _Relayed(msgspec.Struct, array_like=True, gc=False):
+    """A client's report as it is sent to the peers. ``received_s`` is on the sender's clock."""
+
     identity: str
     received_s: float
     report: TrafficReport
@@ -129,17 +136,23 @@ class Traffic:
         self._routes = FailingRoutes()
         self.since_ms = wall_ms()
 
-        self._slowed_s = self._wait_s = 0.0
+        self._slowed_s = 0.0
+        """The interval that the load requires. It applies if it is longer than ``shortest_s``."""
+        self._previous_interval_s = 0.0
         self._rows = 0
+        """The cost of all reports since ``_paced_s``, in rows."""
         self._paced_s = self._now_s()
+        """The time at which the interval was last adjusted."""
         self._own_slot = 0
         self._own_rows = SharedLimit(ROWS_PER_SLOT_MAX)
+        """The rows that this node's own clients have sent in the slot ``_own_slot``."""
         self._versions: dict[ServiceName, _Versions] = {}
 
         self._unrelayed: list[_Relayed] = []
         self._unrelayed_rows = 0
         self._timer: asyncio.TimerHandle | None = None
         self._closing: asyncio.Task[None] | None = None
+        """The task that closes the store's complete slots."""
 
     def judge_calls(self, exists: Callable[[ServiceName], bool]) -> Steps[None]:
         """Bring ``call_health`` and ``instance_calls`` up to date."""
@@ -191,7 +204,7 @@ class Traffic:
         return self._unix_ms_at(slot * SLOT_S)
 
     def _unix_ms_at(self, at_s: float) -> int:
-        """Convert a time, even if the wall clock has been set since."""
+        """Convert a time of ``_now_s`` to Unix time, even if the wall clock has been set since."""
         return round((at_s + round(self._wall_ms() / 1000 - self._now_s())) * 1000)
 
     def accept(self, principal: Principal | None, report: TrafficReport) -> None:
@@ -216,7 +229,7 @@ class Traffic:
         self.report(
             identity_name(principal), report, machine=principal.address if principal else ""
         )
-        for name in refused:
+        for name in refused:  # This raises ``Denied`` for the first one.
             require_report(principal, report.source, name)
 
     def report(self, identity: str, report: TrafficReport, *, machine: str = "") -> None:
@@ -226,7 +239,9 @@ class Traffic:
 
         now_s = self._now_s()
         self._admit(identity, report, now_s)
-        reporter = Reporter(identity, report.consumer, True, report.source, machine)
+        reporter = Reporter(
+            identity, report.consumer, is_own=True, source=report.source, machine=machine
+        )
         size = self._add(reporter, report, now_s)
         self._own_rows.add(identity, size)
 
@@ -239,11 +254,13 @@ class Traffic:
                 self._timer = asyncio.get_running_loop().call_later(RELAY_S, self._relay)
 
     def _admit(self, identity: str, report: TrafficReport, now_s: float) -> None:
+        """Raise ``Overloaded`` if an identity has used its share of this slot's rows."""
         if (slot := int(now_s // SLOT_S)) != self._own_slot:
             self._own_slot = slot
             self._own_rows = SharedLimit(ROWS_PER_SLOT_MAX)
 
-        # A large report can overdraw the limit, which must not silence a quiet tenant.
+        # Rows are counted after a report is admitted, so one large report can use up all the room.
+        # A tenant that has sent nothing in this slot is therefore always admitted.
         rows = self._own_rows
         if rows.held_by_tenant(tenant_of(identity)) and not rows.room(identity):
             for name in report.services:
@@ -282,6 +299,7 @@ class Traffic:
         if (revision := catalog.service_revision(name)) is None:
             return frozenset()
 
+        # A scan reads all instances, so a large service that keeps changing is scanned less often.
         if scan is None or (
             scan.revision != revision and now_s - scan.scanned_s >= instances * _RESCAN_S
         ):
@@ -297,10 +315,11 @@ class Traffic:
             reporter = Reporter(
                 relayed.identity,
                 relayed.report.consumer,
-                False,
-                relayed.report.source,
-                relayed.machine,
+                is_own=False,
+                source=relayed.report.source,
+                machine=relayed.machine,
             )
+            # The clocks of the nodes differ, so use only the age of the report.
             self._add(reporter, relayed.report, now_s - (sent_s - relayed.received_s))
         return b""
 
@@ -312,7 +331,8 @@ class Traffic:
             if rows:
                 size += self._add_attempts(reporter, name, rows, period)
 
-        if reporter.source != "provider":  # It cannot know how a call has ended for its consumer.
+        # A provider cannot know how a call has ended for its consumer.
+        if reporter.source != "provider":
             for name, calls in report.calls.items():
                 size += self._add_calls(reporter, name, calls, period)
         if report.is_partial:
@@ -387,10 +407,10 @@ class Traffic:
             self._slowed_s = min(interval_s * load, INTERVAL_S_MAX)
             self._rows = 0
             self._paced_s = now_s
-            self._wait_s = interval_s
+            self._previous_interval_s = interval_s
 
         # Clients learn a new interval with their next report, so the previous one still counts.
-        complete_s = now_s - max(interval_s, self._wait_s) - _LATE_S
+        complete_s = now_s - max(interval_s, self._previous_interval_s) - _LATE_S
         is_closing = self._closing is not None and not self._closing.done()
         if complete_s >= (self.store.end + 1) * SLOT_S and not is_closing:
             exists = self._catalog().service

@@ -12,6 +12,10 @@ never divide a call among the slots in quite the same way, so current figures me
 
 Alerts depend on these figures, so a new series or sum is refused if its reporter's tenant has used
 its share of the memory. The results are then marked as partial.
+
+A slot is identified by its number, which is its start time divided by ``SLOT_S``. The *window* is
+the last ``WINDOW_SLOTS`` closed slots. The providers' *excess* is the part of their traffic that no
+consumer has reported (see ``sums``).
 """
 
 from array import array
@@ -59,7 +63,9 @@ NO_VERSION: Final = "\0"
 _OTHER_VERSIONS: Final = "\1"
 """The key of all versions that have no series, which bounds the work of merging a slot."""
 _FIELDS: Final = 4
+"""The numbers in a point of a series: the requests, the errors, the p50 and the p99."""
 _NO_POINT: Final = array("f", [0.0, nan, nan, nan])
+"""The point of a slot without traffic. NaN stands for an unknown value."""
 _K = TypeVar("_K")
 
 
@@ -80,15 +86,18 @@ class Series:
         no instance.
         """
         self._points = array("f")
+        """The points of consecutive slots, oldest first, with ``_FIELDS`` numbers each."""
         self._end = 0
+        """The slot that follows the last one in ``_points``."""
 
     def counter(self, source: TrafficSource) -> Sums:
-        """Return an entry of ``own``."""
+        """Return an entry of ``own``, and create it if it is missing."""
         if source not in self.own:
             self.own[source] = Sums(is_counter=True)
         return self.own[source]
 
     def append(self, slot: int, sums: Sums) -> None:
+        """Add a slot's point after empty ones for any skipped slots, and keep the last hour."""
         if self._points:
             self._points += _NO_POINT * min(slot - self._end, SLOTS)
         p50_ms = sums.quantile_ms(0.5)
@@ -101,9 +110,10 @@ class Series:
 
     def read(self, start: int, end: int) -> TrafficSeries:
         """Return the points of the slots from ``start`` up to, but excluding, ``end``."""
-        series = TrafficSeries([], [], [], [])
+        series = TrafficSeries(rate=[], error_rate=[], p50_ms=[], p99_ms=[])
         for slot in range(start, end):
             at = len(self._points) - (self._end - slot) * _FIELDS
+            # A slot before the first point gives None, and one after the last an empty slice.
             point = self._points[at : at + _FIELDS] if at >= 0 else None
             requests, errors, p50_ms, p99_ms = point or _NO_POINT
             series.rate.append(rounded(requests / SLOT_S) if requests else None)
@@ -123,6 +133,7 @@ class ServiceSlot:
 
     def __init__(self, began_s: float) -> None:
         self.began_s = began_s
+        """The earliest time in the slot that a report covers."""
         self.versions: dict[str, Sums] = {}
         """The sums of the consumers' side by version."""
         self.served: dict[str, Sums] = {}
@@ -160,12 +171,15 @@ class StoredService:
         self.total = Series(owner, slot)
         self.versions: dict[str, Series] = {}
         self.recent: dict[int, ServiceSlot] = {}
+        """The closed slots of the window, by number."""
         self.summary: TrafficSummary | None = None
         self.summary_end = 0
         """The value of ``TrafficStore.end`` for which ``summary`` was computed."""
 
 
 class _OpenSlot:
+    """A slot that still accepts reports, with the limits on its number of sums."""
+
     def __init__(self) -> None:
         self.services: dict[ServiceName, ServiceSlot] = {}
         self.version_rows = SharedLimit(ROWS_MAX)
@@ -204,6 +218,7 @@ class TrafficStore:
         self.unreported: dict[ServiceName, Unreported] = {}
         """The services whose providers have errors in the window that no consumer reports."""
         self._first_open = self.end
+        """The oldest slot that accepts reports. It is ahead of ``end`` while slots are closing."""
         self._open = defaultdict[int, _OpenSlot](_OpenSlot)
         self._series = SharedLimit(SERIES_MAX)
 
@@ -244,10 +259,13 @@ class TrafficStore:
                 _add_served(opened, slot, reporter, stored, share)
             else:
                 _add_totals(opened, slot, reporter, stored, share)
-            if not (slot.versions or slot.served):  # There may be no figures to mark as partial.
+            # If all sums were refused, the service has no figures that could be marked as partial.
+            if not (slot.versions or slot.served):
                 self.dropped_at = max(self.dropped_at, number)
 
-            if rows:  # Dividing the instances among the slots would double the cost of a report.
+            # The sums by instance all go to the first slot, because dividing them among the slots
+            # would double the cost of a report.
+            if rows:
                 share = (ended_s - from_s) / (ended_s - began_s)
                 _add_instances(opened, slot, reporter, rows, share)
                 rows = []
@@ -255,7 +273,10 @@ class TrafficStore:
     def _add_versions(
         self, service: StoredService, reporter: Reporter, by_version: dict[str, Counts], slot: int
     ) -> dict[str, Counts]:
-        """Update each version's series. Return the counts, with those that have none merged."""
+        """Update each version's series. Return the counts by version.
+
+        The counts of the versions that cannot get a series are merged under ``_OTHER_VERSIONS``.
+        """
         stored: dict[str, Counts] = {}
         for version, counts in by_version.items():
             series: Series | None = service.total
@@ -274,7 +295,7 @@ class TrafficStore:
         self, reporter: Reporter, name: ServiceName, count: int, period: tuple[float, float]
     ) -> None:
         """Add calls that found no instance. The service does not have to exist."""
-        counts = Counts(count, count, statuses={NO_INSTANCE: count})
+        counts = Counts(requests=count, errors=count, statuses={NO_INSTANCE: count})
         self.add(reporter, name, [], {NO_VERSION: counts}, period)
 
     def note_dropped(self, name: ServiceName, now_s: float) -> None:
@@ -289,6 +310,7 @@ class TrafficStore:
             opened.services.setdefault(name, ServiceSlot(at_s)).is_partial = True
 
     def _service(self, name: ServiceName, identity: str, slot: int) -> StoredService | None:
+        """Find or create a service, and mark it as active. Return None if there is no room."""
         service = self.services.get(name)
         if service is None:
             if not self._take_series(identity):
@@ -300,13 +322,14 @@ class TrafficStore:
     def _version(
         self, service: StoredService, version: str, owner: str, slot: int
     ) -> Series | None:
+        """Find or create a version's series, and mark it as active. Return None without room."""
         versions = service.versions
         if version not in versions:
             if len(versions) >= VERSIONS_MAX:
                 oldest = min(versions, key=lambda name: versions[name].last)
                 if not self._is_idle(versions[oldest]):
                     return None
-                owner = versions.pop(oldest).owner  # A replacement needs no further room.
+                owner = versions.pop(oldest).owner  # The new series takes over its quota.
             elif not self._take_series(owner):
                 return None
             versions[version] = Series(owner, slot)
@@ -346,6 +369,7 @@ class TrafficStore:
         self.unreported = unreported
 
     def _has_expired(self, series: Series) -> bool:
+        """Return True after an idle hour, or after an idle window if the owner lacks room."""
         is_crowded = self._series.room(series.owner) < _SPARE * self._series.held(series.owner)
         return series.last < self.end - (WINDOW_SLOTS if is_crowded else SLOTS)
 
@@ -438,13 +462,14 @@ def _count_excess(service: StoredService, before: int, end: int) -> None:
     if not any(slot.own_served for slot in service.recent.values()):
         return
 
+    # ``last`` is the final slot of each window that has ended since the previous call.
     for last in range(before, min(end, max(service.recent) + WINDOW_SLOTS)):
         slots = [slot for at, slot in service.recent.items() if last - WINDOW_SLOTS < at <= last]
         called = _by_version(slot.versions for slot in slots)
         for version, served in _by_version(slot.served for slot in slots).items():
             own = sum(slot.own_served.get(version, 0) for slot in slots)
             if own and (series := service.versions.get(version)):
-                # Every slot is part of several windows.
+                # Every slot is part of ``WINDOW_SLOTS`` windows, so each window adds only a part.
                 share = own / (served.requests + served.overdue) / WINDOW_SLOTS
                 unaccounted = excess(called.get(version) or Sums(), served)
                 series.counter("provider").add(unaccounted, share)
@@ -462,6 +487,7 @@ def _add_totals(
     by_version: dict[str, Counts],
     share: float,
 ) -> None:
+    """Add a share of a consumer's counts to a slot's sums by version and by consumer."""
     identity = reporter.identity
     key = (reporter.consumer, reporter.identity)
     versions = slot.versions
@@ -485,6 +511,7 @@ def _add_served(
     by_version: dict[str, Counts],
     share: float,
 ) -> None:
+    """Add a share of a provider's counts to a slot's sums by version."""
     rows = opened.version_rows
     served = slot.served
     for version, counts in by_version.items():
@@ -504,6 +531,7 @@ def _add_instances(
     rows: list[InstanceCounts],
     share: float,
 ) -> None:
+    """Add a share of a report's rows to a slot's sums by instance."""
     identity = reporter.identity
     source = reporter.source
     instances = slot.served_by_instance if source == "provider" else slot.instances

@@ -3,6 +3,8 @@
 A call may be reported twice: on the consumers' side, and by the provider that serves it. Reports
 carry no request ids, so ``merge`` subtracts. It returns the consumers' side, plus the requests,
 errors and latencies that the providers have in excess of it.
+
+Throughout, ``called`` holds the sums of the consumers' side, and ``served`` those of the providers.
 """
 
 from array import array
@@ -35,6 +37,7 @@ _BITS: Final[dict[TrafficSource, int]] = {
     source: 1 << at for at, source in enumerate(get_args(TrafficSource))
 }
 _EMPTY: Final = {code: array(code, [0.0] * BUCKETS) for code in "fd"}
+"""An empty histogram with single ("f") and with double ("d") precision, for copying."""
 
 
 class Sums:
@@ -51,6 +54,7 @@ class Sums:
         self.latency = _EMPTY["d" if is_counter else "f"][:]
         self.statuses: dict[str, float] = {}
         self.source_bits = 0
+        """The sources that have reported, as a combination of ``_BITS``."""
 
     def add_counts(self, counts: Counts, source: TrafficSource, share: float = 1) -> None:
         """Add a share of a report's attempts."""
@@ -130,7 +134,7 @@ class Sums:
     def by_status(self) -> dict[str, float]:
         """Return the errors and then the client errors by status, the most frequent first."""
         statuses = self.statuses.copy()
-        labeled = sum(_part(statuses, are_failures=True).values())
+        labeled = sum(_statuses_of_kind(statuses, are_failures=True).values())
         unlabeled = self.errors - labeled
         if unlabeled > 1e-6:  # Anything less is a rounding error.
             statuses[UNKNOWN] = statuses.get(UNKNOWN, 0) + unlabeled
@@ -140,11 +144,12 @@ class Sums:
 
     def quantile_bucket(self, quantile: float) -> float | None:
         """Return a quantile of the latency as a fractional bucket, or None if there is no data."""
-        below = list(accumulate(self.latency))
-        if not below[-1]:
+        below = list(accumulate(self.latency))  # The attempts up to and including each bucket.
+        total = below[-1]
+        if not total:
             return None
 
-        rank = quantile * below[-1]
+        rank = quantile * total
         bucket = bisect_left(below, rank)
         return bucket - (below[bucket] - rank) / self.latency[bucket]
 
@@ -159,20 +164,24 @@ class Sums:
         errors = round(self.errors)
         overdue = round(self.overdue)
         p99_ms = self.quantile_ms(0.99)
+        # Overdue calls are no sign of a hang if the p99 shows that calls can take that long.
         has_hangs = overdue and (p99_ms or 0) < OVERDUE_S * 1000
+        statuses = {
+            status: round(count) for status, count in self.by_status().items() if round(count)
+        }
         return TrafficFigures(
-            rounded(self.requests / seconds),
-            rounded(self.errors / self.requests) if self.has_error_rate else None,
-            self.quantile_ms(0.5),
-            p99_ms,
-            requests,
-            errors,
-            overdue,
-            {status: round(count) for status, count in self.by_status().items() if round(count)},
-            self.sources,
-            self.unaccounted_share,
-            level_of(errors, requests),
-            level_of(overdue, requests + overdue) if has_hangs else None,
+            rate=rounded(self.requests / seconds),
+            error_rate=rounded(self.errors / self.requests) if self.has_error_rate else None,
+            p50_ms=self.quantile_ms(0.5),
+            p99_ms=p99_ms,
+            requests=requests,
+            errors=errors,
+            overdue=overdue,
+            statuses=statuses,
+            sources=self.sources,
+            unaccounted=self.unaccounted_share,
+            error_level=level_of(errors, requests),
+            hang_level=level_of(overdue, requests + overdue) if has_hangs else None,
         )
 
 
@@ -214,15 +223,18 @@ def merge(called: Sums | None, served: Sums | None) -> Sums:
 
 def excess(called: Sums, served: Sums) -> Sums:
     """Return the part of the providers' sums that the consumers' side does not have."""
+    # Attempts that could not connect never reached a provider, so they account for no request.
     unreached = called.statuses.get(CONNECT, 0)
     untimed_share = _missing_share(sum(called.latency), sum(served.latency))
+    # Start with only the latencies that the consumers lack. The counts are set one by one below.
     part = served.scaled(factor=0, latency_factor=untimed_share)
     share = _missing_share(called.requests - unreached, served.requests)
     part.served = served.requests
     part.requests = part.unaccounted = served.requests * share
 
     part.overdue = max(0, served.overdue - called.overdue)
-    # A consumer knows better why it has left a request.
+    # A provider counts a request that its consumer abandoned as canceled. If that consumer reports,
+    # its own account of the call is used, so the cancellation is not an additional error.
     explained = served.statuses.get(CANCELED, 0) * (1 - share)
     part.errors = max(0, served.errors - explained - (called.errors - unreached))
     part.client_errors = max(0, served.client_errors - called.client_errors)
@@ -235,16 +247,18 @@ def excess(called: Sums, served: Sums) -> Sums:
     part.statuses = {}
     # The sides may label one error differently, such as "500" and "exception".
     for total, are_failures in (part.errors, True), (part.client_errors, False):
-        if total and (statuses := _part(surplus, are_failures=are_failures)):
+        if total and (statuses := _statuses_of_kind(surplus, are_failures=are_failures)):
             part.add_statuses(statuses, min(1, total / sum(statuses.values())))
     return part
 
 
 def _missing_share(called: float, served: float) -> float:
+    """Return the share of the providers' count that the consumers' count does not cover."""
     return max(0, 1 - called / served) if served else 0
 
 
-def _part(statuses: dict[str, float], *, are_failures: bool) -> dict[str, float]:
+def _statuses_of_kind(statuses: dict[str, float], *, are_failures: bool) -> dict[str, float]:
+    """Return the positive counts of either the failures or the client errors."""
     return {
         status: count
         for status, count in statuses.items()

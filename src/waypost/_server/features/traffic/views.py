@@ -66,9 +66,9 @@ async def service_traffic(
     end = store.end
     service = store.services.get(name)
     summary = store.summary(name)
-    window = store.window(name) or Window([], 1.0)
+    window = store.window(name) or Window(slots=[], seconds=1.0)
 
-    total_series = service.total if service else Series("", end)
+    total_series = service.total if service else Series(owner="", slot=end)
     total = total_series.read(end - SLOTS, end)
     stored_versions = list(service.versions.items()) if service else []
     series = dict[str, TrafficSeries]()
@@ -92,20 +92,21 @@ async def service_traffic(
         if any(points.rate) or version in versions
     ]
     return ServiceTraffic(
-        summary.is_partial if summary else _has_dropped(traffic),
-        summary,
-        traffic.since_ms,
-        traffic.unix_ms(end - SLOTS),
-        SLOT_S * 1000,
-        total,
-        active_versions,
-        instances,
-        None if shown_as is None else await consumer_traffic(window, shown_as),
-        providers,
+        is_partial=summary.is_partial if summary else _has_dropped(traffic),
+        current=summary,
+        since_ms=traffic.since_ms,
+        start_ms=traffic.unix_ms(end - SLOTS),
+        step_ms=SLOT_S * 1000,
+        series=total,
+        versions=active_versions,
+        instances=instances,
+        consumers=None if shown_as is None else await consumer_traffic(window, shown_as),
+        providers=providers,
     )
 
 
 async def _instance_traffic(window: Window, by_version: dict[str, Sums]) -> list[InstanceTraffic]:
+    """Return each registered instance's figures, from its callers' and its own reports."""
     slots = window.slots
     called = await _totals(part for slot in slots for part in slot.instances.items())
     served = await _totals(part for slot in slots for part in slot.served_by_instance.items())
@@ -128,15 +129,20 @@ async def _instance_traffic(window: Window, by_version: dict[str, Sums]) -> list
             sums = merge(None, own)
         figures = sums.figures(window.seconds / scale)
 
-        if own and ("", version) in called and version in by_version:
-            # Some consumers cannot say which instance they call, but account for requests.
+        has_calls_without_id = ("", version) in called
+        if own and has_calls_without_id and version in by_version:
+            # Some consumers cannot say which instance they call. Their calls would look unaccounted
+            # for on every instance, so show the share of the whole version instead.
             figures = replace(figures, unaccounted=by_version[version].unaccounted_share)
         rows.append(InstanceTraffic(instance_id, version, figures))
     return rows
 
 
 def _scale(instances: dict[tuple[str, str], Sums], slots: Iterable[dict[str, Sums]]) -> float:
-    """Return the factor that makes the instances add up, although they have whole reports."""
+    """Return the factor by which the sums by instance must be scaled to match those by version.
+
+    The two differ because the store divides a report among the slots only for the sums by version.
+    """
     whole = sum(sums.requests for sums in instances.values())
     total = sum(sums.requests for slot in slots for key, sums in slot.items() if key != NO_VERSION)
     return total / whole if whole and total else 1

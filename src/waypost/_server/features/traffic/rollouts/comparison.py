@@ -6,6 +6,12 @@ version look slow, and the comparison allows for each of them:
 - Latency depends on the zones at both ends of a call, so it is compared for each *path*.
 - A *cold* instance, which has served few calls, has a wider limit.
 - A call that the old version quickly fails or redirects may be slow on a version that repairs it.
+
+A *signal* is one kind of fault, with its own ``Evidence``. Each test passes three numbers to
+``Evidence.add``: the new version's bad calls, the old version's bad calls plus an allowance, and
+the *odds*. The odds are the ratio of new to old calls, times any factor by which the new version
+may be worse. ``repaired`` is always the share of the calls that only the old version fails, refuses
+or redirects. Latencies are histogram buckets, in which a higher number is slower.
 """
 
 from collections.abc import Iterable, Sequence
@@ -47,6 +53,8 @@ _PATHS_MAX: Final = 16
 """The number of paths that are compared separately, which covers four zones at both ends."""
 _REPAIRED_MAX: Final = 0.1
 """The share of repaired calls above which they distort the mean latency of cold instances."""
+_OTHER_PATHS: Final = "\0", "\0"
+"""The path of the new version's calls beyond ``_PATHS_MAX``. It never has old calls."""
 
 Signal = Literal[
     "errors",
@@ -69,9 +77,11 @@ Warmth = Literal["ignored", "cold", "warm"]
 class _Percentile(NamedTuple):
     signal: Signal
     slow_share: float
+    """The share of the calls above the percentile, such as 0.1 for the p90."""
     factor: float
     """The slowdown that is allowed in addition to the plan's."""
     slower_s_min: float
+    """The smallest increase of the percentile that matters."""
 
 
 _PERCENTILES: Final = (
@@ -106,7 +116,11 @@ class _Timings:
 
 
 class Comparison:
-    """The evidence against a new version from one reporter."""
+    """The evidence against a new version from one reporter.
+
+    ``add`` collects pending calls in ``_new``, ``_old`` and ``_paths``. Once both versions have
+    some, ``compare`` turns them into evidence, and moves them to ``_compared_new`` and ``_usual``.
+    """
 
     def __init__(self, plan: RolloutPlan, intervals_min: int) -> None:
         """``intervals_min`` is the number of report intervals that a proof needs at least."""
@@ -134,8 +148,12 @@ class Comparison:
         self.failures = Failures()
         self.good = 0
         """The successful calls to the new version that were compared."""
-        self.near = self.distant = self.warm = 0
-        """The timed calls on a path with old calls, on any other path, and to warm instances."""
+        self.near = 0
+        """The new version's timed calls on the paths that also have old calls."""
+        self.distant = 0
+        """The new version's timed calls on the other paths."""
+        self.warm = 0
+        """The new version's timed calls to warm instances."""
 
     def add(self, samples: Iterable[Sample]) -> None:
         """Add the calls of one report."""
@@ -144,6 +162,7 @@ class Comparison:
             totals.add(counts)
             self.failures.add(counts, is_new=is_new)
             if is_new and warmth == "ignored":
+                # During the warm-up, errors count, but slow and overdue calls do not.
                 self._new.overdue -= counts.overdue
             elif timings := self._timings(path, is_new):
                 if not is_new:
@@ -154,10 +173,11 @@ class Comparison:
                     timings.cold.add(counts)
 
     def _timings(self, path: Path, is_new: bool) -> _Timings | None:
+        """Find or create a path's entry. Return None for old calls on a path beyond the limit."""
         if path not in self._paths and len(self._paths) >= _PATHS_MAX:
             if not is_new:
                 return None
-            path = "\0", "\0"  # No zone has this name, so the path never has old calls.
+            path = _OTHER_PATHS
         if path not in self._paths:
             self._paths[path] = _Timings()
         return self._paths[path]
@@ -239,8 +259,9 @@ class Comparison:
         return self._plan.max_error_increase / 100
 
     def _compare_hangs(self, new: Counts, old: Counts, repaired: float) -> None:
-        usual = self._usual.quantile_bucket(0.9) or 0
-        if usual <= _QUICK_BUCKET and (old_begun := _begun(old)):
+        """Compare the overdue calls, unless the old version's calls usually take almost as long."""
+        usual_p90 = self._usual.quantile_bucket(0.9) or 0
+        if usual_p90 <= _QUICK_BUCKET and (old_begun := _begun(old)):
             self.evidence["overdue"].add(
                 new.overdue,
                 old.overdue + (self._error_margin + repaired) * old_begun,
@@ -248,6 +269,11 @@ class Comparison:
             )
 
     def _compare_latency(self, timings: _Timings, all_old: Counts, repaired: float) -> None:
+        """Compare the pending calls on one path.
+
+        If the old version has no timed calls on that path, its calls on all paths are used instead,
+        and the new version is allowed ``DISTANCE_S`` more.
+        """
         timings.usual.add(timings.old)
         is_near = bool(timings.usual.latency)
         old = timings.old if is_near else all_old
@@ -282,6 +308,7 @@ class Comparison:
         odds = self._skew * _timed(warm) / old_count
         for signal, slow_share, factor, slower_s_min in _PERCENTILES:
             bucket = usual.quantile_bucket(1 - slow_share) or 0
+            # A slow call exceeds the old percentile both by a factor and by a noticeable time.
             allowed_buckets = ceil(BUCKETS_PER_DOUBLING * log2(self._plan.max_slowdown * factor))
             noticeable_s = upper_bound_s(bucket) + slower_s_min + distance_s
             limit = max(bucket + allowed_buckets, bucket_of(round(noticeable_s * 1e9)))
@@ -319,7 +346,7 @@ def suspected_signals(comparisons: Sequence[Comparison]) -> list[Signal]:
 
 
 def strength(signal: Signal, tenants: Sequence[Sequence[Comparison]]) -> float:
-    """Return the strength of the joint evidence of some tenants, given their comparisons."""
+    """Return the strength of some tenants' joint evidence. Each has one comparison per identity."""
     if signal != "cold":
         evidence = [[subject.evidence[signal] for subject in subjects] for subjects in tenants]
         return strength_of(evidence)

@@ -3,6 +3,9 @@
 Every node receives all reports and evaluates every rollout, so any node can show the progress, and
 a new leader continues without a gap. Only one node writes its decisions. Each write is conditional
 on the rule's revision, so it cannot undo an operator's request or the write of a later leader.
+
+The node that writes is the *coordinator*. A rollout's *callers* are the tenants that had called the
+service before its canary began. By default, their reports judge the canary (see ``witnesses``).
 """
 
 import asyncio
@@ -42,31 +45,39 @@ log = logging.getLogger("waypost.server")
 DECIDE_NS: Final = 1_000_000_000
 """The interval between decisions. Reports from other nodes arrive at about the same interval."""
 LISTEN_NS: Final = 30_000_000_000
-"""How long a node that has just started needs to learn the callers, which first must reconnect."""
+"""How long a node needs after its start to learn the callers, which must reconnect and report."""
 
 
 class RolloutController:
-    """Evaluates the rollouts on one node."""
+    """Evaluates the rollouts on one node.
+
+    Each service with a canary has a ``Progress``, which collects reports and crashes as they
+    arrive. About once a second, ``_tick`` starts a round of decisions. Each ``Progress`` may then
+    propose a new routing rule, which the coordinator writes.
+    """
 
     def __init__(
         self, node: Node, routing: RoutingOperations, traffic: Traffic, webhooks: Webhooks
     ) -> None:
         self._node = node
         self._routing = routing
-        self._checks = ExternalChecks(node, webhooks, self._progress_of)
+        self._checks = ExternalChecks(node, webhooks, self._sync_progress)
 
         self._active: dict[ServiceName, Progress] = {}
+        """The progress of each service that has a canary. ``_sync_progress`` maintains it."""
         self._fleets: dict[ServiceName, tuple[Revision | None, Fleet]] = {}
         """The instances of the services that have a rule, each with the service's revision."""
         self._callers: dict[ServiceName, list[str]] = {}
         """The tenants that last called each service, however long ago, oldest first."""
-        self._informed_ns = node.clock() + LISTEN_NS
+        self._knows_callers_at_ns = node.clock() + LISTEN_NS
+        """The time from which ``_callers`` is complete enough to be stored in a rollout."""
         self._called_ns: dict[ServiceName, int] = {}
         """The time of each service's latest report of a call."""
-        self._hearing_since_ns = self._informed_ns
-        """The time since which this node would have heard of any call."""
+        self._hearing_since_ns = self._knows_callers_at_ns
+        """The time since which this node has missed no reports, so silence means no calls."""
 
         self._writing: dict[ServiceName, asyncio.Task[None]] = {}
+        """The write in progress for each service. Further decisions are dropped until it ends."""
         self._due_ns: int | None = 0
         """The time of the next decisions, or None while they are being queued."""
         self._deciding = set[str]()
@@ -85,7 +96,7 @@ class RolloutController:
     def status(self, service: ServiceName) -> Steps[RolloutStatus | None]:
         """Return the status of a service's latest rollout, if it has one."""
         fleet = yield from self.fleet_of(service)
-        if (progress := self._progress_of(service)) is not None:
+        if (progress := self._sync_progress(service)) is not None:
             progress.see(fleet)
             return progress.status(service)
 
@@ -114,8 +125,12 @@ class RolloutController:
         """Return the latest tenants that have reported calls since this node started."""
         return tuple(self._callers.get(service, ()))
 
-    def _progress_of(self, service: ServiceName) -> Progress | None:
-        """Return the progress for a service's current rule, or None if it has no canary."""
+    def _sync_progress(self, service: ServiceName) -> Progress | None:
+        """Bring a service's entry in ``_active`` in line with its current rule, and return it.
+
+        The entry is replaced if the rollout has started or resumed. If the service has no canary,
+        the entry is removed, its external check is canceled, and the result is None.
+        """
         rule = self._node.catalog.routing_rules.get(service)
         progress = self._active.get(service)
         if rule is None or rule.rollout is None or not rule.canary:
@@ -125,7 +140,9 @@ class RolloutController:
 
         if progress is None or _attempt_of(progress.rollout) != _attempt_of(rule.rollout):
             may_operate = partial(self._may_operate, service)
-            progress = self._active[service] = Progress(rule, self.now_ms, may_operate)
+            progress = Progress(rule, self.now_ms, may_operate)
+            self._active[service] = progress
+            # A new ``Progress`` assumes that the service was just called. Correct that.
             progress.called_ms -= self._silence_ms(service)
         else:
             progress.follow(rule)
@@ -137,6 +154,7 @@ class RolloutController:
         return max(0, self._node.clock() - since_ns) // 10**6
 
     def _may_operate(self, service: ServiceName, name: str) -> bool:
+        """Return True if the identity ``name`` may change a service's routing rule."""
         identities = self._node.catalog.identities
         if not identities.is_enforced:
             return True
@@ -150,6 +168,7 @@ class RolloutController:
         rows: Sequence[InstanceCounts],
         source: TrafficSource,
     ) -> None:
+        """Take a report's rows for one service: note the call and the caller, and add evidence."""
         identity = identity or ANYONE
         if has_calls(rows) and self._exists(service):
             self._called_ns[service] = self._node.clock()
@@ -159,7 +178,7 @@ class RolloutController:
             others = (caller for caller in self._callers.get(service, ()) if caller != tenant)
             self._callers[service] = [*others, tenant][-RULE_ITEMS_MAX:]
 
-        if (progress := self._progress_of(service)) is not None:
+        if (progress := self._sync_progress(service)) is not None:
             progress.add(identity, rows, source)
 
     def _exists(self, service: ServiceName) -> bool:
@@ -173,21 +192,25 @@ class RolloutController:
                 self._called_ns.pop(service, None)
 
     def _note_crashes(self, _: Revision, applied: Applied) -> None:
-        # An expired instance may only have lost the registry, so it counts once it is replaced.
+        # ``applied.crashed`` also lists instances whose lease has expired, which may still be
+        # running. Count only the crashes that a provider has reported. ``fleet.Restarts`` counts
+        # an expired instance later, if another one replaces it.
         for last in applied.crashed:
-            progress = self._progress_of(last.instance.service)
+            progress = self._sync_progress(last.instance.service)
             if progress is not None and last.cause == "crashed":
                 progress.note_crash(last)
 
     def _tick(self) -> None:
         node = self._node
-        # A node without a quorum misses reports and instances, which must not count as a stall.
-        # A restored node first has to pause the rollouts in the backup.
+        # A node without a quorum misses reports and registrations, so it could wrongly conclude
+        # that a canary has stalled. A node that was restored from a backup must not decide either,
+        # until the rollouts in that backup have been paused.
         can_decide = not (node.is_cut_off or node.restore.is_pending)
         if not can_decide:
             self._hearing_since_ns = max(self._hearing_since_ns, node.clock())
 
-        if self._due_ns is not None and node.clock() >= self._due_ns and can_decide:
+        is_due = self._due_ns is not None and node.clock() >= self._due_ns
+        if is_due and can_decide:
             self._due_ns = None
             scheduler().run(self._decide_all())
 
@@ -195,14 +218,17 @@ class RolloutController:
         """Begin a round of decisions for each tenant, so that no tenant delays another's."""
         catalog = self._node.catalog
         services = defaultdict[str, list[ServiceName]](list)
-        for service in [*(catalog.routing_rules | self._active | self._fleets)]:
+        # Also visit the services whose rule is gone, so that their entries are removed.
+        known_services = list(catalog.routing_rules | self._active | self._fleets)
+        for service in known_services:
             yield
             if service not in catalog.routing_rules:
                 self._fleets.pop(service, None)
-            if self._progress_of(service) is not None:
+            if self._sync_progress(service) is not None:
                 owner = catalog.owners.owner_of((ROUTING, service))
                 services[tenant_of(owner)].append(service)
 
+        # A tenant whose previous round is still running skips this one.
         for tenant in services.keys() - self._deciding:
             self._deciding.add(tenant)
             steps = self._decide_for(tenant, services[tenant])
@@ -218,14 +244,15 @@ class RolloutController:
             self._deciding.remove(tenant)
 
     def _decide(self, service: ServiceName) -> Steps[None]:
-        progress = self._progress_of(service)
+        progress = self._sync_progress(service)
         fleet = yield from self.fleet_of(service)
-        if progress is None or progress is not self._progress_of(service):
-            return
+        if progress is None or progress is not self._sync_progress(service):
+            return  # The rollout may have ended or restarted while ``fleet_of`` was yielding.
 
         rule = progress.decide(self.now_ms, fleet)
-        # The catalog has begun the canary, but knows no traffic.
-        if progress.rollout.callers is None and self._node.clock() >= self._informed_ns:
+        # When a registration begins a canary, the catalog cannot record the callers, because it
+        # sees no reports. Add them to the rule here.
+        if progress.rollout.callers is None and self._node.clock() >= self._knows_callers_at_ns:
             rule = rule or self._node.catalog.routing_rules[service]
             rule = rule.with_rollout(callers=self.callers_of(service))
 
@@ -233,6 +260,7 @@ class RolloutController:
         self._checks.call_if_due(service, progress)
 
     def _write(self, service: ServiceName, rule: RoutingRule | None) -> None:
+        """Start to store a decision, if there is one and this node is the coordinator."""
         node = self._node
         may_write = node.is_coordinator and not node.is_stopping
         if rule and may_write and service not in self._writing:

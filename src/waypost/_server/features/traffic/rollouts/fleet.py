@@ -1,4 +1,8 @@
-"""The instances that a rollout observes: their number, zones, warm-up and restarts."""
+"""The instances that a rollout observes: their number, zones, warm-up and restarts.
+
+An instance is *usable* if clients can resolve it, and *suspect* if the registry has lost contact
+with it. Its *incarnation* identifies the process, and is higher for one that has started later.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -51,7 +55,9 @@ class Fleet:
         self._arrivals: dict[str, int] = {}
         """The lowest incarnation of each running version."""
         self._candidates = Counter[Candidate]()
+        """The usable instances, in the form from which ``Offers`` computes the shares."""
         self._zones = defaultdict[str, set[str]](set)
+        """The zones of each version's usable instances."""
         self.add(records)
 
     def add(self, records: Iterable[Record]) -> None:
@@ -66,6 +72,7 @@ class Fleet:
             )
 
             if record.health != "draining":
+                # Adding 0 still creates the key, so ``version in running`` is then true.
                 self.running[version] += 1 if is_usable else 0
                 self.healthy[version] += 1 if is_usable and not record.suspect else 0
                 first = self._arrivals.get(version, instance.incarnation)
@@ -92,7 +99,7 @@ class Fleet:
         return self.only_zone([row.version]) if member is None else member.zone
 
     def only_zone(self, versions: Iterable[str]) -> str:
-        """Return the zone of some versions if they have exactly one."""
+        """Return the zone of some versions if they have exactly one, or else ``_UNKNOWN_ZONE``."""
         zones = {zone for version in versions for zone in self._zones.get(version, ())}
         return zones.pop() if len(zones) == 1 else _UNKNOWN_ZONE
 
@@ -106,6 +113,7 @@ class Restarts:
     def __init__(self, includes: Callable[[str], bool]) -> None:
         self._includes = includes
         self._healthy = set[_Process]()
+        """The processes that were healthy in the latest fleet."""
         self._missing: dict[_Process, int] = {}
         """The time until which each instance that has left can be replaced."""
         self._crashed = set[_Process]()
@@ -132,9 +140,12 @@ class Restarts:
             for name, member in fleet.members.items()
             if self._includes(member.version) and member.is_usable and not member.is_suspect
         }
+        # A fleet may still list a crashed process as healthy. Ignore it until it has disappeared.
         self._crashed &= healthy
         healthy -= self._crashed
 
+        # A process that is no longer healthy counts at once if it fails its checks. Otherwise, it
+        # is missing, and counts only if another process starts in time.
         missing = {process: at_ms for process, at_ms in self._missing.items() if at_ms > now_ms}
         for process in self._healthy - healthy:
             name, incarnation = process
@@ -150,6 +161,7 @@ class Restarts:
             has_returned = missing.pop(process, None) is not None
             if not has_returned:
                 started.append(process)
+        # Each new process replaces the one that has been missing longest, which is a restart.
         for replaced in list(missing)[: len(started)]:
             del missing[replaced]
             self.count += 1
@@ -191,7 +203,8 @@ class Sampler:
             if row.version != version:
                 old_calls[zone] += row.counts.requests
 
-        # A report does not name its consumer's zone, but consumers prefer their own.
+        # A report does not name its consumer's zone. Consumers prefer their own zone, so take the
+        # one that has received most of the calls to the old version.
         origin = max(old_calls, key=old_calls.__getitem__, default=None)
         if origin is None:
             origin = fleet.only_zone(filter(self._is_old, fleet.running))
@@ -213,6 +226,7 @@ class Sampler:
     def _warmth(self, name: InstanceId, fleet: Fleet, now_ms: int) -> Warmth:
         if now_ms - self._first_ms.get(name, now_ms) < self._rollout.plan.warm_up_ms:
             return "ignored"
+        # The calls without an instance id are spread over all instances of the new version.
         instances = 1 if name else max(1, fleet.running[self._rollout.version])
         calls = max(self._called[name], self._served[name])
         return "cold" if calls < COLD_CALLS * instances else "warm"

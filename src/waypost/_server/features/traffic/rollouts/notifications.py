@@ -70,7 +70,9 @@ class _Outbox:
         self.finished: Revision = 0
         """The revision up to which some node has delivered or abandoned the notifications."""
         self.expires_ms = 0
+        """The cluster time after which the outbox is removed, unless ``task`` is running."""
         self.task: asyncio.Task[None] | None = None
+        """The task that sends the queue. Only the coordinator starts one."""
 
 
 class Notifications:
@@ -89,6 +91,7 @@ class Notifications:
         self._slots = Slots(SharedLimit(REQUESTS_MAX))
         self._results = Counter(delivered=0, failed=0)
         self._review_ns = 0
+        """The time of the next review of the outboxes."""
 
         self._note_changes(node.catalog.routing_rules, is_starting=True)
         node.observers.on_services_changed.append(self._note_changes)
@@ -110,6 +113,7 @@ class Notifications:
     def _note_changes(
         self, services: Collection[ServiceName], *, is_starting: bool = False
     ) -> None:
+        """Queue a notification for each of the services whose rollout has changed."""
         catalog = self._node.catalog
         if not (catalog.routing_rules or self._latest):
             return
@@ -132,6 +136,7 @@ class Notifications:
         return self._now_ms - at_ms > RETAINED_MS
 
     def _outbox_of(self, service: ServiceName) -> _Outbox:
+        """Find or create a service's outbox, and postpone its expiry."""
         outbox = self._outboxes.setdefault(service, _Outbox())
         outbox.expires_ms = self._now_ms + RETAINED_MS
         return outbox
@@ -143,8 +148,9 @@ class Notifications:
 
         outbox.queue.append(notification)
         if not self._queued.take(notification.account):
+            # The account has no room. The latest change matters most, so count it anyway, and drop
+            # the service's oldest notification instead.
             self._queued.add(notification.account)
-            # The latest change matters most, so the oldest one is dropped.
             dropped = self._pop(outbox)
             if self._is_sender:
                 self._count(service, dropped, "Too many notifications are waiting.")
@@ -156,6 +162,7 @@ class Notifications:
         return notification
 
     def _review(self) -> None:
+        """Start to send if this node has become the coordinator, and remove expired outboxes."""
         if not self._outboxes or self._node.clock() < self._review_ns:
             return
         self._review_ns = self._node.clock() + _REVIEW_NS
@@ -179,7 +186,8 @@ class Notifications:
     async def _send_all(self, service: ServiceName, outbox: _Outbox) -> None:
         try:
             if outbox.queue and outbox.queue[0].is_inherited:
-                # This node may have been away while another one reported its deliveries.
+                # This node may have been away while another one reported its deliveries, so ask all
+                # nodes. Sending the revision 0 finishes nothing on their side.
                 with contextlib.suppress(WaypostError):
                     for response in await self._channel.call_all(_encode((service, 0))):
                         _, revision = _decode_finished(response)
@@ -187,7 +195,8 @@ class Notifications:
 
             while outbox.queue and self._is_sender:
                 notification = outbox.queue[0]
-                if (failure := await self._send(service, outbox, notification)) is not None:
+                failure = await self._send(service, outbox, notification)
+                if failure is not None:  # The notification was delivered or abandoned.
                     self._count(service, notification, failure)
                     self._finish(outbox, notification.rule.revision)
                     self._channel.broadcast(_encode((service, outbox.finished)))
@@ -207,7 +216,8 @@ class Notifications:
         for delay_s in (0, *RETRY_DELAYS_S):
             await asyncio.sleep(delay_s)
             async with self._slots.hold(notification.account):
-                if not (self._is_sender and outbox.queue and outbox.queue[0] is notification):
+                is_still_next = outbox.queue and outbox.queue[0] is notification
+                if not (self._is_sender and is_still_next):
                     return None
                 if self._is_expired(rollout.since_ms):
                     return failure or "It has waited too long."
@@ -225,6 +235,7 @@ class Notifications:
             )
 
     def _finish(self, outbox: _Outbox, revision: Revision) -> None:
+        """Drop the notifications up to a revision, and remember that they are finished."""
         outbox.finished = max(outbox.finished, revision)
         while outbox.queue and outbox.queue[0].rule.revision <= revision:
             self._pop(outbox)
@@ -243,7 +254,7 @@ def _transition(before: Rollout | None, rollout: Rollout) -> _Event | None:
     Only the earlier value can distinguish a resumption from a step, or reveal a repeated state.
     """
     if before is not None and before.started_ms != rollout.started_ms:
-        before = None
+        before = None  # The earlier value belongs to another rollout.
     stage = rollout.state, rollout.step, rollout.since_ms
     if before is not None and (before.state, before.step, before.since_ms) == stage:
         return None

@@ -1,6 +1,10 @@
 """Start, pause, resume, abort and promote rollouts, and read their status.
 
 A client may retry any action. Starting a rollout again has no effect while it is active.
+
+A rollout is *started* by a request, and has *begun* once its version runs. Starting a newer version
+*overtakes* the active rollout, which ends it. The *origin* of a webhook limits the addresses to
+which a node may connect for it.
 """
 
 import re
@@ -70,7 +74,7 @@ class RolloutOperations:
         await self._node.barrier()  # A stale "completed" could let a pipeline go on.
 
         if request.action == "start":
-            await self._start(self._completed(request), client)
+            await self._start(self._with_declared_plan(request), client)
         elif request.action == "cancel":
             await self._cancel(service, request.version)
         elif request.action != "status":
@@ -114,11 +118,13 @@ class RolloutOperations:
                     await self._routing.write(service, rule, before.revision)
                 return
             except Rejected:
+                # If the rule is unchanged, the action itself was rejected, so a retry cannot help.
                 await self._node.barrier()
                 if not attempts_left or self._node.catalog.rule_of(service) == before:
                     raise
 
     async def _start(self, request: RolloutRequest, client: str) -> None:
+        """End the rollout of any other version, and start the requested one, in two writes."""
         service = request.service
         version = request.version
         plan = request.plan
@@ -140,12 +146,14 @@ class RolloutOperations:
             callers = self._controller.callers_of(service)
             return begun(rule, running, now_ms).with_rollout(callers=callers)
 
-        # An invalid request must not end the other rollout, whose end has its own history entry.
+        # The other rollout ends in a separate write, so that its end has its own history entry.
+        # Validate the new rollout first, or an invalid request would still end the other one.
         validate_rule(started(RoutingRule(), version, plan, origin, now_ms))
 
         canary = self._node.catalog.rule_of(service).canary
         fleet = await in_slices(self._controller.fleet_of(service))
-        # Overtaking accepts the canary, which a typo or an attempt to go back must not do.
+        # Overtaking a running canary can accept it. Allow that only for a version that registered
+        # later, so that a typo or an attempt to go back to an old version accepts nothing.
         is_other_running = canary != version and canary in fleet.running
         if canary and is_other_running and not fleet.is_newer(version, canary):
             raise Rejected(
@@ -165,8 +173,8 @@ class RolloutOperations:
 
         await self._update(service, cancel)
 
-    def _completed(self, request: RolloutRequest) -> RolloutRequest:
-        """Return a start with the declared values for its omitted fields, or raise ``Invalid``."""
+    def _with_declared_plan(self, request: RolloutRequest) -> RolloutRequest:
+        """Fill in a request's omitted fields from the declared plan, or raise ``Invalid``."""
         if not request.version:
             raise Invalid("The version is empty. Name the version to roll out.", field="version")
         declared = self._node.catalog.declarations.plan_of(request.service)
@@ -189,8 +197,11 @@ class RolloutOperations:
         origin = self._webhooks.origin_of(origin_of(client, PRINCIPAL.get()))
         catalog = self._node.catalog
         declared = catalog.declarations.plan_of(service)
-        own_urls = {plan.check_url, plan.notify_url} - {"", declared.check_url, declared.notify_url}
-        if not own_urls:
+        declared_urls = (declared.check_url, declared.notify_url)
+        has_own_urls = any(
+            url and url not in declared_urls for url in (plan.check_url, plan.notify_url)
+        )
+        if not has_own_urls:  # Declared URLs keep the origin of whoever has declared them.
             origin = catalog.declarations.of(service).origin or origin
 
         for field, url in (("check_url", plan.check_url), ("notify_url", plan.notify_url)):
@@ -199,10 +210,15 @@ class RolloutOperations:
         return origin
 
     def _act(self, request: RolloutRequest, rule: RoutingRule) -> RoutingRule:
+        """Return the rule after a pause, resume, abort or promote request.
+
+        The result is the same object if the rollout is already in the requested state.
+        """
         now_ms = self._controller.now_ms
         latest = rule.rollout
         is_other_version = request.version and (latest is None or request.version != latest.version)
         if request.action == "promote" and is_other_version:
+            # The version has no rollout yet, so create one, which is completed below.
             if latest is not None and latest.is_active:
                 raise Rejected(
                     f"Version {latest.version} is being rolled out. Abort or promote it first."

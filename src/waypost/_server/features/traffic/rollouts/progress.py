@@ -7,6 +7,11 @@ decides whether an accepted version is labeled "passed" or "not measured".
 A decision is a new routing rule, which the caller writes. The rule holds everything that must
 survive a restart. A node that starts during a rollout collects new evidence, and holds the step
 again.
+
+Each step of a plan limits the canary's share of the calls, and has a *hold*, which is the time for
+which it must last. An *obstacle* keeps a step from ending after its hold. ``evidence`` defines the
+three strengths of evidence: a *suspicion*, a *doubt* and a *proof*. A *witness* is a reporter whose
+calls count as evidence (see ``witnesses``).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -82,7 +87,9 @@ class Progress:
         self._rule = rule
         self.rollout = rollout
         self._may_operate = may_operate
-        self._began_ms = self._decided_ms = now_ms
+        self._began_ms = now_ms
+        self._decided_ms = now_ms
+        """The time of the latest decision, which the other methods use as the current time."""
 
         self._fleet = Fleet()
         self._sampler = Sampler(rule)
@@ -103,7 +110,7 @@ class Progress:
         self._unhealthy_ms = 0
         """The time since the canary last had a healthy instance."""
         self._earlier_restarts = 0
-        """The canary's restarts before that time, which do not explain its absence."""
+        """The canary's number of restarts when it last had a healthy instance."""
 
         self._old_instances_max = rollout.old_instances
         """The most healthy old instances so far. An autoscaler may add some beside the canary."""
@@ -152,6 +159,11 @@ class Progress:
         self._witnesses.add(PROVIDERS if is_provider else identity, samples)
 
     def _is_witness(self, identity: str) -> bool:
+        """Return True if a consumer's reports count as evidence.
+
+        If the plan names witnesses, only they count. Otherwise the earlier callers count, and so
+        does any identity that may operate the service. While the callers are unknown, all count.
+        """
         tenant = tenant_of(identity)
         callers = self.rollout.callers
         if named := self.rollout.plan.witnesses:
@@ -193,6 +205,7 @@ class Progress:
         rule = self._rule
         rollout = self.rollout
         plan = self.rollout.plan
+        # A decision makes at most one change. The next decision continues from the new rule.
         if not rollout.has_failed:
             ended = self._after_fault() or self._after_absence()
             if ended:
@@ -232,6 +245,7 @@ class Progress:
     # Observations
 
     def _observe(self, now_ms: int, fleet: Fleet) -> None:
+        """Advance the timers to ``now_ms``, and compare the calls that have been reported."""
         gap_ms = max(now_ms - self._decided_ms, 0)
         elapsed_ms = min(gap_ms, _TICK_MS_MAX)
         self.called_ms += gap_ms - elapsed_ms  # The time that the node has missed is no silence.
@@ -244,7 +258,9 @@ class Progress:
             self._step_ms += elapsed_ms
             self._unhealthy_ms = 0
             self._earlier_restarts = self._new_restarts.count
-        elif not fleet.running[self.rollout.version]:  # A suspect may only have lost the registry.
+        elif not fleet.running[self.rollout.version]:
+            # Neither timer advances while the canary has only suspect instances, because they may
+            # merely have lost their connection to the registry.
             self._unhealthy_ms += elapsed_ms
 
         share = fleet.shares(self._rule).get(self.rollout.version, 0)
@@ -260,16 +276,23 @@ class Progress:
         return sum(count for version, count in counts.items() if self._rule.accepts(version))
 
     def _limit(self) -> float:
-        """Return the step or, if larger, the percentage of the old instances that has gone."""
+        """Return the highest share that the canary may get, in percent.
+
+        That is the step's share or, if larger, the percentage of the old instances that has gone.
+        """
         rollout = self.rollout
         most = self._old_instances_max
         gone = round(100 * (1 - self._count_old(self._fleet.running) / most), 2) if most else 0
-        # A limit that fell while the canary runs would overload the first old instance of an undo.
+        # The limit never falls while the canary runs. If a deployment is undone, the first old
+        # instance to return would otherwise get too many calls.
         is_running = rollout.version in self._fleet.running
         return max(gone, rollout.limit if is_running else rollout.plan.steps[rollout.step])
 
     def _excess_restarts(self) -> float:
-        """Return the restarts that the old version's do not explain, relative to their limit."""
+        """Return the canary's restarts beyond the old version's rate, as a share of their limit.
+
+        A result of 1 or more fails the canary.
+        """
         new = self._new_restarts
         old = self._old_restarts
         # Twice the old version's rate is allowed, because the counts are small and noisy.
@@ -319,6 +342,7 @@ class Progress:
 
     @property
     def _has_restarted(self) -> bool:
+        """Whether the canary has an excess restart, or proportionally more in a large fleet."""
         return self._excess_restarts() >= 1 / RESTARTS_MAX
 
     def _concern(self) -> str:
@@ -348,9 +372,10 @@ class Progress:
         return ""
 
     def _obstacle_to_verdict(self) -> str:
+        """Return the reason why the last step must continue after its hold, or ""."""
         version = self.rollout.version
         plan = self.rollout.plan
-        if self.rollout.is_failing:
+        if self.rollout.is_failing:  # There is nothing to wait for, as the verdict is a failure.
             return ""
 
         limit_ms = holds.SUSPECTED_CANARY_MS
@@ -379,6 +404,7 @@ class Progress:
     # Verdicts
 
     def _after_fault(self) -> RoutingRule | None:
+        """Return the rule that fails the canary if a fault is proved, or else None."""
         version = self.rollout.version
         if (finding := self._witnesses.finding) is not None:
             is_served = finding.witnesses[0] == PROVIDERS
@@ -401,6 +427,11 @@ class Progress:
         return None
 
     def _after_absence(self) -> RoutingRule | None:
+        """Return the rule for a canary that has been unhealthy for too long, or else None.
+
+        A canary that is gone and has not restarted was stopped on purpose, so its rollout is
+        canceled instead of failed.
+        """
         version = self.rollout.version
         timeout_ms = self.rollout.plan.stall_timeout_ms
         if self._unhealthy_ms < timeout_ms:
@@ -437,6 +468,7 @@ class Progress:
         )
 
     def _after_holds(self) -> RoutingRule:
+        """Return the rule with the verdict at the end of the last step."""
         rule = self._rule
         now_ms = self._decided_ms
         if failing := self._witnesses.failing() or self._witnesses.failing_overall():
@@ -455,6 +487,7 @@ class Progress:
         return in_state(rule, "completed", missing, now_ms, label="not measured")
 
     def _failed(self, why: str, witnesses: tuple[str, ...] = ()) -> RoutingRule:
+        """Return the rule that pauses or rolls back the rollout, as its plan says."""
         rule = self._rule.with_rollout(has_failed=True)
         pauses = self.rollout.plan.on_failure == "pause"
         return in_state(

@@ -176,12 +176,12 @@ def versions_of(rule: RoutingRule, fleet: Fleet) -> list[VersionShare]:
     shares = _listed_shares(rule, fleet)
     return [
         VersionShare(
-            version,
-            rule.verdict_on(version),
-            fleet.healthy[version],
-            share,
-            _why_share(version, share, rule, fleet),
-            version in rule.unmeasured,
+            version=version,
+            verdict=rule.verdict_on(version),
+            healthy=fleet.healthy[version],
+            share=share,
+            why=_why_share(version, share, rule, fleet),
+            is_unmeasured=version in rule.unmeasured,
         )
         for version, share in shares.items()
     ]
@@ -190,9 +190,9 @@ def versions_of(rule: RoutingRule, fleet: Fleet) -> list[VersionShare]:
 def _listed_shares(rule: RoutingRule, fleet: Fleet) -> dict[str, float]:
     """Return a bounded number of shares, because each instance can have its own version."""
     shares = fleet.shares(rule)
-    first = sorted(shares, key=lambda version: (rule.accepts(version), -shares[version]))[
-        :RULE_ITEMS_MAX
-    ]
+    # The versions that are not accepted are kept first, and then those with the largest shares.
+    ranked = sorted(shares, key=lambda version: (rule.accepts(version), -shares[version]))
+    first = ranked[:RULE_ITEMS_MAX]
     return {version: shares[version] for version in sorted(first)}
 
 
@@ -227,12 +227,12 @@ def _why_share(version: str, share: float, rule: RoutingRule, fleet: Fleet) -> s
 def figures_of(sums: Sums) -> VersionFigures:
     """Return the figures that a status shows for one version."""
     return VersionFigures(
-        round(sums.requests),
-        round(sums.errors),
-        _quantile_ms(sums, 0.5),
-        _quantile_ms(sums, 0.9),
-        tuple(sums.sources),
-        sums.unaccounted_share,
+        requests=round(sums.requests),
+        errors=round(sums.errors),
+        p50_ms=_quantile_ms(sums, 0.5),
+        p90_ms=_quantile_ms(sums, 0.9),
+        sources=tuple(sums.sources),
+        unaccounted=sums.unaccounted_share,
     )
 
 

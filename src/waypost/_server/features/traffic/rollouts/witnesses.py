@@ -7,6 +7,9 @@ failures, because callers use different routes, and providers never see a refuse
 Providers also count requests that skip the canary, such as those of a Kubernetes Service, so the
 versions may serve different routes. If a caller reports durations, which all but gRPC's load
 reports do, the providers prove only server errors.
+
+A tenant is either a static identity, or a trust rule with all identities that log in through it,
+which are its *subjects*. ``evidence`` defines the *strength* of evidence and its thresholds.
 """
 
 from collections import defaultdict
@@ -58,10 +61,12 @@ class Witnesses:
         self._callers: dict[str, Comparison] = {}
         """The comparisons by identity."""
         self._tenants: dict[str, list[Comparison]] = {}
+        """The same comparisons by tenant."""
         # The versions report at different times, so the start of an outage that hits both can make
         # one of them look worse in two intervals.
         self._providers = Comparison(plan, intervals_min=3)
         self._interval = 0
+        """The number of the report interval in which ``update`` was last called."""
         self._has_timing_callers = False
         """Whether a caller has reported the duration of a call to the canary."""
         self.finding: Finding | None = None
@@ -76,6 +81,7 @@ class Witnesses:
             sample.is_new and sample.counts.latency for sample in samples
         )
 
+        # Beyond the limit, an identity shares a comparison that is stored under its tenant's name.
         tenant = tenant_of(name)
         if name not in self._callers and len(self._callers) >= IDENTITIES_MAX:
             if tenant == name:  # A static identity is its own tenant.
@@ -93,12 +99,12 @@ class Witnesses:
         while reports can include calls from before a rise of that share.
         """
         interval = int(elapsed_s / REPORT_S)
-        before = self._interval
+        previous_interval = self._interval
         self._interval = interval
 
         odds_min = odds if has_risen else 0
         changes = [caller.compare(interval, odds_min) for caller in self._callers.values()]
-        if interval != before:  # Each provider reports once per interval.
+        if interval != previous_interval:  # Each provider reports once per interval.
             # Requests that skip the canary must not make the old version's bad calls look rarer.
             changes.append(self._providers.compare(interval, odds))
         if any(changes):
@@ -149,9 +155,11 @@ class Witnesses:
         return finding.signal if finding else None
 
     def _find(self, threshold: float) -> Finding | None:
+        """Return the first signal whose evidence reaches a strength, with its witnesses."""
         tenants = list(self._tenants.values())
         for signal in suspected_signals(self.comparisons):
-            # A fault may affect only a few callers. Testing each of them needs a higher threshold.
+            # A fault may affect only one tenant, so each is also tested alone. More tests give more
+            # false alarms, which subtracting the logarithm of their number makes up for.
             each_alone = (
                 _own_strength(signal, subjects) - log(len(tenants)) for subjects in tenants
             )
@@ -198,6 +206,7 @@ class Witnesses:
         return None
 
     def _served_failures(self) -> Failures:
+        """Return the providers' failures, allowing for those that callers see on both versions."""
         # A caller's route may fail on both versions. The providers cannot see that if most of the
         # old version's requests are for other routes.
         served = self._providers.failures
@@ -206,6 +215,7 @@ class Witnesses:
 
     def repaired(self) -> tuple[Failures, tuple[str, ...]] | None:
         """Return the figures and their witnesses if the canary repairs a mostly failing version."""
+        # The tenants that have called the old version decide, or else the providers do.
         tenants = [
             subjects for subjects in self._tenants.values() if _total_failures(subjects).old_calls
         ]
@@ -217,7 +227,8 @@ class Witnesses:
 
         by_tenant = [_total_failures(subjects) for subjects in tenants]
         total = sum(by_tenant, Failures())
-        # One tenant could otherwise invent enough errors to end a canary that protects the others.
+        # Most tenants must agree. Otherwise, one tenant could report invented errors of the old
+        # version, and have the canary accepted early for everyone.
         agreeing = sum(failures.has_old_mostly_failed for failures in by_tenant)
         if not total.has_old_mostly_failed or agreeing <= len(tenants) / 2:
             return None
@@ -229,8 +240,8 @@ class Witnesses:
     def good_calls(self) -> int:
         """The callers' successful calls to the new version that were compared with old calls.
 
-        The providers' count may consist of health probes, so it is only an upper limit. It keeps a
-        caller from inventing good calls.
+        The result is limited to the providers' count, so that a caller cannot invent good calls.
+        The providers' count is never used alone, because it may consist of health probes.
         """
         good = sum(caller.good for caller in self._callers.values())
         return min(good, self._providers.good) if self.has_compared_providers else good
