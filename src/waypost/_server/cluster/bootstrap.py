@@ -103,6 +103,7 @@ class BootstrapResult(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str
     epoch: Epoch
     released: bool
+    """True if a majority of the epoch's members has stored the entries of the earlier epochs."""
     addresses: dict[int, str] = {}
     """The node addresses that the responding peer reported, by node id."""
     bootstraps_secured: bool
@@ -147,6 +148,7 @@ class _ClusterSearch:
         self._without_cluster: dict[str, tuple[int, bytes]] = {}
         """The node id and key of each peer that has reported having no cluster, by name."""
         self._problems: dict[str, str] = {}
+        """The latest error of each polled address, for the message in ``waiting``."""
         self._common_version = NEWEST
         """The highest cluster version that all peers have reported to support."""
         self._must_be_secured = node.must_be_secured
@@ -192,7 +194,12 @@ class _ClusterSearch:
     def waiting(self) -> str:
         """A message that lists the peers that this node still needs, and their last errors."""
         missing = [name for name in self.node.members if name not in self._known_names]
-        who = ", ".join(missing) or ", ".join(self.node.seeds) or min(self.node.members)
+        if missing:
+            who = ", ".join(missing)
+        else:
+            # With --cluster, all nodes have responded, and the lowest name has to bootstrap.
+            who = ", ".join(self.node.seeds) or min(self.node.members)
+
         causes = (
             with_cause(f"The last request to {address} failed", problem)
             for address, problem in sorted(self._problems.items())
@@ -208,6 +215,7 @@ class _ClusterSearch:
         return self.node.members.get(name, "")
 
     def _take_response(self, response: BootstrapResponse, key: bytes, address: str) -> None:
+        """Join the peer's cluster, or record that the peer at ``address`` has none."""
         if self.found.done():
             return
 
@@ -260,7 +268,14 @@ class _ClusterSearch:
             )
             return
 
-        epoch = Epoch(int(cluster, 16), 1, node.engine, members, 1, node.nid)
+        epoch = Epoch(
+            lineage=int(cluster, 16),
+            number=1,
+            engine=node.engine,
+            members=members,
+            first=1,
+            first_leader=node.nid,
+        )
         log.info(
             "All nodes have responded (%s). Bootstrapping cluster %s.",
             ", ".join(sorted(known)),
@@ -278,6 +293,7 @@ class _ClusterSearch:
         )
 
     def _settle(self, cluster: BootstrapResult) -> None:
+        """Store the cluster on disk, and end the search with that cluster or with the error."""
         try:
             self._commit(cluster)
         except Exception as error:  # noqa: BLE001 - re-raised by find_cluster()
@@ -327,12 +343,12 @@ def response_for(nid: int, name: str, cluster: BootstrapResult) -> BootstrapResp
     """Build the bootstrap response of a node that belongs to a cluster."""
     epoch = encode_epoch(cluster.epoch)
     return BootstrapResponse(
-        PEER_VERSION,
-        nid,
-        name,
-        cluster.cluster,
-        epoch,
-        cluster.released,
+        version=PEER_VERSION,
+        nid=nid,
+        name=name,
+        cluster=cluster.cluster,
+        epoch=epoch,
+        released=cluster.released,
         bootstraps_secured=cluster.bootstraps_secured,
     )
 
@@ -367,6 +383,7 @@ class _OneQuestion(asyncio.Protocol):
 
     def __init__(self) -> None:
         self._chunks: asyncio.Queue[bytes] = asyncio.Queue()
+        """The received data. An empty chunk means that the connection has closed."""
         self._transport: asyncio.Transport | None = None
 
     async def send_request(self, question: bytes, decode: Callable[[bytes], _T]) -> _T:

@@ -60,9 +60,12 @@ class ClientRebalance:
         """``random`` must return numbers in [0, 1)."""
         self._random = random
         self._reports: dict[str, tuple[int, int]] = {}
+        """The client count of each peer and the time of its report, by address."""
         self._peers: frozenset[str] = frozenset()
         self._quiet_since_ns = 0
+        """The time at which ``_peers``, the addresses with a recent report, last changed."""
         self._pace = 0
+        """The number of clients to move per second, or 0 if no rebalance is under way."""
 
     def reported(self, address: str, clients: int, now_ns: int) -> None:
         """Record the client count that the node at ``address`` reported."""

@@ -99,6 +99,7 @@ def _matching(folder: Path, patterns: tuple[str, ...]) -> Iterator[Path]:
 
 
 def _check(root: Path, path: Path, *, is_folder: bool) -> None:
+    """Raise ``CorruptData`` if a path has the wrong type, or if this process may not use it."""
     try:
         mode = path.stat().st_mode
     except FileNotFoundError:
@@ -106,7 +107,7 @@ def _check(root: Path, path: Path, *, is_folder: bool) -> None:
             return  # A node that is still running here has deleted the file.
         mode = 0
     except OSError:
-        mode = 0
+        mode = 0  # This mode has no file type, so the path is reported below.
 
     has_right_type = stat.S_ISDIR(mode) if is_folder else stat.S_ISREG(mode)
     if not has_right_type:

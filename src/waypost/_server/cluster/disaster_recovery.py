@@ -96,15 +96,15 @@ def plan(paths: Sequence[Path]) -> Recovery:
     taken = {survivor.findings.node for survivor in survivors if survivor.is_taken}
 
     epoch = Epoch(
-        secrets.randbits(63) | 1,  # The new lineage, which is never 0.
-        max(_newest_number(inspection) for inspection in inspections) + 1,
-        REPLACES_ETCD if current.engine == "etcd" else current.engine,
-        {nid: peer for nid, peer in current.members.items() if nid in taken},
-        last + 1,
-        0,
-        best.boot.snap.ballot if tail is None else tail.ballot,
-        {},
-        {},
+        lineage=secrets.randbits(63) | 1,  # A lineage is never 0.
+        number=max(_newest_number(inspection) for inspection in inspections) + 1,
+        engine=REPLACES_ETCD if current.engine == "etcd" else current.engine,
+        members={nid: peer for nid, peer in current.members.items() if nid in taken},
+        first=last + 1,
+        first_leader=0,
+        seal_ballot=best.boot.snap.ballot if tail is None else tail.ballot,
+        sources={},
+        settings={},
     )
 
     alive = sum(inspection.node in current.members for inspection in inspections)
@@ -134,8 +134,9 @@ def force(recovery: Recovery) -> None:
     Each directory is updated atomically.
     """
     epoch = recovery.epoch
-    number = epoch.number
-    hard = HardState(Ballot(number, 0, 0), Ballot(number, 0, 0), recovery.last)
+    # Each member starts with the epoch's lowest ballot, and treats its whole log as committed.
+    lowest = Ballot(epoch=epoch.number, round=0, node=0)
+    hard = HardState(lowest, lowest, commit=recovery.last)
 
     for survivor in recovery.survivors:
         if not survivor.is_taken:
@@ -189,12 +190,14 @@ def _require_same_cluster(inspections: Sequence[Inspection]) -> None:
 
 
 def _log_position(inspection: Inspection) -> tuple[int, Ballot, Index]:
+    """Return the epoch number and the end of the log, which sort the newest log last."""
     boot = inspection.boot
     number = 0 if boot.epoch is None else boot.epoch.number
     return number, *end_of_log(boot)
 
 
 def _newest_number(inspection: Inspection) -> int:
+    """Return the highest epoch number that a node has started or heard of, or 0."""
     known = [
         epoch.number for epoch in (inspection.boot.epoch, inspection.boot.left) if epoch is not None
     ]
@@ -231,6 +234,7 @@ def _identity_at(inspection: Inspection, index: Index) -> tuple[Ballot, int] | N
 
 
 def _survivor(inspection: Inspection, best: Inspection, last: Index) -> Survivor:
+    """Decide whether a node becomes a member, if the log of ``best`` is kept up to ``last``."""
     epoch = best.boot.epoch
     assert epoch is not None
     peer = epoch.members.get(inspection.node)
@@ -247,7 +251,14 @@ def _survivor(inspection: Inspection, best: Inspection, last: Index) -> Survivor
     if why:
         why += " Empty the directory and start the node with --join."
 
-    return Survivor(Path(inspection.directory.path), inspection, name, not why, why, dropped)
+    return Survivor(
+        path=Path(inspection.directory.path),
+        findings=inspection,
+        name=name,
+        is_taken=not why,
+        why=why,
+        dropped=dropped,
+    )
 
 
 def _shared(inspection: Inspection, best: Inspection, last: Index) -> Index:

@@ -4,6 +4,9 @@ A directory is read in the same order as at startup: the newest intact snapshot,
 Damage is reported but not repaired. ``contents`` describes the registry at the last entry known to
 be committed. A node with peers may have later entries, and only its cluster can decide whether
 those are committed.
+
+A ``Boot`` is the state that a node would start with. ``boot.snap`` is the position of its snapshot,
+``boot.hard`` has its stored commit index, and ``boot.faulty`` lists the unreadable entries.
 """
 
 import fnmatch
@@ -151,7 +154,8 @@ def inspect_directory(path: Path) -> Inspection:
     boot, notes = _boot(disk, cluster, node, newest)
     log_bytes = sum(map(disk.bytes_of, logs))
 
-    contents = whole = None
+    contents = None
+    whole = None
     failed_entry = 0
     try:
         contents, whole = _states(disk, boot, file)
@@ -222,6 +226,7 @@ def catalog_at(disk: ReadOnlyDisk, file: str, boot: Boot, upto: Index) -> Catalo
 
 
 def _states(disk: ReadOnlyDisk, boot: Boot, file: str) -> tuple[Contents, Contents | None]:
+    """Return the ``contents`` and ``whole`` of a ``DirectoryContents``."""
     _, last = end_of_log(boot)
     known = last if is_alone(boot.epoch) else boot.hard.commit
     contents = contents_of(catalog_at(disk, file, boot, known))
@@ -233,6 +238,7 @@ def _states(disk: ReadOnlyDisk, boot: Boot, file: str) -> tuple[Contents, Conten
 def _boot(
     disk: ReadOnlyDisk, cluster: int, node: int, newest: SnapshotInfo | None
 ) -> tuple[Boot, list[str]]:
+    """Read the log as a starting node would, and return the result with notes on any damage."""
     snap = NO_SNAPSHOT if newest is None else newest.snap
     epoch = None if newest is None else newest.epoch
 
@@ -252,6 +258,7 @@ def _boot(
 
 
 def _newest_head(disk: ReadOnlyDisk, logs: list[str]) -> SegmentHead | None:
+    """Return the header of the newest log file that has a readable one."""
     for name in reversed(logs):
         file = disk.open(name)
         try:
@@ -272,6 +279,7 @@ def _whose(head: SegmentHead | None, newest: SnapshotInfo | None) -> tuple[int, 
 
 
 def _examined(disk: ReadOnlyDisk, name: str) -> tuple[SnapshotFile, SnapshotInfo | None]:
+    """Return the report on a snapshot file, and its metadata unless the file is damaged."""
     size = disk.bytes_of(name)
     try:
         info = read_snapshot_info(disk, name)

@@ -79,6 +79,7 @@ class MemberSearch:
         }
 
     async def _claim(self, group: asyncio.TaskGroup) -> None:
+        """Keep sending claims to the missing members' addresses, one at a time per member."""
         me = self._peers.me
         keys = self._peers.keys
         sending: dict[int, asyncio.Task[None]] = {}
@@ -115,7 +116,9 @@ class MemberSearch:
     async def _ask(self, address: str) -> bool:
         """Record which member is at an address. Return True if it belongs to another cluster."""
         me = self._peers.me
-        request = BootstrapRequest(PEER_VERSION, me.nid, me.name, me.address, [], has_cluster=True)
+        request = BootstrapRequest(
+            PEER_VERSION, me.nid, me.name, me.address, names=[], has_cluster=True
+        )
         frame = encode_frame(BOOTSTRAP, 1, peer_frames.encode(request))
 
         try:

@@ -7,6 +7,10 @@ sent once the new epoch is operational.
 If a node was started with ``--join`` or restarted with an empty disk, it first catches up with the
 log. The node then requests membership until it is accepted. If an unreachable member has the same
 name, the new node replaces that member.
+
+In the engine's status, ``leader`` is a node id, or 0 if no leader is known. ``matches`` has the
+last known log index of each peer. An epoch is ``released`` once a majority of its members has
+stored all entries of the earlier epochs.
 """
 
 import asyncio
@@ -100,6 +104,8 @@ PREFLIGHT_S: Final = 12.0
 
 The timeout is long because the peer has to import gRPC, connect to etcd and send several requests.
 """
+_NEVER_HEARD: Final = -1
+"""The ``last_contact_ms`` of a node that has never sent a message to this node."""
 
 _decode_settings = msgspec.msgpack.Decoder(dict[str, str]).decode
 
@@ -120,6 +126,7 @@ class Membership:
         reported_positions: Callable[[], dict[int, int]],
     ) -> None:
         self._reported_positions = reported_positions
+        """Returns the index up to which each member has itself reported to have the log."""
         self._me = me
         self._engine = engine
         self._peers = peers
@@ -141,7 +148,8 @@ class Membership:
         leader = self._engine.member_status.leader
         if leader == self._me.nid:
             return await self._perform(request)
-        if request.operation == "status" and not (self._me.has_disk and self._peers.is_up(leader)):
+        can_ask_leader = self._me.has_disk and self._peers.is_up(leader)
+        if request.operation == "status" and not can_ask_leader:
             return self.state()
         if leader == 0:
             raise Unavailable(
@@ -199,6 +207,7 @@ class Membership:
         await self._change(engine or epoch.engine, members)
 
     async def _remove(self, name: str) -> None:
+        """Remove the named member, or revoke the key of the named learner."""
         epoch = self._engine.member_status.epoch
         votes = any(peer.name == name for peer in epoch.members.values())
         if not votes and await self._security.dismiss_learner(name):
@@ -231,6 +240,7 @@ class Membership:
             await self._change(request.engine, dict(epoch.members), settings)
 
     async def _transfer(self, name: str) -> None:
+        """Transfer leadership to the named member, or to the best one if ``name`` is empty."""
         epoch = self._engine.member_status.epoch
         if epoch.engine == ETCD:
             raise Invalid(
@@ -239,7 +249,7 @@ class Membership:
                 field="operation",
             )
 
-        to = self._member(name) if name else 0
+        to = self._member(name) if name else 0  # 0 leaves the choice to ``_successor``.
         if to == self._me.nid:
             return
 
@@ -263,6 +273,10 @@ class Membership:
             return dict(status.matches).get(to, 0) >= status.last
 
         async def pause_writes_until(is_done: Callable[[], bool]) -> bool:
+            """Repeat the transfer, during which the leader pauses writes.
+
+            Return True once ``is_done`` holds or this node no longer leads, and False on a timeout.
+            """
             until_ns = self._clock() + int(TRANSFER_STEP_S * 1e9)
             while self._clock() < until_ns:
                 self._engine.transfer(to)
@@ -279,7 +293,10 @@ class Membership:
     async def _change(
         self, engine: str, members: dict[int, Peer], settings: dict[str, str] | None = None
     ) -> None:
-        """Commit a change of the engine or members, and wait until it has taken effect."""
+        """Commit a change of the engine or members, and wait until it has taken effect.
+
+        ``settings`` are the engine's settings. None keeps those of the current epoch.
+        """
         status = self._engine.member_status
         if engine == SOLO_ENGINE and len(members) > 1:
             engine = CLUSTER_ENGINE
@@ -307,7 +324,7 @@ class Membership:
                         if self._clock() > retry_until_ns or not self._may_retry(error, members):
                             raise
                     await asyncio.sleep(CHANGE_AGAIN_S)
-                else:
+                else:  # Another change has started a new epoch, so ``members`` is out of date.
                     raise Unavailable("The cluster's members changed in the meantime. Try again.")
         except TimeoutError:
             raise TimedOut(
@@ -321,13 +338,16 @@ class Membership:
             engine,
             _names(members),
         )
-        await self._at_work(status.epoch.number + 1)
+        await self._until_operational(status.epoch.number + 1)
 
     def _may_retry(self, error: Unavailable, members: dict[int, Peer]) -> bool:
         """Return True if a refused change may only have to wait for members that are running.
 
-        A new leader counts a member only after the member's first sync. The subclasses of
-        ``Unavailable`` have other causes, and after ``TimedOut`` the change may still be applied.
+        A new leader counts a member only after the member's first sync, so it may refuse a change
+        although a majority is running. That refusal is a plain ``Unavailable``.
+
+        Its subclasses have other causes and are not retried. After a ``TimedOut``, in particular,
+        the change may still be applied.
         """
         running = sum(nid == self._me.nid or self._peers.is_up(nid) for nid in members)
         return type(error) is Unavailable and self._leads() and 2 * running > len(members)
@@ -382,16 +402,17 @@ class Membership:
         return self._engine.member_status.leader == self._me.nid
 
     def _follows(self) -> bool:
+        """Return True if another node is known to be the leader."""
         return self._engine.member_status.leader not in (0, self._me.nid)
 
-    async def _at_work(self, number: int) -> None:
+    async def _until_operational(self, number: int) -> None:
         """Wait until an epoch has a leader and a majority has stored all earlier entries."""
 
-        def is_at_work() -> bool:
+        def is_operational() -> bool:
             status = self._engine.member_status
             return status.epoch.number >= number and status.leader != 0 and status.released
 
-        if not await self._until(is_at_work, ELECTION_S):
+        if not await self._until(is_operational, ELECTION_S):
             raise Unavailable(
                 f"Epoch {number} is committed but not operational yet. A majority of "
                 f"{_names(self._engine.member_status.epoch.members)} must be running. Check "
@@ -399,6 +420,7 @@ class Membership:
             )
 
     async def _until(self, what: Callable[[], bool], within_s: float) -> bool:
+        """Poll ``what`` until it returns True. Return False if ``within_s`` passes first."""
         deadline = self._clock() + int(within_s * 1e9)
         while not what():
             if self._clock() > deadline:
@@ -445,7 +467,12 @@ class Membership:
     def _best(self, members: dict[int, Peer]) -> int:
         """Return the id of the reachable member with the most complete log."""
         matches = dict(self._engine.member_status.matches)
-        return max(members, key=lambda nid: (self._peers.is_up(nid), matches.get(nid, -1), -nid))
+
+        def rank(nid: int) -> tuple[bool, int, int]:
+            # An unknown position ranks below an empty log, and the lowest id wins a tie.
+            return self._peers.is_up(nid), matches.get(nid, -1), -nid
+
+        return max(members, key=rank)
 
     def _successor(self) -> int:
         """Return the id of the best other member, or 0 if there is no other member."""
@@ -489,6 +516,7 @@ class Membership:
             if hello.nid not in members
         }
 
+        # For the same node, a source further right replaces one further left.
         matches = self._reported_positions() | dict(status.matches) | {me.nid: status.durable}
         views = [
             self._view(nid, peer, nid in members, status, matches.get(nid, 0))
@@ -497,32 +525,34 @@ class Membership:
 
         leader = epoch.members.get(status.leader) if epoch.engine != ETCD else None
         return ClusterState(
-            me.name,
-            f"{me.lineage:016x}",  # Clients know the lineage as the cluster id.
-            epoch.engine,
-            epoch.number,
-            status.released,
-            leader.name if leader else "",
-            status.last,
-            status.commit,
-            sorted(views, key=lambda view: (not view.votes, view.name)),
+            node=me.name,
+            cluster=f"{me.lineage:016x}",  # Clients know the lineage as the cluster id.
+            engine=epoch.engine,
+            epoch=epoch.number,
+            released=status.released,
+            leader=leader.name if leader else "",
+            last=status.last,
+            commit=status.commit,
+            members=sorted(views, key=lambda view: (not view.votes, view.name)),
         )
 
     def _view(
         self, nid: int, peer: Peer, votes: bool, status: MemberStatus, held: int
     ) -> MemberView:
+        """Describe a node. ``held`` is the index of the last entry that it is known to have."""
         last_contact_ms = 0
         if nid != self._me.nid:
             last_contact_ns = self._peers.last_contact_ns(nid)
             # At least 1, because 0 identifies the responding node.
             elapsed_ms = max(1, (self._clock() - last_contact_ns) // 1_000_000)
-            last_contact_ms = elapsed_ms if last_contact_ns else -1
+            last_contact_ms = elapsed_ms if last_contact_ns else _NEVER_HEARD
             # A member that has moved, or is behind a firewall, is heard but gets no messages.
             is_one_way = self._peers.hello_of(nid) is not None and not self._peers.is_up(nid)
             if is_one_way and votes:
                 last_contact_ms = UNREACHABLE
 
-        is_away = last_contact_ms < 0 or last_contact_ms * 1_000_000 > AWAY_NS
+        has_no_contact = last_contact_ms in (_NEVER_HEARD, UNREACHABLE)
+        is_away = has_no_contact or last_contact_ms * 1_000_000 > AWAY_NS
         role = "leader" if nid == status.leader else "follower"
         if not votes:
             role = "learner"
@@ -546,8 +576,8 @@ class Membership:
             if self._me.nid in status.epoch.members:
                 return
 
-            is_near = status.started and self._clock() - status.fresh < CAUGHT_UP_NS
-            if is_near and status.leader not in (0, self._me.nid):
+            is_caught_up = status.started and self._clock() - status.fresh < CAUGHT_UP_NS
+            if is_caught_up and status.leader not in (0, self._me.nid):
                 try:
                     await self._calls.call(status.leader, JOIN, b"", CHANGE_S + ELECTION_S)
                 except Invalid as error:

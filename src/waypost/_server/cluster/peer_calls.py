@@ -56,8 +56,11 @@ CALLS_MAX: Final = 1_024
 
 Each call runs in a separate task, so the limit bounds the memory that peer calls can consume.
 """
+_ONE_WAY: Final = 0
+"""The request id of a call whose sender does not wait for a response."""
 
 Send = Callable[[int, int, bytes], bool]
+"""Sends a frame, given the peer's id, the kind and the body. Returns False if it was not sent."""
 CallHandler = Callable[[int, bytes], Awaitable[bytes]]
 """A method handler, which receives the calling node's id and the request body."""
 
@@ -70,6 +73,7 @@ class PeerCalls:
         self._name_of = name_of
         self._handlers: dict[str, CallHandler] = {}
         self._waiting: dict[int, tuple[int, asyncio.Future[bytes]]] = {}
+        """The called node's id and the awaited response of each outgoing call, by request id."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._last_request_id = 0
         self._is_closed = False
@@ -102,7 +106,7 @@ class PeerCalls:
 
     def send_oneway(self, nid: int, method: str, body: bytes) -> None:
         """Call a method without waiting for the response."""
-        self._send(nid, CALL, peer_frames.encode(PeerCall(0, method, body)))
+        self._send(nid, CALL, peer_frames.encode(PeerCall(_ONE_WAY, method, body)))
 
     async def _deliver(self, src: int, method: str, body: bytes) -> bytes:
         """Run this node's handler for a method, and return its response."""
@@ -181,7 +185,7 @@ class PeerCalls:
             )
             await self._send_response(src, CALL_FAULT, _fault(call.request_id, mistake))
         else:
-            if not call.request_id:
+            if call.request_id == _ONE_WAY:
                 return  # The response to a one-way call would only wake up the peer.
             response = CallResponse(call.request_id, body)
             await self._send_response(src, CALL_RESPONSE, peer_frames.encode(response))

@@ -37,7 +37,9 @@ class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The state of the sending node."""
 
     applied: int
+    """The index of the last entry that the sender has applied."""
     durable: int
+    """The index of the last entry that the sender has stored durably."""
     unreachable: list[int]
     """The ids of the members with which the sender has no working connection in both directions."""
     cluster_ms: int
@@ -47,7 +49,10 @@ class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     sent_ns: int
     """The sender's monotonic time."""
     echo_ns: int
-    """The ``sent_ns`` of the recipient's latest report plus the time since its arrival, or 0."""
+    """The ``sent_ns`` of the recipient's latest report plus the time since its arrival, or 0.
+
+    The recipient subtracts this value from its own clock to get the round trip.
+    """
     learners: dict[int, tuple[str, str]]
     """From a member, the name and address of each learner that is connected to it."""
 
@@ -61,7 +66,7 @@ def missing_members(listed: Collection[str], epoch: Epoch, me: int) -> Iterator[
     This is the case after a restore or a recovery, until the other nodes have joined.
     """
     members = epoch.members
-    was_shrunk = len(members) < len(epoch.sources)
+    was_shrunk = len(members) < len(epoch.sources)  # The sources are the previous members.
     # A node that is still joining knows only the members that preceded it.
     if len(members) < len(listed) and me in members and not was_shrunk:
         missing = ", ".join(sorted(set(listed) - {peer.name for peer in members.values()}))
@@ -85,6 +90,7 @@ class PeerHealth:
         on_introduction: Callable[[], None],
     ) -> None:
         self._on_introduction = on_introduction
+        """Called when the result of ``introduced`` may have changed."""
         self._node = node
         self._engine = engine
         self._peers = peers
@@ -101,11 +107,13 @@ class PeerHealth:
         self._targets: dict[int, tuple[int, int]] = {}
         """The index that each lagging node must reach next, and since when it has been missing."""
         self._unreachable: list[int] = []
+        """The members whose time in ``_connected_ns`` is more than ``AWAY_NS`` ago."""
         self._offsets_ns: dict[int, int] = {}
         """For each connected peer, the ``sent_ns`` of its latest report minus the arrival time."""
         self.round_trips_ns: dict[int, int] = {}
         """The shortest round trip to each connected peer. The longer ones include queueing."""
         self._checked_ns = node.clock()
+        """The time of the latest ``_check``, which shows whether this node itself has stalled."""
         calls.serve(HEALTH, self._take_report)
 
     async def run(self) -> None:
@@ -135,11 +143,11 @@ class PeerHealth:
                     learners[hello.nid] = (hello.name, hello.address)
 
         report = HealthReport(
-            engine.applied,
-            durable,
-            self._unreachable,
-            cluster_ms,
-            wall_ms,
+            applied=engine.applied,
+            durable=durable,
+            unreachable=self._unreachable,
+            cluster_ms=cluster_ms,
+            wall_ms=wall_ms,
             sent_ns=now_ns,
             echo_ns=0 if offset_ns is None else now_ns + offset_ns,
             learners=learners,
@@ -182,6 +190,7 @@ class PeerHealth:
         return b""
 
     def _check(self, now_ns: int) -> None:
+        """Forget the old reports, and update which nodes are unreachable or lagging."""
         was_stalled = now_ns - self._checked_ns > AWAY_NS
         self._checked_ns = now_ns
         if was_stalled:
@@ -214,7 +223,8 @@ class PeerHealth:
             if index >= newest:
                 continue
             target, since_ns = self._targets.get(nid, (newest, now_ns))
-            targets[nid] = (target, since_ns) if index < target else (newest, now_ns)
+            has_reached_target = index >= target
+            targets[nid] = (newest, now_ns) if has_reached_target else (target, since_ns)
         self._targets = targets
 
     def _last_connected_ns(self, nid: int, now_ns: int) -> int:

@@ -1,4 +1,10 @@
-"""Connect a node to its peers, and dispatch incoming frames to the appropriate handlers."""
+"""Connect a node to its peers, and dispatch incoming frames to the appropriate handlers.
+
+A *member* is a node that votes, and a *learner* follows the log without voting. A *diskless* node
+has no data directory and keeps its data in etcd. A node's *hello* is the handshake message with its
+id (``nid``), name and address. ``Peers.present`` has the hellos of the connected peers, and ``src``
+is the id of the peer that sent a message.
+"""
 
 import asyncio
 import logging
@@ -51,9 +57,10 @@ _decode_seen = msgspec.msgpack.Decoder(tuple[Confirmations, list[str]]).decode
 
 
 class Cluster:
-    """One node's connections to the rest of its cluster."""
+    """One node's connections to the rest of its cluster, as the node's ``PeerNodes``."""
 
     are_possible = True
+    """Whether other nodes can join. The value is False only in ``NoPeers``."""
 
     def __init__(
         self,
@@ -70,7 +77,9 @@ class Cluster:
     ) -> None:
         """Start connecting to the peers.
 
-        ``snapshots`` is None on a diskless node, and ``on_claim`` if the node accepts no claims.
+        ``snapshots`` is None on a diskless node. ``addresses`` has the peers' addresses that the
+        node learned when it joined. ``on_claim`` receives a *claim*, which is another cluster's
+        notice that it expects a member at this node's address. If it is None, claims are ignored.
         """
         self._me = me
         self._node = node
@@ -102,6 +111,7 @@ class Cluster:
         self._rebalance = ClientRebalance(random)
         self._learners = Learners()
         self._has_handed_over = False
+        """True once a planned shutdown has begun, whether or not this node was the leader."""
 
         node.problems.add_readiness(self._health.problems)
         node.problems.add(self._health.clock_problems)
@@ -111,8 +121,8 @@ class Cluster:
         self._tasks: list[asyncio.Task[None]] = []
         self._start(self.security.keep_recording(), "node key recorder")
         self._start(self._health.run(), "member monitor")
-        self.calls.serve(RENEW, self._renewed)
-        self.calls.serve(SEEN, self._seen)
+        self.calls.serve(RENEW, self._handle_renew)
+        self.calls.serve(SEEN, self._handle_seen)
         engine.on_change.append(self._reconnect)
 
     def join(self) -> None:
@@ -125,9 +135,12 @@ class Cluster:
         self._start(self.membership.keep_addresses(), "member address recorder")
 
     def _reconnect(self) -> None:
+        """Tell the transport which nodes to stay connected to, and at which addresses."""
         address_of = self._search.address_of
         peers = self._engine.peers
-        if self._me.nid not in self._engine.members:  # A member waits for the learners to connect.
+        if self._me.nid not in self._engine.members:
+            # A learner also connects to the other learners, which the members introduce to it. A
+            # member does not need to, because the learners connect to the members.
             peers = self._health.introduced() | peers
         self.peers.want({nid: address_of(nid, peer.address) for nid, peer in peers.items()})
 
@@ -139,7 +152,7 @@ class Cluster:
         await cancel_all(self._tasks)
         self.calls.close()
         if self._has_handed_over:
-            self._report_clients(None)
+            self._report_clients(None)  # Tell the peers that this node has stopped.
         if self._replication is not None:
             await self._replication.close()
         await self.peers.close()
@@ -167,7 +180,8 @@ class Cluster:
             raise Unavailable(f"Node {name} is not connected. Try again in a moment.")
         return await self.calls.call(nids[0], method, body, within_s)
 
-    async def _renewed(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
+    async def _handle_renew(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
+        """Renew a session of this node, for a peer's ``call_owner``."""
         node = self._node
         await node.freshness.require_majority()
         session = node.owned(body.decode())
@@ -181,27 +195,34 @@ class Cluster:
     ) -> Drained:
         """Wait until all watchers of a service on the other nodes have applied ``revision``.
 
-        A node that is not connected is reported instead of awaited. Otherwise, every drain would
-        last until its deadline while one node is down. After ``MISSING_NS`` its clients have moved,
-        so it is reported only if another node is still connected to it.
+        This method does not wait for a node that is not connected, because every drain would then
+        last until its deadline while one node is down. It lists that node in ``unreached`` if the
+        node may still have clients. That is the case if the node has been silent for less than
+        ``MISSING_NS``, or if one of the peers is still connected to it.
         """
         body = peer_frames.encode((service, revision, deadline_ms, instance_id))
         within_s = deadline_ms / 1000 + RESPONSE_TIMEOUT_S
         connected = list(self.peers.present)
 
-        since_ns = self._clock() - MISSING_NS
-        absent = self.serving - {self._me.name, *(hello.name for hello in connected)}
-        unreached = {
-            name for name in absent if max(self._started_ns, self.last_contact_ns(name)) > since_ns
-        }
+        recent_ns = self._clock() - MISSING_NS
+        connected_names = {hello.name for hello in connected}
+        absent = self.serving - {self._me.name} - connected_names
+
+        unreached = set[str]()
+        for name in absent:
+            # This node cannot know whether the other was silent before this node started.
+            silent_since_ns = max(self._started_ns, self.last_contact_ns(name))
+            if silent_since_ns > recent_ns:
+                unreached.add(name)
 
         async def count_at(peer: PeerHello) -> Confirmations:
+            """Return the counts of a peer's watchers, and add to ``unreached``."""
             try:
                 response = await self.calls.call(peer.nid, SEEN, body, within_s)
             except WaypostError as error:
                 log.info("A peer did not confirm the drain of %s: %s", service, error)
                 unreached.add(peer.name)
-                return Confirmations(0, 0)
+                return Confirmations(watchers=0, unseen=0)
             counts, its_peers = _decode_seen(response)
             unreached.update(absent.intersection(its_peers))
             return counts
@@ -215,7 +236,8 @@ class Cluster:
             unreached=tuple(sorted(unreached)),
         )
 
-    async def _seen(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
+    async def _handle_seen(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
+        """Answer a peer's ``all_seen`` with the watchers' counts and the connected nodes' names."""
         service, revision, deadline_ms, instance_id = _decode_drain(body)
         # Catch up with the log first. This node cannot send a revision to its watchers until the
         # node has applied that revision.
@@ -260,13 +282,18 @@ class Cluster:
         peers = self.peers
         nids = [nid for nid, peer in self._engine.members.items() if peer.name == name]
         nids += [hello.nid for hello in peers.present if hello.name == name]
-        return max((peers.departed_ns.get(name, 0), *map(peers.last_contact_ns, nids)))
+
+        times_ns = [peers.departed_ns.get(name, 0)]
+        times_ns += [peers.last_contact_ns(nid) for nid in nids]
+        return max(times_ns)
 
     @property
     def serving(self) -> set[str]:
         """The names of the nodes that may have clients, including the unreachable ones."""
-        introduced = (peer.name for peer in self._health.introduced().values())
-        return {*self._engine.serving, *self._learners.serving(self._clock()), *introduced}
+        introduced_learners = {peer.name for peer in self._health.introduced().values()}
+        members = self._engine.serving
+        ready_learners = self._learners.serving(self._clock())
+        return members | ready_learners | introduced_learners
 
     def learner_addresses(self) -> tuple[str, ...]:
         """Return the addresses of the learners that this node's clients should use."""
@@ -275,7 +302,9 @@ class Cluster:
 
         near = list[PeerHello]()
         for hello in (self._me, *self.peers.present):
-            is_near = hello is self._me or round_trips_ns.get(hello.nid, NEAR_NS) < NEAR_NS
+            round_trip_ns = round_trips_ns.get(hello.nid)
+            has_short_round_trip = round_trip_ns is not None and round_trip_ns < NEAR_NS
+            is_near = hello is self._me or has_short_round_trip
             if is_near and hello.nid not in members:
                 near.append(hello)
         return self._learners.offered(near, self._clock())
@@ -292,23 +321,28 @@ class Cluster:
         """
         me = self._me
         members = self._engine.members
-        if me.nid in members or me.nid not in self._engine.member_status.epoch.sources:
-            self._report_clients(own)  # A removed member must not get more clients.
+        # The sources of an epoch are the members of the previous epoch.
+        was_removed = me.nid not in members and me.nid in self._engine.member_status.epoch.sources
+        if not was_removed:  # The peers redirect clients only to the nodes that report a count.
+            self._report_clients(own)
         return self._rebalance.due(own, self._clock())
 
     def _report_clients(self, count: int | None) -> None:
+        """Send this node's client count to the peers. None means that this node has stopped."""
         self._note_learner(self._me, count)
         body = peer_frames.encode(count)
         for hello in self.peers.present:
             self.peers.send(hello.nid, CLIENTS, body)
 
     def _note_learner(self, hello: PeerHello, clients: int | None) -> None:
+        """Record a learner with a client count as ready. Forget a stopped node or a member."""
         if clients is None or hello.nid in self._engine.members:
             self._learners.stopped(hello.name)
         else:
             self._learners.ready(hello.name, self._clock())
 
     def _take_clients(self, hello: PeerHello, clients: int | None) -> None:
+        """Handle a peer's client count, which is None if the peer has stopped."""
         self._note_learner(hello, clients)
         if clients is not None:
             self._node.liveness.others_serve(self._clock())
@@ -347,6 +381,7 @@ class Cluster:
         if not request.has_cluster:
             log.info("Node %s (%08x) at %s is joining.", request.name, request.nid, request.address)
 
+        # A node that has not started an epoch yet (number 0) responds that it has no cluster.
         epoch = encode_epoch(status.epoch) if status.epoch.number else b""
         cluster = self._me.cluster if epoch else ""
 
@@ -360,13 +395,13 @@ class Cluster:
 
         startup = self._node.startup
         response = BootstrapResponse(
-            PEER_VERSION,
-            self._me.nid,
-            self._me.name,
-            cluster,
-            epoch,
-            status.released,
-            addresses,
+            version=PEER_VERSION,
+            nid=self._me.nid,
+            name=self._me.name,
+            cluster=cluster,
+            epoch=epoch,
+            released=status.released,
+            addresses=addresses,
             bootstraps_secured=startup.bootstraps_secured and startup.waits_until_secured,
         )
         return peer_frames.encode(response)
@@ -397,7 +432,7 @@ class Cluster:
             raise ProtocolViolation(str(error)) from error
 
     def _take_frame(self, src: int, kind: int, body: bytes) -> None:
-        if CALL <= kind <= CALL_FAULT:
+        if CALL <= kind <= CALL_FAULT:  # The frame kinds of peer calls have consecutive numbers.
             self.calls.take(src, kind, body)
         elif kind == CLIENTS:
             if (hello := self.peers.hello_of(src)) is not None:

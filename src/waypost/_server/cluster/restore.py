@@ -103,7 +103,7 @@ def restore(
     staging.parent.mkdir(parents=True, exist_ok=True)
 
     cluster = secrets.token_hex(8)
-    snap = SnapshotMeta(source_info.snap.index, NO_BALLOT, KIND_BATCH, 0)
+    snap = SnapshotMeta(source_info.snap.index, NO_BALLOT, KIND_BATCH, chain=0)
     _fill(staging, catalog, snap, cluster, name)
 
     has_new_secret = catalog.mode != "open" and not secret
@@ -161,21 +161,29 @@ def _adopt_sessions(catalog: Catalog, name: str) -> None:
 
 
 def _fill(path: Path, catalog: Catalog, snap: SnapshotMeta, cluster: str, name: str) -> None:
-    number = int(cluster, 16)
+    """Write the snapshot, an empty log and the identity file of a single-node cluster."""
+    cluster_id = int(cluster, 16)
     nid = generate_nid()
-    epoch = Epoch(number, 1, "local", {nid: Peer(name, "")}, snap.index + 1, nid)
+    epoch = Epoch(
+        lineage=cluster_id,
+        number=1,
+        engine="local",
+        members={nid: Peer(name, address="")},
+        first=snap.index + 1,
+        first_leader=nid,
+    )
 
     disk = RealDisk(path)
     try:
-        writer = SnapshotStore(disk, cluster=number, node=nid).begin(snap, epoch)
+        writer = SnapshotStore(disk, cluster=cluster_id, node=nid).begin(snap, epoch)
         for chunk in dump(catalog):
             writer.add(chunk)
         writer.finish()
 
         # The directory has a snapshot but no log yet. Wal.open would treat the missing log as data
         # loss, so accept_data_loss must be set.
-        wal, _ = Wal.open(disk, cluster=number, node=nid, snap=snap, accept_data_loss=True)
-        hard = HardState(Ballot(1, 0, 0), commit=snap.index)
+        wal, _ = Wal.open(disk, cluster=cluster_id, node=nid, snap=snap, accept_data_loss=True)
+        hard = HardState(Ballot(epoch=1, round=0, node=0), commit=snap.index)
         wal.write([Write(1, snap=snap, epoch=epoch, hard=hard)])
         wal.close()
 

@@ -75,6 +75,7 @@ class ScheduledBackups:
             try:
                 if not self._has_read_folder:
                     age_s = await asyncio.to_thread(self._age_on_disk_s)
+                    # Without a backup, assume that one interval has passed, so one is due now.
                     self._saved_s = time.monotonic() - (self._every_s if age_s is None else age_s)
                     self._has_read_folder = True
                     self._has_backup = age_s is not None
@@ -110,6 +111,7 @@ class ScheduledBackups:
         return [NodeProblem("BackupOverdue", "error", message)] if message else []
 
     def _known(self) -> dict[datetime, Path]:
+        """Return this node's backup files by the time in their names. Create a missing folder."""
         self._folder.mkdir(0o700, parents=True, exist_ok=True)
         paths = self._folder.glob(f"{self._prefix}{'[0-9]' * 8}T{'[0-9]' * 6}Z.snap")
         return {
@@ -132,6 +134,7 @@ class ScheduledBackups:
             part.unlink(missing_ok=True)
 
     def _keep(self, part: Path) -> None:
+        """Verify a temporary file, give it its final name, and prune the older backups."""
         sync_to_disk(part)
         snapshot, contents = inspect_snapshot(part)
         if contents is None:

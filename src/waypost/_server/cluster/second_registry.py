@@ -148,12 +148,14 @@ class ClaimGuard:
         return claim.name == self._identity.node and claim.cluster != self._identity.cluster
 
     def _is_expendable(self, node: Node) -> bool:
+        """Return True if the registry is empty or new enough to accept an unverified claim."""
         catalog = node.catalog
         is_young = self._is_new and node.clock() - node.startup.started_ns < YOUNG_NS
         is_used = catalog.identities.by_name or len(catalog.services) or len(catalog.keys)
         return not is_used or (is_young and catalog.mode == "open")
 
     def _accept(self, sender: str) -> Invalid:
+        """Record a claim in the identity file, and return the error that stops the node."""
         self._identity = msgspec.structs.replace(self._identity, claimed_by=sender)
         # If the disk fails, the node still stops. It then gets another claim after a restart.
         with contextlib.suppress(OSError):
@@ -185,6 +187,7 @@ def is_implicit(identity: DirectoryIdentity) -> bool:
 
 
 def _has_had_peers(node: Node) -> bool:
+    """Return True if the node has left its first epoch, or if a peer is connected now."""
     return node.engine.status.epoch > 1 or bool(node.peers.builds())
 
 

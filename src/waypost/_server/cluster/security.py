@@ -3,6 +3,10 @@
 A secret changes in two steps so that no node is locked out. First every node stages the new secret,
 and then one log entry activates it. An open cluster gets its first secret in the same way. The
 secret itself is never written to the log.
+
+To *stage* a secret is to give it to a node that does not use it yet. The log names a secret by its
+*fingerprint*. An *open* cluster has no secret. Each node also has its own key, which the log
+records when the node is *admitted* and revokes when the node is *dismissed*.
 """
 
 import contextlib
@@ -44,6 +48,7 @@ class ClusterSecurity:
         self._peers = peers
         self._calls = calls
         self._itself = OperatorPrincipal(node.writes, protocol="cluster")
+        """The principal of the writes that this node makes without a client's request."""
         calls.serve(STAGE, self._handle_stage)
 
         # This callback updates the keys, so it must run before the API callbacks that read them.
@@ -52,6 +57,7 @@ class ClusterSecurity:
         self._apply_security_state()
 
     def _apply_security_state(self) -> None:
+        """Use the secret that the log names, and retire the previous one after a rotation."""
         trust = self._node.catalog.trust
         self._keys.use_staged(trust.fingerprint)
         if trust.fingerprint == self._keys.fingerprint and not trust.previous:
@@ -75,6 +81,7 @@ class ClusterSecurity:
         """Require all nodes to authenticate with the cluster secret.
 
         Return the names of the nodes to which the secret had to be sent in plaintext.
+        ``may_send`` allows that, but only for a secret that this call has generated.
         """
         known = self._keys.present or self._keys.given
         if known is None:
@@ -98,7 +105,11 @@ class ClusterSecurity:
     async def rotate(
         self, text: str, without: tuple[str, ...], learners: tuple[str, ...]
     ) -> list[str]:
-        """Replace the cluster secret, and return the names of the peers that received it."""
+        """Replace the cluster secret, and return the names of the peers that received it.
+
+        ``text`` is the new secret, or empty to generate one. The recipients are the members that
+        are not named in ``without``, and the learners that are named in ``learners``.
+        """
         self._require_disks()
         secret = ClusterSecret(text or generate_cluster_secret())
         previous = self._keys.fingerprint
@@ -143,6 +154,7 @@ class ClusterSecurity:
             )
 
     def _recipients(self, without: tuple[str, ...], learners: tuple[str, ...]) -> dict[int, str]:
+        """Validate the names passed to ``rotate``, and return the recipients' names by id."""
         members = self._other_members()
         for name in set(without) - set(members.values()):
             raise Invalid(
@@ -302,6 +314,7 @@ class ClusterSecurity:
         return bool(commands)
 
     def _unrecorded(self) -> list[Command]:
+        """Return the commands that admit the new nodes and dismiss the removed members."""
         trust = self._node.catalog.trust
         status = self._engine.member_status
         me = self._peers.me
@@ -316,7 +329,7 @@ class ClusterSecurity:
             nodes[me.nid] = self._keys.key_hash, me.name
 
         recorded = [key for key, node in trust.admitted.items() if node.nid]
-        known = {b"", *trust.dismissed, *recorded}
+        known = {b"", *trust.dismissed, *recorded}  # A node without a key has nothing to record.
         commands: list[Command] = [
             AdmitNode(key, name, nid) for nid, (key, name) in nodes.items() if key not in known
         ]
@@ -325,7 +338,8 @@ class ClusterSecurity:
         # old log entries. Until then, the new members may need to fetch those entries from the
         # removed members.
         if status.released:
-            for nid in epoch.sources.keys() - epoch.members.keys():
+            removed = epoch.sources.keys() - epoch.members.keys()
+            for nid in removed:
                 key = trust.key_of(nid, epoch.sources)
                 if key and key not in trust.dismissed:
                     commands.append(DismissNode(key, epoch.sources[nid].name, epoch.number))

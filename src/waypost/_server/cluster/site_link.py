@@ -123,6 +123,7 @@ class SiteLinks:
         await asyncio.gather(*(link.close() for link in self._links))
 
     def _why_duplicate(self, site: Site, cluster: str) -> str:
+        """Return an error message if ``cluster`` is this site or another link's, or else ""."""
         taken = {
             link.cluster: f"site {link.site.name}" for link in self._links if link.site is not site
         }
@@ -133,7 +134,15 @@ class SiteLinks:
 
 
 class SiteLink:
-    """Replicates one remote site through a connection to any of its reachable nodes."""
+    """Replicates one remote site through a connection to any of its reachable nodes.
+
+    ``_poll`` starts a watch once the remote node is recent enough. The events of the watch pass
+    through ``_queue`` to ``_take``. The snapshot is collected in ``_parts``, and then replaces the
+    replica. All later events are changes to the replica.
+
+    If the remote cluster's id has changed, the site was recreated or restored, and a *hold* begins.
+    During a hold, the instances that a snapshot lacks or lists as unconfirmed keep their old state.
+    """
 
     def __init__(self, name: str, address: str, why_duplicate: Callable[[Site, str], str]) -> None:
         registry = parse_connection_string(address)
@@ -141,6 +150,7 @@ class SiteLink:
         self.cluster = ""
         """The remote cluster's id, or empty until this node starts to apply the first snapshot."""
         self.was_attempted = asyncio.Event()
+        """Set once the link has come up or has failed for the first time."""
         self._why_duplicate = why_duplicate
         self._channel = Channel(ConnectOptions(addresses=registry.addresses, registry=registry))
         self._loop = asyncio.get_running_loop()
@@ -148,10 +158,12 @@ class SiteLink:
         self._watching: NodeConnection | None = None
         """The connection that delivered the latest snapshot and now delivers the changes."""
         self._watch_id = 0
+        """The id of the current watch, 0 if the next poll may start one, or ``_REFUSED``."""
         self._watched_at_s = 0.0
         """The time at which the remote node was last known to be up to date when the watch started.
         """
         self._parts: Updates = {}
+        """The instances of a snapshot that has not arrived completely yet."""
         self._rules: dict[ServiceName, RoutingRule | None] = {}
         """The rules that take effect with the next event of the watch."""
         self._held: Updates = {}
@@ -164,8 +176,11 @@ class SiteLink:
         self.workers: list[asyncio.Task[None]] = []
         """The tasks that run for as long as the link is open."""
         self._held_since_s = -math.inf
+        """The time at which the latest hold began."""
         self._changed_at_s = 0.0
+        """The time at which the replica was last updated."""
         self._queue: asyncio.Queue[Callable[[], Awaitable[None]] | asyncio.Event] = asyncio.Queue()
+        """The steps that ``_work`` runs in order. An ``Event`` is set when its turn comes."""
 
     def open(self) -> None:
         self._channel.open(self)
@@ -193,6 +208,7 @@ class SiteLink:
     # Link health
 
     async def _notice_silence(self) -> None:
+        """Mark the site as unready whenever it is unreachable or has stopped sending data."""
         last_contact_at = 0.0
         ticks = 0
         while True:
@@ -234,7 +250,8 @@ class SiteLink:
         # The first copy must come from a node with a quorum. Local clients may have cached a newer
         # state of the site before this node started.
         is_undated = not site.cluster and status.age_ms > CUT_OFF_MS
-        if not (self._watch_id or is_older or is_undated):
+        is_recent_enough = not is_older and not is_undated
+        if self._watch_id == 0 and is_recent_enough:
             self._watch_id = connection.next_id()
             self._watched_at_s = current_at_s
             self._parts = {}
@@ -251,13 +268,14 @@ class SiteLink:
             site.current_at_s = max(site.current_at_s, current_at_s)
             self._set_unready_reason("")
             if self._held and not self._is_holding():
-                self._queue.put_nowait(self._drop_held)
+                self._queue.put_nowait(self._apply_held)
 
     def _is_holding(self) -> bool:
         hold_s = HOLD_MAX_S if self._awaited else HOLD_S
         return time.monotonic() - self._held_since_s < hold_s
 
     def _set_unready_reason(self, unready_reason: str) -> None:
+        """Record why the link is down, or that it is up if the reason is empty. Log a change."""
         has_changed = bool(unready_reason) != bool(self.site.unready_reason)
         is_news = has_changed or not self.was_attempted.is_set()
 
@@ -362,12 +380,16 @@ class SiteLink:
                 log.debug("Skipping an invalid split from site %s: %s", self.site.name, error)
 
     def _take_rules(self, updates: Updates) -> Rules:
-        """Return the rules for an event. A service in ``updates`` has none unless one was sent."""
+        """Return the rules that have arrived since the previous event, and clear them.
+
+        A service in ``updates`` for which no rule has arrived maps to None, which means no rule.
+        """
         rules = self._rules
         self._rules = {}
         return dict.fromkeys(updates) | rules
 
     def _note(self, updates: Updates, record: Record, *, is_gone: bool = False) -> None:
+        """Add a record to ``updates``, and update ``_held`` and ``_awaited`` for its instance."""
         try:
             instance = validate_instance(record.instance)
         # Skip an invalid instance instead of failing. The remote site may run a newer Waypost
@@ -424,6 +446,7 @@ class SiteLink:
             site.notify(())
 
     async def _update(self, revision: Revision, updates: Updates, rules: Rules) -> None:
+        """Apply updates in chunks of whole services. Only the last chunk advances the revision."""
         self._changed_at_s = time.monotonic()
         chunk = Updates()
         count = 0
@@ -439,7 +462,8 @@ class SiteLink:
 
         self.site.update(revision, chunk, rules)
 
-    async def _drop_held(self) -> None:
+    async def _apply_held(self) -> None:
+        """Apply the updates that were delayed during a hold."""
         held = self._held
         self._held = {}
         await self._update(self.site.revision, held, {})

@@ -10,6 +10,9 @@ Only the node that began a transfer can resume it, because the snapshots that tw
 the same index may differ in their bytes. Another node has to start from the beginning, and may do
 so once the first sender has fallen silent.
 
+A *stream* is the number that a sender gives to one attempt. Every frame carries it, so that both
+sides can ignore the frames of an earlier attempt. ``snap`` is a snapshot's position in the log.
+
 Invariants: A node receives at most one snapshot at a time and sends at most one to each peer, with
 at most ``WINDOW`` chunks in flight. Each chunk is verified with CRC-32, and the whole snapshot with
 SHA-256. File I/O runs on threads, so the event loop never blocks on the disk.
@@ -81,10 +84,12 @@ _SEND_RETRY_S: Final = 0.05
 """How often a frame is sent again while the connection is not ready for it."""
 
 Send = Callable[[int, int, bytes], bool]
+"""Sends a frame, given the peer's id, the kind and the body. Returns False if it was not sent."""
 Sent = Callable[[int, int, bool], None]
 """A callback that receives the peer's id, the snapshot index, and whether the transfer succeeded.
 """
 Staged = Callable[[int, SnapshotMeta, Epoch], None]
+"""A callback for a snapshot that is stored but not installed yet. It receives the sender's id."""
 
 
 class SnapshotSender:
@@ -124,9 +129,13 @@ class SnapshotSender:
         transfer.task = asyncio.get_running_loop().create_task(self._run(transfer, index, epoch))
 
     async def _run(self, transfer: "_OutgoingSnapshot", index: int, epoch: Epoch) -> None:
-        # Successful transfers count too, because the peer may then fail to install the snapshot.
-        previous, attempts = self._attempts.get(transfer.nid, (index, 0))
-        attempts = min(attempts, len(RESEND_DELAYS_S) - 1) if previous == index else 0
+        """Run a transfer after a delay that grows with each attempt, and report the outcome."""
+        # A successful transfer also counts as an attempt, because the peer may fail to install the
+        # snapshot and request it again.
+        previous_index, attempts = self._attempts.get(transfer.nid, (index, 0))
+        if previous_index != index:
+            attempts = 0
+        attempts = min(attempts, len(RESEND_DELAYS_S) - 1)
         self._attempts[transfer.nid] = index, attempts + 1
 
         ok = False
@@ -180,7 +189,7 @@ class SnapshotSender:
         self._attempts.pop(nid, None)
         transfer = self._transfers.get(nid)
         if transfer is not None:
-            transfer.done(StreamDone(transfer.stream, False, "The connection was lost."))
+            transfer.done(StreamDone(transfer.stream, ok=False, why="The connection was lost."))
 
     async def close(self) -> None:
         tasks = [transfer.task for transfer in self._transfers.values()]
@@ -197,8 +206,11 @@ class _OutgoingSnapshot:
         self.task: asyncio.Task[None]
         self._send = send
         self._progress = asyncio.Event()
+        """Set when the receiver requests a chunk, or when the transfer ends."""
         self._wanted = -1
+        """The offset that the receiver requested last, or -1 until it accepts the offer."""
         self._done: StreamDone | None = None
+        """The outcome, or None while the transfer is in progress."""
         self.is_unanswered = False
         """True if the receiver did not respond to the offer in time."""
 
@@ -234,7 +246,8 @@ class _OutgoingSnapshot:
 
         reader = _ChunkReader(chunks)
         await self._offer(offer)
-        if self._wanted < 0 and self._done is not None:
+        was_accepted = self._wanted >= 0
+        if not was_accepted and self._done is not None:
             # This is normal, because a joining node asks several members in turn.
             log.info("Not sending a snapshot to node %s. %s", self._name, self._done.why)
             return False
@@ -251,7 +264,8 @@ class _OutgoingSnapshot:
             await self._send_frame(STREAM_CHUNK, peer_frames.encode(chunk))
             offset += len(data)
 
-        # After an abort, the size and digest would make the part that was sent look complete.
+        # Do not send the end after an abort. Its size and digest cover only the bytes that were
+        # read, so the receiver could take an incomplete snapshot for a complete one.
         if self._done is None:
             end = StreamEnd(self.stream, reader.size, reader.digest)
             await self._send_frame(STREAM_END, peer_frames.encode(end))
@@ -263,6 +277,7 @@ class _OutgoingSnapshot:
         return True
 
     async def _offer(self, offer: bytes) -> None:
+        """Repeat the offer until the receiver accepts or declines it, or raise ``Unavailable``."""
         for _ in range(round(SILENT_S / OFFER_RETRY_S)):
             self._progress.clear()
             self._send(self.nid, STREAM_BEGIN, offer)
@@ -405,10 +420,11 @@ class SnapshotReceiver:
             if end.stream == incoming.stream:
                 snap, epoch = await asyncio.to_thread(incoming.finish, end)
                 self._incoming = None
-                self._done(src, end.stream, "")
+                self._done(src, end.stream, why="")
                 self._on_staged(src, snap, epoch)
 
     async def _begin(self, src: int, begin: StreamBegin) -> None:
+        """Respond to an offer by resuming the current transfer, declining, or starting anew."""
         snap = SnapshotMeta(begin.index, Ballot(*begin.ballot), begin.kind, begin.chain)
         incoming = self._incoming
         if incoming is not None and (incoming.src, incoming.snap) == (src, snap):
@@ -432,14 +448,17 @@ class SnapshotReceiver:
         self._want(self._incoming)
 
     def _want(self, incoming: "_IncomingSnapshot") -> None:
+        """Request the next chunk, which also acknowledges all earlier ones."""
         incoming.requested_s = time.monotonic()
         want = StreamWant(incoming.stream, incoming.offset)
         self._send(incoming.src, STREAM_WANT, peer_frames.encode(want))
 
     def _done(self, src: int, stream: int, why: str) -> None:
+        """Tell a sender that its transfer has ended. An empty ``why`` means that it succeeded."""
         self._send(src, STREAM_DONE, peer_frames.encode(StreamDone(stream, not why, why)))
 
     async def _drop(self, why: str = "") -> None:
+        """Abort the current transfer, if there is one, and tell its sender."""
         incoming = self._incoming
         self._incoming = None
         if incoming is not None:

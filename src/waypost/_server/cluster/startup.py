@@ -3,6 +3,10 @@
 A data directory belongs to one node. The cluster id, node id and node name are written to the
 directory once, and a node with a different name cannot use the directory. If the directory has no
 cluster yet, the node first joins or bootstraps a cluster (see ``bootstrap``).
+
+An *epoch* is a section of the log with fixed members and a fixed engine. ``Boot`` is the state that
+recovery has read from the directory. ``boot.epoch`` is the epoch that the node has started, and
+``boot.left`` is a newer one that a peer has announced. Either may be None.
 """
 
 import contextlib
@@ -64,6 +68,7 @@ from waypost.errors import Invalid
 log = logging.getLogger("waypost.cluster")
 
 ALONE: Final = "local"
+"""The name of the engine of a node without peers."""
 ETCD: Final = "etcd"
 _NID_IN_MEMORY: Final = 1
 REPLICATED: Final[dict[str, type[ReplicatedCore]]] = {"raft": RaftCore, "paxos": PaxosCore}
@@ -166,6 +171,8 @@ async def open_node(
         is_new = IDENTITY not in disk.names()
         identity = await _identity(config, disk, port)
 
+        # A node that was started without a cluster may be a member that has lost its data. The
+        # guard receives the notice of a cluster that expects a member at this address.
         guard = None
         if port is not None and port.is_fixed and is_implicit(identity):
             guard = ClaimGuard(identity, disk, config.data_dir, is_new=is_new)
@@ -222,7 +229,16 @@ async def _open_over_etcd(
     boot = Boot(epoch=epoch)
     member_time = MemberTime(clock)
     engine = _engine(
-        config, boot, me.nid, epoch.lineage, 0, None, node, member_time, external_logs, on_fatal
+        config,
+        boot,
+        me=me.nid,
+        lineage=epoch.lineage,
+        applied=0,
+        storage=None,
+        node=node,
+        member_time=member_time,
+        external_logs=external_logs,
+        on_fatal=on_fatal,
     )
 
     try:
@@ -238,8 +254,8 @@ async def _open_over_etcd(
         hello,
         node,
         engine,
-        None,
-        {},
+        snapshots=None,
+        addresses={},
         external_logs=external_logs,
         on_claim=None,
         clock=clock,
@@ -265,6 +281,7 @@ async def _open_over_etcd(
 
 
 def _stop_without_secret(node: Node, engine: MemberEngine) -> None:
+    """Stop a diskless node if the registry requires a secret that the node does not have."""
     from waypost._server.engine.etcd.admission import require_secret
 
     try:
@@ -276,13 +293,13 @@ def _stop_without_secret(node: Node, engine: MemberEngine) -> None:
 def _hello(config: NodeConfig, node: Node, cluster: str, nid: int, *, has_disk: bool) -> PeerHello:
     """Build the message with which a node identifies itself to its peers."""
     return PeerHello(
-        PEER_VERSION,
-        cluster,
-        int(node.cluster, 16),
-        nid,
-        config.name,
-        secrets.randbits(63),
-        config.address,
+        version=PEER_VERSION,
+        cluster=cluster,
+        lineage=int(node.cluster, 16),
+        nid=nid,
+        name=config.name,
+        nonce=secrets.randbits(63),
+        address=config.address,
         build=own_build(),
         has_disk=has_disk,
     )
@@ -337,7 +354,16 @@ def engine_in_memory(node: Node, on_fatal: Callable[[BaseException], None]) -> M
     config = NodeConfig(name=node.name)
     member_time = MemberTime(node.clock)
     engine = _engine(
-        config, boot, _NID_IN_MEMORY, lineage, 0, None, node, member_time, None, on_fatal
+        config,
+        boot,
+        me=_NID_IN_MEMORY,
+        lineage=lineage,
+        applied=0,
+        storage=None,
+        node=node,
+        member_time=member_time,
+        external_logs=None,
+        on_fatal=on_fatal,
     )
     engine.start()
     return engine
@@ -353,6 +379,7 @@ def _open(
     new_node: Callable[[str, Catalog], Node],
     guard: ClaimGuard | None,
 ) -> Node:
+    """Recover a data directory and start its node. The storage calls ``shut`` when it closes."""
     me = identity.nid
     cluster_id = int(identity.cluster, 16)
     catalog, snapshots, wal, boot = _recover(config, identity, disk)
@@ -376,7 +403,16 @@ def _open(
         hello = _hello(config, node, identity.cluster, me, has_disk=True)
         external_logs = EtcdOnDemand(Participant(me, node, hello), config.etcd, config.settings)
         engine = _engine(
-            config, boot, me, lineage, applied, storage, node, member_time, external_logs, on_fatal
+            config,
+            boot,
+            me=me,
+            lineage=lineage,
+            applied=applied,
+            storage=storage,
+            node=node,
+            member_time=member_time,
+            external_logs=external_logs,
+            on_fatal=on_fatal,
         )
     except BaseException:
         storage.close()
@@ -409,7 +445,8 @@ def _open(
     )
 
     InitialVersion(node, identity.initial_version).start()
-    if identity.is_restored or lineage != cluster_id:
+    was_recovered = lineage != cluster_id
+    if identity.is_restored or was_recovered:
         node.restore.begin(node.cluster)
     node.problems.add(
         lambda: missing_members(config.initial_cluster.keys(), engine.member_status.epoch, me)
@@ -454,6 +491,7 @@ def _recover(
 def _engine(
     config: NodeConfig,
     boot: Boot,
+    *,
     me: int,
     lineage: int,
     applied: int,
@@ -463,6 +501,11 @@ def _engine(
     external_logs: EtcdOnDemand | None,
     on_fatal: Callable[[BaseException], None],
 ) -> MemberEngine:
+    """Create the engine of the node with the id ``me``, without starting it.
+
+    ``applied`` is the index of the last entry that the node's catalog already contains. ``storage``
+    is None without a data directory, and ``external_logs`` is None if the node cannot use etcd.
+    """
     settings = config.settings
 
     def make(epoch: Epoch, boot: Boot, may_lead_first: bool) -> Core:
@@ -539,6 +582,7 @@ async def _identity(config: NodeConfig, disk: Disk, port: NativePort | None) -> 
 async def _find_cluster(
     config: NodeConfig, disk: Disk, identity: DirectoryIdentity, port: NativePort | None
 ) -> DirectoryIdentity:
+    """Join or bootstrap a cluster, store it in the identity file, and return the new identity."""
     if port is None or not config.names_cluster:
         raise Invalid(
             f"{config.data_dir} was created for a cluster but has not joined one yet. Start the "
@@ -607,7 +651,14 @@ def _compare_options(config: NodeConfig, me: int, epoch: Epoch | None) -> None:
 
 def _alone(lineage: int, nid: int, name: str) -> Epoch:
     """Build the first epoch of a node without peers."""
-    return Epoch(lineage, 1, ALONE, {nid: Peer(name, "")}, 1, nid)
+    return Epoch(
+        lineage=lineage,
+        number=1,
+        engine=ALONE,
+        members={nid: Peer(name, address="")},
+        first=1,
+        first_leader=nid,
+    )
 
 
 def _update_identity(disk: Disk, identity: DirectoryIdentity, boot: Boot, fingerprint: str) -> None:
@@ -616,7 +667,9 @@ def _update_identity(disk: Disk, identity: DirectoryIdentity, boot: Boot, finger
     The next startup needs both to detect and repair damage. A full disk postpones the update.
     """
     epoch = boot.left or boot.epoch
-    has_peers = identity.has_peers if epoch is None else set(epoch.members) != {identity.nid}
+    has_peers = identity.has_peers
+    if epoch is not None:
+        has_peers = set(epoch.members) != {identity.nid}
     updated = msgspec.structs.replace(identity, has_peers=has_peers, fingerprint=fingerprint)
 
     try:

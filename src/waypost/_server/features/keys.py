@@ -104,7 +104,7 @@ class KeyOperations:
     async def put(self, command: PutKey) -> tuple[Revision, bool]:
         """Set a key. Return the revision and whether the command's conditions were met."""
         self._validate_put(command)
-        return await self._done(command)
+        return await self._write_one(command)
 
     async def drop(self, command: DropKey) -> tuple[Revision, bool]:
         """Delete a key or prefix. Return the revision and whether the conditions were met.
@@ -122,7 +122,7 @@ class KeyOperations:
                     unwrap(outcome)
                 del pairs[:count]
                 await pause()
-        return await self._done(command)
+        return await self._write_one(command)
 
     async def transact(self, operations: list[Operation]) -> tuple[Revision, Transacted]:
         """Run the operations atomically. Read-only transactions are served from local state."""
@@ -175,7 +175,7 @@ class KeyOperations:
         session = session_of(lock_session_id)
         lease_ms = LEASE_TTLS * request.ttl_ms
         node = self._node
-        if lease_ms:
+        if lease_ms:  # A lock session without a TTL has no lease.
             commands.append(Attach(session, node.name, lease_ms, lease_ms))
 
         commands.append(
@@ -234,6 +234,7 @@ class KeyOperations:
 
     async def renew(self, lock_session_id: str) -> LockSession:
         """Renew the lease of a lock session, or raise ``UnknownLockSession``."""
+        # The command is not written. It only serves to check the permission, so it has no lease.
         require(Attach(session_of(lock_session_id), self._node.name, 0, 0))
         await self._node.freshness.require_majority()
         lock_session = self._registry.visible().catalog.lock_sessions.find(lock_session_id)
@@ -242,14 +243,15 @@ class KeyOperations:
         # repeat the lookup.
         if lock_session is None:
             await self._node.barrier()
-            lock_session = self._open_one(lock_session_id)
+            lock_session = self._require_open(lock_session_id)
 
         if lock_session.ttl_ms:
             await self._renew(lock_session)
-            self._open_one(lock_session_id)
+            self._require_open(lock_session_id)  # It may have been closed during the renewal.
         return lock_session
 
     async def _renew(self, lock_session: LockSession) -> None:
+        """Renew a lease on this node or on its owner. If neither is possible, take it over."""
         node = self._node
         session_id = session_of(lock_session.id)
         owned = node.owned(session_id)
@@ -279,7 +281,8 @@ class KeyOperations:
             return
         node.own_session(session_id, Attachment(unwrap(done.outcomes[0])), lease_ms, lease_ms, None)
 
-    def _open_one(self, lock_session_id: str) -> LockSession:
+    def _require_open(self, lock_session_id: str) -> LockSession:
+        """Return a lock session, or raise ``UnknownLockSession``."""
         lock_session = self._registry.visible().catalog.lock_sessions.find(lock_session_id)
         if lock_session is None:
             raise UnknownLockSession(unknown_lock_session(lock_session_id).message)
@@ -310,11 +313,13 @@ class KeyOperations:
 
     # Helpers
 
-    async def _done(self, command: PutKey | DropKey) -> tuple[Revision, bool]:
+    async def _write_one(self, command: PutKey | DropKey) -> tuple[Revision, bool]:
+        """Write a command. Its outcome is 1 if its conditions were met."""
         done = await self._registry.write([command])
         return done.revision, unwrap(done.outcomes[0]) == 1
 
     def _validate_put(self, command: PutKey) -> None:
+        """Check a write's size and permission, and charge a new lock to the principal."""
         _validate_key(command.key)
         if len(command.value) > VALUE_BYTES_MAX:
             raise Invalid(
@@ -368,7 +373,8 @@ class KeyOperations:
 def _first_drops(pairs: list[Pair]) -> tuple[list[Command], int]:
     """Return one write that deletes the first of the sorted pairs, and how many it deletes.
 
-    Each command deletes the shortest prefix of a key that does not cover the first remaining key.
+    The write deletes at most ``TREE_KEYS_MAX`` pairs, so the key after those must remain. To need
+    few commands, each one deletes the shortest prefix of a key that spares the remaining key.
     """
     remaining = pairs[TREE_KEYS_MAX].key
     drops = list[Command]()

@@ -3,6 +3,9 @@
 Consul and Eureka have one request for two purposes. An operator sends it to begin maintenance, and
 a provider sends it for itself before it stops. Only the operator's request may become an override,
 because the provider does not undo its request after a restart.
+
+An *override* is a set of values from an operator, which take precedence over those that the
+instance's provider has registered. It remains for a limited time after its instance is gone.
 """
 
 from collections.abc import AsyncIterator
@@ -160,20 +163,21 @@ class OverrideOperations:
         async for key in cooperatively(await sorted_cooperatively(keys)):
             values = table.values_of(key)
             left_ms = self._left_ms(key)
-            if values == NO_VALUES or left_ms == 0:
+            has_expired = left_ms == 0
+            if values == NO_VALUES or has_expired:
                 continue
 
             name, instance_id = key
             host = table.layers[key].host
             override = InstanceOverride(
-                name,
-                instance_id,
-                host,
-                values.weight,
-                values.enabled,
-                values.why,
-                dict(values.meta),
-                left_ms,
+                service=name,
+                id=instance_id,
+                host=host,
+                weight=values.weight,
+                enabled=values.enabled,
+                why=values.why,
+                meta=dict(values.meta),
+                expires_in_ms=left_ms,
                 is_host_drained=bool(table.drains_of(host, name)),
             )
 
@@ -206,6 +210,7 @@ class OverrideOperations:
         """
         if key not in self._node.catalog.overrides.gone:
             return None
+        # ``left_ms`` returns 1 for a deadline that has passed.
         return left_ms(self._node, expiry_ms(self._node.catalog, key)) - 1
 
 
@@ -223,6 +228,8 @@ def validate_override(catalog: Catalog, command: Override) -> None:
         )
     _validate_reason(values.why)
 
+    # Validate the instance that the override would produce. If the instance is not registered, a
+    # placeholder takes its place.
     record = catalog.find(command.service, command.id)
     placeholder = Instance(command.service, command.id, "localhost", NO_PORT)
     registration = Register(placeholder if record is None else record.instance)

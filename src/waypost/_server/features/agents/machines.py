@@ -74,8 +74,9 @@ class Machines:
             if _is_held_by(session, report):
                 return
             address = session.check.registered_from
-            # A restored registry can list the predecessor of a process that has run for long.
-            # So can a registry that has committed the predecessor's stop late.
+            # A process that this cluster has not accepted yet is taken to be newer than the
+            # session's holder. It has just started, or the registry was restored from a backup.
+            # A process is also newer if the holder has stopped, which may be committed late.
             is_newer = report.accepted_by != self._node.cluster or session.check.is_stopped
             is_successor = address == report.address and is_newer
             if address and not is_successor:
@@ -133,13 +134,14 @@ class Machines:
 
         await self._node.barrier()
         session = self.session_of(name)
-        if session is None and not report.run:
+        is_forced = not report.run
+        if session is None and is_forced:
             raise UnknownNode(
                 f"The machine {name!r} has no agent, or has already left. To remove a node of the "
                 "registry, use 'waypost cluster remove'."
             )
 
-        if session is None or not report.run or _is_held_by(session, report):
+        if session is None or is_forced or _is_held_by(session, report):
             await self._remove(RemoveMachine(name))
 
     async def note_stop(self, report: agent_wire.AgentReport) -> None:
@@ -153,6 +155,7 @@ class Machines:
             await self._write(PutCheck("", "", report.name, check))
 
     def _has_session(self, report: agent_wire.AgentReport) -> bool:
+        """Return True if the name's session has the sender's process and address, even if dead."""
         session = self.session_of(report.name)
         return (
             session is not None
@@ -182,6 +185,8 @@ class Machines:
         if session is not None and not is_live_agent(session):
             address = session.check.registered_from
             if address not in ("", report.address):
+                # The same machine has moved, and loses only the instances at its old address. For
+                # another machine, the empty host removes the whole machine.
                 host = address if _has_key(session, report.key) else ""
                 await self._remove(RemoveMachine(report.name, session.revision, host))
         for twin in self._twins(report):
@@ -208,6 +213,7 @@ class Machines:
 
 
 def _id_of(key: bytes) -> str:
+    """Derive an agent's public id from its key. An agent without a key has no id."""
     if not key:
         return ""
     digest = sha256(b"id " + key).digest()
@@ -228,5 +234,6 @@ def _has_key(session: CheckState, key: bytes) -> bool:
 
 
 def _is_held_by(session: CheckState, report: agent_wire.AgentReport) -> bool:
+    """Return True if a session belongs to the sender. Without a run, the address must match too."""
     is_same_run = session.check.external == _holder_of(report)
     return is_same_run and (bool(report.run) or session.check.registered_from == report.address)

@@ -6,6 +6,9 @@ nothing to the log. When it expires, the machine's lock sessions end and its ins
 
 A report, which renews the session, costs the same whatever runs on the machine, and uses none of
 the limits that results, listings and DNS queries count toward.
+
+The response to a report has a *summary of changes* (see ``change_counters``), from which the agent
+finds its outdated cache entries. A *listing* is the response of ``entries``.
 """
 
 import asyncio
@@ -69,6 +72,7 @@ from waypost.model._limits import ITEMS_MAX
 PROBED_BYTES_MAX: Final = 4 << 20
 """The size of the checks that one agent runs, which fits about 15,000 and is sent in one frame."""
 RUN_AGENT: Final = "run the agent of"
+"""The action that an error names if a token may not act as a machine's agent."""
 _LOST_OUTPUT: Final = "The agent cannot report its checks. See the agent's log."
 _NO_ROOM_OUTPUT: Final = "The agent has no room for this check. Remove some of its owner's checks."
 _VERSION_BYTES: Final = 8
@@ -120,9 +124,10 @@ class AgentOperations:
         self._checks = checks
         self.machines = Machines(registry)
         self._changes = bytearray()
-        """The summary of changes. It slows writes, so it is empty until an agent reports."""
+        """The summary of changes. Maintaining it slows writes, so the first report creates it."""
 
     def _summarize_changes(self) -> bytes:
+        """Return the summary of changes. The first call starts to maintain it."""
         if not self._changes:
             self._changes += secrets.token_bytes(EPOCH_BYTES) + bytes(COUNTERS)
             self._node.observers.on_services_changed.append(self._count)
@@ -131,6 +136,7 @@ class AgentOperations:
         return bytes(self._changes)
 
     def _count(self, services: Iterable[ServiceName]) -> None:
+        """Increase the one-byte counters of the services that have changed."""
         for counter in set(map(counter_of, services)):
             self._changes[counter] = (self._changes[counter] + 1) % 256
 
@@ -139,14 +145,15 @@ class AgentOperations:
             self._count(applied.rechecked)
 
         if applied.has_new_access and _may_revoke_access(applied):
+            # A new epoch tells the agents that any cached data may be outdated.
             self._changes[:EPOCH_BYTES] = secrets.token_bytes(EPOCH_BYTES)
 
     async def report(self, report: agent_wire.AgentReport) -> agent_wire.AgentState:
         """Open or renew an agent's session."""
         node = self._node
         if report.is_first:
-            # The agent forgets the registrations that a listing omits, and deletes its cache if it
-            # is denied, so do not lag behind.
+            # Catch up with the log first. An outdated response could make the agent forget the
+            # registrations that a listing omits, or delete its cache because it is denied.
             await node.barrier()
 
         require_request(wire.AGENT_REPORT, RUN_AGENT, report.name)
@@ -155,7 +162,8 @@ class AgentOperations:
             # A machine that returns must not show its old results as current.
             raise Unavailable("The agent is sending the results of its checks to the registry.")
 
-        if not await self.machines.join(report):
+        is_new_session = await self.machines.join(report)
+        if not is_new_session:
             await self._renew_session(report.name)
         if report.has_lost_checks:
             with suppress(Overloaded):  # The session is renewed, and the next report tries again.
@@ -178,7 +186,8 @@ class AgentOperations:
     async def _fail_lost(self, report: agent_wire.AgentReport) -> None:
         """Fail the checks that have failed on the agent, and those that have never had a result.
 
-        The agent still probes the others, so their status is right.
+        The agent still probes the others, so their status is right. If the report has no list of
+        failed checks, all of the agent's checks fail.
         """
         failed = None if report.failed_checks is None else set(report.failed_checks)
 
@@ -191,7 +200,8 @@ class AgentOperations:
         await self._fail(lost, _LOST_OUTPUT)
 
     async def _renew_session(self, name: NodeName) -> None:
-        # Reviving a session is a write, and the results may have used up the agent's write rate.
+        # Reviving an expired session is a write. Make it without the agent's principal, because
+        # the results of the agent's checks may have used up that principal's write rate.
         with using_principal(None):
             await self._checks.report("", "", ALIVE, "passing", ALIVE_OUTPUT, node=name)
 
@@ -219,7 +229,10 @@ class AgentOperations:
         await self._write_results(commands)
 
     async def _write_results(self, commands: list[Command]) -> None:
-        """Commit results, which count toward the agent until then even if it disconnects."""
+        """Commit results.
+
+        They count as the agent's pending results until the write ends, even if the agent leaves.
+        """
         node = self._node
         part = encode_part(commands)
         for command in commands:
@@ -232,12 +245,14 @@ class AgentOperations:
         done.add_done_callback(lambda _: end())
         node.offer(part, node.awaited, request_id, None, PROTOCOL.get())
 
-        # asyncio.shield would log a traceback if the write failed after the agent had left.
+        # Canceling this request must not cancel ``done``. asyncio.shield would ensure that too, but
+        # would log a traceback if the write failed later. The callback marks such an error as read.
         done.add_done_callback(lambda _: done.cancelled() or done.exception())
         await asyncio.wait([done])
         done.result()
 
     def _runs_on(self, name: NodeName, result: ReportCheck) -> bool:
+        """Return True if a result is for a check that the named agent runs on its own machine."""
         catalog = self._node.catalog
         key = (result.service, result.id)
         state = catalog.checks.find(key, result.node, result.check_id)
@@ -291,6 +306,7 @@ class AgentOperations:
         return probed, unprobed
 
     async def _states(self, name: NodeName) -> list[CheckState]:
+        """Return the checks of a machine and of the instances on it."""
         catalog = self._node.catalog
         states = list(catalog.checks.of_node(name))
         async for key in cooperatively(list(catalog.nodes.each_on(name))):

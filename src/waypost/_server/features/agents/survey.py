@@ -55,14 +55,18 @@ class AgentSurvey:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._revision = -1
+        """The revision of the checks at the latest review, or -1 before the first one."""
         self._up = 0
         self._silent: list[str] = []
+        """The machines whose agent has been dead for less than ``SILENT_MS``, without a stop."""
         self._gone: list[str] = []
+        """The machines whose agent was stopped cleanly, or has been dead for longer."""
 
     def update(self) -> Steps[None]:
         """Review all agents, unless none can have changed."""
         node = self._node
         checks = self._node.catalog.checks
+        # A silent agent becomes a gone one as time passes, without a change to the checks.
         if checks.revision == self._revision and not self._silent:
             return
 

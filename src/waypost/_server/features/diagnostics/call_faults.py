@@ -45,6 +45,7 @@ class CallFaults:
         self._by_node: dict[str, tuple[list[InstanceKey], int]] = {}
         """The instances that each node cannot connect to, and the time of its message."""
         self._unreached: dict[ServiceName, set[InstanceId]] = {}
+        """The instances that any node has recently failed to connect to, by service."""
         self._channel = node.peers.channel("unreached instances", self._take_relayed)
         self._task = asyncio.create_task(self._run(), context=contextvars.Context())
         node.problems.watch(self._task, "test of failed addresses")
@@ -60,7 +61,8 @@ class CallFaults:
         calls = self._traffic.store.summary(name)
         responds = self._responds(name)
 
-        # Retries hide many failed attempts, so these count only if none has succeeded.
+        # Callers retry, so failed attempts need not mean failed calls. The most frequent error
+        # therefore counts only if no attempt has succeeded.
         only_error = calls.main_error if calls and not responds else ""
         if only_error == CONNECT:
             return "unreachable", f"Its callers cannot connect. {_CHECK_ADDRESS}"

@@ -2,6 +2,11 @@
 
 Timestamps come from the leader's wall clock and are stored in each log entry, so every member
 returns the same result.
+
+``shows`` tests whether the caller may see a service, and ``shows_author`` whether it may also see
+who changed that service. ``before`` is the revision below which a page begins in a request, or
+below which the next page begins in a response. The value 0 means no such limit, or no next page. A
+history's ``floor`` is 0 until it has discarded old changes.
 """
 
 from collections.abc import Callable, Iterator
@@ -66,19 +71,19 @@ async def changes_of(
             with_names = shows_author(service)
             if request.id in ("", record.instance.id):
                 change = PastChange(
-                    entry.revision,
-                    _time_ms(entry),
-                    kind,
-                    author.protocol,
-                    author.name if with_names else "",
-                    author.address if with_names else "",
-                    instance_view(record),
-                    _event_of(kind, record),
+                    revision=entry.revision,
+                    time_ms=_time_ms(entry),
+                    kind=kind,
+                    protocol=author.protocol,
+                    by=author.name if with_names else "",
+                    address=author.address if with_names else "",
+                    instance=instance_view(record),
+                    event=_event_of(kind, record),
                 )
                 changes.append(change)
 
         if len(changes) >= request.limit:
-            return PastChanges(changes, entry.revision)
+            return PastChanges(changes, before=entry.revision)
 
     return PastChanges(changes, is_complete=begins_ms(history) <= request.time_ms)
 
@@ -116,20 +121,22 @@ async def with_rules(
     revisions += [event.revision for event in events]
     revisions.sort()
     if not events or len(revisions) < request.limit:
+        # The page needs no cut. It is incomplete if it is the last one, and changes to rules
+        # within the requested time have been discarded.
         has_gap = not page.before and history.floor > 0 and history.floor_ms >= request.time_ms
         oldest = page.before
         is_complete = page.is_complete and not has_gap
     else:
-        oldest = revisions[-request.limit]
+        oldest = revisions[-request.limit]  # Keep only the newest ``limit`` changes.
         is_complete = True
 
     events = [event for event in events if event.revision >= oldest]
     return PastChanges(
-        [change for change in page.changes if change.revision >= oldest],
-        oldest,
-        is_complete,
-        [event for event in events if isinstance(event, PastSplit)],
-        [event for event in events if isinstance(event, PastCallSettings)],
+        changes=[change for change in page.changes if change.revision >= oldest],
+        before=oldest,
+        is_complete=is_complete,
+        splits=[event for event in events if isinstance(event, PastSplit)],
+        call_settings=[event for event in events if isinstance(event, PastCallSettings)],
     )
 
 

@@ -25,6 +25,8 @@ _REPLACED: Final = -1
 
 
 class _Loss(NamedTuple):
+    """One crash of an instance."""
+
     id: InstanceId
     host: str
     label: str
@@ -36,6 +38,7 @@ class _Loss(NamedTuple):
     """The number of crashes in a row of this version on this host."""
     version: str
     first_crash_ms: int
+    """The time of the first of the crashes that ``repeats`` counts."""
 
 
 class Losses:
@@ -78,7 +81,10 @@ class Losses:
                 self._arrivals.pop(name, None)
 
     def _mark_replaced(self, name: ServiceName) -> None:
-        """Mark the losses that new instances make up for, so that scaling down revives none."""
+        """Mark the losses that new instances make up for.
+
+        The mark is permanent, so a loss does not reappear if the service is scaled down later.
+        """
         count = self._count(name)
         self._losses[name] = [
             loss._replace(left=_REPLACED) if count > loss.left else loss
@@ -86,7 +92,9 @@ class Losses:
         ]
 
     def _take_replacement(self, record: Record) -> bool:
-        """Use up a registration since an instance fell silent. Return False if there is none.
+        """Return True if another instance has registered since this one fell silent.
+
+        That registration is removed from ``_arrivals``, so that it replaces only one instance.
 
         A platform often starts the replacement before the registry evicts the silent instance.
         """
@@ -104,6 +112,7 @@ class Losses:
         return len(self._node.catalog.service(name) or ())
 
     def _add(self, record: Record, why: str, left: int) -> None:
+        """Record a crash. It absorbs the replaced losses of the same version on the same host."""
         catalog = self._node.catalog
         instance = record.instance
         rule = catalog.routing(instance.service)

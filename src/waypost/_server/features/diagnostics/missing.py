@@ -46,7 +46,9 @@ class MissingServices:
         self._watched_s: dict[ServiceName, float] = {}
         """The time since which each watched service has had no instance."""
         self._own: list[_Call] = []
+        """The calls of this node's clients at the latest update."""
         self._relayed: dict[str, tuple[list[_Call], float]] = {}
+        """The calls that each peer has sent and the time of their arrival, by node name."""
         self._called: dict[ServiceName, str] = {}
         """The missing services that clients call, each with the account of one client."""
         self._channel = node.peers.channel("missing services", self._take_relayed)
@@ -104,7 +106,7 @@ class MissingServices:
         counts = Counter[str]()
         for name, account in dict.fromkeys(calls):
             tenant = tenant_of(account)
-            if counts[tenant] < CALLED_PER_TENANT_MAX and self._counts(name):
+            if counts[tenant] < CALLED_PER_TENANT_MAX and self._is_missing_if_called(name):
                 own.append((name, account))
                 counts[tenant] += 1
             yield
@@ -128,7 +130,7 @@ class MissingServices:
         # Sorting makes every node name the same caller.
         self._called = dict(sorted(calls))
 
-    def _counts(self, name: ServiceName) -> bool:
+    def _is_missing_if_called(self, name: ServiceName) -> bool:
         """Return True if a client's calls make an undeclared service missing."""
         catalog = self._node.catalog
         try:

@@ -1,6 +1,10 @@
 """Detect the problems that only show over time, or across the whole catalog.
 
 All durations are measured on the monotonic clock, so a jump of the wall clock has no effect.
+
+The node's periodic *tick* drives two background jobs. The *survey* reviews the calls, programs,
+agents and rollouts about once per second. The *scan* judges the services that may have changed, and
+does a limited amount of work per tick. Both are generators that yield after each small step.
 """
 
 import os
@@ -68,6 +72,7 @@ class RecentIncrease:
     def __init__(self, read: Callable[[], int]) -> None:
         self._read = read
         self._before_window = 0
+        """The counter's value in the newest sample that has left the window."""
         self._samples: deque[_Sample] = deque()
 
     def update(self, now_ns: int) -> int:
@@ -115,6 +120,7 @@ class Monitor:
         self._elections = RecentIncrease(lambda: node.engine.trace.elections)
         self._expired = RecentIncrease(lambda: node.liveness.expired)
         self._changed = set(node.catalog.services.by_name)
+        """The services that the scan still has to judge."""
         self._scan = self._scan_changed()
 
         node.observers.on_services_changed.append(self._changed.update)
@@ -164,6 +170,7 @@ class Monitor:
         try:
             yield from self._traffic.judge_calls(exists)
             yield from missing.update()
+            # These services can gain or lose a problem without a change to the catalog.
             self._changed.update(self._states.candidates(), self.services.judgments)
             yield from self.services.update_dependencies()
             yield from self.programs.update()
@@ -195,6 +202,7 @@ class Monitor:
                     self.services.judgments[name] = judgment
                 else:
                     self.services.judgments.pop(name, None)
+                # Count the fixed cost of a service toward the steps of this tick.
                 yield from repeat(False, _STEPS_PER_SERVICE)
             yield from repeat(True, _SCAN_PAUSE_TICKS)
 
@@ -210,6 +218,7 @@ def _check_files() -> Iterator[NodeProblem]:
 
 
 def _is_short_of_files(limit: int) -> bool:
+    """Estimate whether more than ``FILES_SHARE`` of the file descriptors are in use."""
     # Listing the open files is too slow with many clients, so check evenly spaced descriptors. The
     # lowest free descriptor would be misleading, because every closed connection leaves a gap.
     free_needed = round((1 - FILES_SHARE) * _FILE_SAMPLES)

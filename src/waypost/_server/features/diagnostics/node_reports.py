@@ -76,18 +76,19 @@ class NodeReports:
         self._backup_schedule = backup_schedule
 
     def _own(self, topic: Topic, subject: str) -> NodeReport:
+        """Build this node's report. ``subject`` is the service for the topic "calls"."""
         node = self._node
         details = self._details() if topic == "details" else None
         engine = node.engine
         status = node.engine.member_status
         report = NodeReport(
-            node.name,
-            engine.status.role,
-            node.unready_reason,
-            status.ballot.round,
-            status.durable,
-            status.commit,
-            monotonic() * 1000,
+            name=node.name,
+            role=engine.status.role,
+            unready_reason=node.unready_reason,
+            round=status.ballot.round,
+            on_disk=status.durable,
+            committed=status.commit,
+            clock_ms=monotonic() * 1000,
             details=details,
         )
 
@@ -106,13 +107,13 @@ class NodeReports:
         node = self._node
         syncs = node.engine.trace.recent_syncs_s(_SYNCS_WITHIN_S)
         return NodeDetails(
-            (node.clock() - node.startup.started_ns) / 1e9,
-            node.clients.connections,
-            self._disk.total_bytes,
-            self._disk.free_bytes,
-            median(syncs) * 1000 if syncs else None,
-            None if self._backup_schedule is None else self._backup_schedule(),
-            node.problems.current(),
+            uptime_s=(node.clock() - node.startup.started_ns) / 1e9,
+            connections=node.clients.connections,
+            disk_bytes=self._disk.total_bytes,
+            disk_free_bytes=self._disk.free_bytes,
+            sync_ms=median(syncs) * 1000 if syncs else None,
+            backups=None if self._backup_schedule is None else self._backup_schedule(),
+            problems=node.problems.current(),
         )
 
     async def _respond(self, body: bytes) -> bytes:

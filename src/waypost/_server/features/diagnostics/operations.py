@@ -1,4 +1,9 @@
-"""Serve diagnostic queries, filtered by the grants of the current principal."""
+"""Serve diagnostic queries, filtered by the grants of the current principal.
+
+The *principal* is the sender of the current request. ``shows`` is a test for the services that the
+principal may see. To *inspect* a service is a further permission, which also reveals the service's
+consumers and the authors of its changes.
+"""
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -144,7 +149,7 @@ class Diagnostics:
         self._rollouts = rollouts
         self._query: Query | None = None
         self._matches: dict[str, tuple[Revision | None, bool]] = {}
-        """Whether each service matched the most recent query.
+        """For each service, the revision that was tested and whether it matched ``_query``.
 
         The matches are cached because the web console repeats the same query every second.
         """
@@ -184,6 +189,10 @@ class Diagnostics:
         return lambda name: _is_in(namespace, name) and shows(name)
 
     def _require(self, service: str) -> None:
+        """Raise unless the node accepts a listing and the principal may resolve ``service``.
+
+        An empty name skips the second check.
+        """
         self._node.admit("list")
         if service:
             require_request(wire.RESOLVE, "view the history of", service)
@@ -202,6 +211,7 @@ class Diagnostics:
 
         Only services in ``namespace`` whose name contains ``name`` and that have an instance
         matching ``query`` are included. The first ``offset`` services are skipped.
+        If ``limit`` is 0, the services are not examined, and their counts are 0.
         """
         reports = await self._reports.gather("state")
         catalog = self._registry.visible().catalog
@@ -226,6 +236,7 @@ class Diagnostics:
             if has_bad_calls(health):
                 with_bad_calls += 1
 
+        has_reports = without_reports < len(services)
         may_see = may_request(effective_identity(PRINCIPAL.get()), wire.CLUSTER)
         members = self._members(reports) if may_see else []
         quorum = 0 if status.engine == "etcd" else len(status.members) // 2 + 1
@@ -239,19 +250,19 @@ class Diagnostics:
                 splits[health.service] = split_of(health.service, rule)
 
         return Overview(
-            status,
-            members,
-            quorum,
-            states["down"],
-            states["degraded"],
-            len(services),
-            listed,
-            failures,
-            splits,
-            with_bad_calls if without_reports < len(services) else None,
-            without_reports,
-            sorted(namespaces)[:_NAMESPACES_MAX],
-            await self.routes(namespace) if limit else [],
+            status=status,
+            members=members,
+            quorum=quorum,
+            down=states["down"],
+            degraded=states["degraded"],
+            matching=len(services),
+            services=listed,
+            failures=failures,
+            splits=splits,
+            with_bad_calls=with_bad_calls if has_reports else None,
+            without_reports=without_reports,
+            namespaces=sorted(namespaces)[:_NAMESPACES_MAX],
+            routes=await self.routes(namespace) if limit else [],
         )
 
     async def _with_traffic(self, services: list[ServiceHealth]) -> list[ServiceHealth]:
@@ -264,6 +275,7 @@ class Diagnostics:
         return completed
 
     async def _first_failures(self, services: list[ServiceHealth]) -> dict[str, Failure]:
+        """Return one failure of each service that has any, by service name."""
         catalog = self._registry.visible().catalog
         failures = dict[str, Failure]()
         async for health in cooperatively(services):
@@ -285,6 +297,7 @@ class Diagnostics:
     async def worst_first(
         self, names: list[str], query: Query | None = None, order: str = "health"
     ) -> list[ServiceHealth]:
+        """Return the states of the named services that match ``query``, in the given order."""
         if query is not None:
             names = await self._matching(names, query)
 
@@ -332,14 +345,14 @@ class Diagnostics:
         may_inspect = _may_inspect(service)
 
         return ServiceDetails(
-            health,
-            declared.anonymous() if declared else None,
-            crash.id if crash else "",
-            self._missing.caller_of(service) if may_inspect else "",
-            self._node.problems.of_service(service, with_private=may_inspect),
-            may_inspect,
-            await self._rollouts.versions(service),
-            await self._protection_of(service),
+            health=health,
+            declared=declared.anonymous() if declared else None,
+            crashed_id=crash.id if crash else "",
+            called_by=self._missing.caller_of(service) if may_inspect else "",
+            problems=self._node.problems.of_service(service, with_private=may_inspect),
+            may_inspect=may_inspect,
+            versions=await self._rollouts.versions(service),
+            mtls=await self._protection_of(service),
         )
 
     async def _health(self, name: str) -> ServiceHealth:
@@ -362,6 +375,7 @@ class Diagnostics:
         return metrics_of_services(services) + traffic + rollouts + programs
 
     async def _matching(self, names: list[str], query: Query) -> list[str]:
+        """Return the services with an instance that matches ``query``, and replace the cache."""
         catalog = self._node.catalog
         select_rows = self._node.observers.responses.select_rows
         before = self._matches.copy() if self._query == query else {}
@@ -383,14 +397,17 @@ class Diagnostics:
         return matching
 
     def _members(self, reports: list[NodeReport]) -> list[MemberHealth]:
+        """Describe each node by its own report, or by this node's view if it sent none."""
         node = self._node
         by_name = {report.name: report for report in reports}
         newest = max((report.committed for report in reports), default=0)
 
+        # This node's view of each node's role, and of whether that node votes.
         known: dict[str, tuple[str, bool]] = dict.fromkeys(
             node.engine.status.members, ("member", True)
         )
         for member in node.peers.members():
+            # A negative value means that there is no working connection to the node.
             is_heard = 0 <= member.last_contact_ms < _SILENT_MS
             known[member.name] = (member.role if is_heard else "away", member.votes)
 
@@ -412,11 +429,11 @@ class Diagnostics:
         reports = await self._reports.gather("details")
         agents = await agents_of(self._node)
         return ClusterReport(
-            self._members(reports),
-            {report.name: report.details for report in reports if report.details},
-            len(agents),
-            sum(not agent.is_alive for agent in agents),
-            agents[offset : offset + limit],
+            members=self._members(reports),
+            details={report.name: report.details for report in reports if report.details},
+            agent_count=len(agents),
+            agents_down=sum(not agent.is_alive for agent in agents),
+            agents=agents[offset : offset + limit],
         )
 
     async def consensus(self) -> ConsensusReport:
@@ -480,13 +497,16 @@ class Diagnostics:
             "revoked": "refused" if refuses else "revoked",
         }
 
-        # The verified callers are last in the list, and any other verdict takes precedence.
+        # An identity can have several verdicts, and "verified" must not hide another one. The
+        # verified callers are last in the list, so in reverse order the others overwrite them.
         by_identity: dict[str, MtlsVerdict] = {
             caller.name: shown[caller.verdict]
             for caller in reversed(callers)
             if caller.verdict in shown
         }
 
+        # A consumer whose name differs from its identity gets that identity's verdict. Here too,
+        # only "verified" may be overwritten.
         verdicts = dict(by_identity)
         for name, identity in self._traffic.instance_calls.callers(service):
             if identity in by_identity and verdicts.get(name, "verified") == "verified":

@@ -2,6 +2,10 @@
 
 The states show a difference at once. It becomes a problem after the same grace as a worker's
 absence, so that neither a restart nor a reconnection is a problem.
+
+An application's *record* is the registry's description of what was deployed. A *placement* is one
+program on one machine. A replica is *unrecorded* if it runs although the record does not have it.
+``Steps`` are generators that yield regularly, so that other work can run.
 """
 
 import shlex
@@ -46,6 +50,7 @@ DEPLOY_SILENCE_MS: Final = round(4 * WRITE_INTERVAL_S * 1000)
 _NOWHERE: Final = Placement(version="", folder="", replicas=0, build="", deploy=0)
 """The placement of a program on a machine where it should not run."""
 _TABLES: Final[dict[str, EntryKind]] = {"service": "services", "worker": "workers", "job": "jobs"}
+"""The table of declarations for each kind of program."""
 _SUMMARIES: Final[dict[ReplicaState, PlacementState]] = {
     "critical": "unhealthy",
     "warning": "unhealthy",
@@ -76,8 +81,11 @@ class _Fault(NamedTuple):
 
 
 class _Duration(NamedTuple):
+    """How long a fault has existed."""
+
     since_ns: int
     is_problem: bool
+    """True if the fault has lasted for ``GRACE_NS``."""
 
 
 class PlacementStates:
@@ -89,6 +97,7 @@ class PlacementStates:
         self._faults: dict[str, dict[_Fault, _Duration]] = {}
         """The faults of each application at the latest update."""
         self._found: list[NodeProblem] = []
+        """The problems at the latest update."""
         node.problems.add(self._problems, is_private=True)
 
     def listed(self) -> Steps[ApplicationList]:
@@ -123,6 +132,7 @@ class PlacementStates:
         self._found = problems
 
     def _faults_of(self, application: ApplicationHealth) -> Steps[dict[_Fault, _Duration]]:
+        """Return an application's faults. Those of the previous update keep their start time."""
         earlier = self._faults.get(application.name, {})
         faults = dict[_Fault, _Duration]()
 
@@ -132,7 +142,8 @@ class PlacementStates:
             if placement.missing:
                 faults[missing] = self._extended(earlier.get(missing))
             elif missing in earlier and placement.wanted and is_new:
-                # The replica may crash again, and a crash loop is one lasting problem.
+                # The replica has only just returned and may crash again. Keep the fault, so that a
+                # crash loop is reported as one lasting problem.
                 faults[missing] = earlier[missing]
 
             if placement.unrecorded:
@@ -204,6 +215,7 @@ class _Comparison:
         return source is not None and source.name == self._record.source
 
     def _placements_of(self, name: str, program: RecordedProgram) -> Steps[list[PlacementHealth]]:
+        """Judge a program on each machine where it should run or has a replica."""
         if not program.machines and not self._is_deploying:
             # An interrupted move has stopped the program where its data is.
             with_data = program.retired.keys() & program.data
@@ -240,12 +252,13 @@ class _Comparison:
     ) -> PlacementHealth:
         placement = program.machines.get(machine, _NOWHERE)
         heard = [replica for replica in replicas if not replica.is_silent]
-        others = [replica for replica in heard if replica.version != placement.version]
+        other_versions = [replica for replica in heard if replica.version != placement.version]
 
         wanted = 0 if program.kind == "job" else placement.replicas
-        present = len(heard) if self._is_deploying else len(heard) - len(others)
+        # During a deploy, the replicas of the other versions still count.
+        present = len(heard) if self._is_deploying else len(heard) - len(other_versions)
         missing = max(0, wanted - present)
-        unrecorded = sum(not self._is_expected(program, replica) for replica in others)
+        unrecorded = sum(not self._is_expected(program, replica) for replica in other_versions)
         groups = _groups_of(program, replicas)
 
         state: PlacementState
@@ -253,7 +266,7 @@ class _Comparison:
             state = "missing"
         elif unrecorded:
             state = "unrecorded"
-        elif others and self._is_deploying:
+        elif other_versions and self._is_deploying:
             state = "deploying"
         elif replicas and self._keeps_crashing(program, machine):
             state = "unhealthy"
@@ -295,6 +308,7 @@ class _Comparison:
         return program.kind == "job" and is_earlier
 
     def _age_of(self, replicas: list[Replica], latest_run: Run | None) -> int | None:
+        """Return the age of the newest replica, or else of the latest run, or else None."""
         if replicas:
             since_ms = max(replica.since_ms for replica in replicas)
         elif latest_run is not None:

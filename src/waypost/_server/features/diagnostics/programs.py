@@ -2,6 +2,9 @@
 
 The catalog has the runs. A node adds only the time for which a worker has lacked replicas, or a
 job's run has been lost, so that neither a restart nor a reconnection is a problem.
+
+A *run* is one process of a program. A run is *lost* if it has ended without an exit code or a
+reported failure, because the registry lost contact with it.
 """
 
 from collections.abc import Callable, Iterator
@@ -57,6 +60,7 @@ class ProgramStates:
         self._lacking_ns: dict[ServiceName, int] = {}
         """The time since which each worker has lacked replicas, or each job has had a lost run."""
         self._faulty: dict[ServiceName, ProgramHealth] = {}
+        """The programs whose state was a problem when ``judge`` last saw them."""
         node.observers.on_applied.append(self._note_runs)
         node.problems.add_filtered(self._problems)
 
@@ -89,7 +93,10 @@ class ProgramStates:
         return [metric("waypost_program_state", states)]
 
     def judge(self, name: ServiceName, *, with_all_runs: bool = False) -> ProgramHealth | None:
-        """Return the state of a program, or None if it is not declared."""
+        """Return the state of a program, or None if it is not declared.
+
+        This also updates the program's entries in ``_lacking_ns`` and ``_faulty``.
+        """
         catalog = self._node.catalog
         self._faulty.pop(name, None)
         if not (kind := catalog.declarations.program_kind(name)):
@@ -123,9 +130,9 @@ class ProgramStates:
         now_ms = self._node.writes.cluster_ms(self._node.clock())
         count = len(running)
         failure = _failure_of(ended[-1]) if ended else ""
-        if failure:
+        if failure:  # A restarted replica may fail again, so it counts only after a while.
             count = sum(now_ms - run.since_ms >= STEADY_MS for run in running)
-        lacks_replicas = self._has_lasted(name, is_lacking=count < minimum)
+        lacks_replicas = self._track_lack(name, is_lacking=count < minimum)
 
         if loops := worker_loops(self._node.catalog, name, now_ms):
             return _of_crash_loop(loops[-1], running, now_ms)
@@ -146,7 +153,9 @@ class ProgramStates:
     def _of_job(
         self, name: ServiceName, running: list[Run], ended: list[Run]
     ) -> tuple[ProgramState, str]:
-        if not self._has_lasted(name, is_lacking=any(run.session for run in ended)):
+        has_lost_run = any(run.session for run in ended)
+        has_grace_ended = self._track_lack(name, is_lacking=has_lost_run)
+        if not has_grace_ended:
             ended = [run for run in ended if not run.session]  # These may still reconnect.
 
         if overdue := [run for run in running if self._is_overdue(run)]:
@@ -165,7 +174,7 @@ class ProgramStates:
         now_ms = self._node.writes.cluster_ms(self._node.clock())
         return run.due_in_ms is not None and now_ms - run.since_ms >= run.due_in_ms
 
-    def _has_lasted(self, name: ServiceName, *, is_lacking: bool) -> bool:
+    def _track_lack(self, name: ServiceName, *, is_lacking: bool) -> bool:
         """Note whether a program lacks something now, and return True if the grace has ended."""
         # The clients of a node that was cut off need time to return.
         if not is_lacking or self._node.is_cut_off:
@@ -214,6 +223,7 @@ def _of_crash_loop(crash: Run, running: list[Run], now_ms: int) -> tuple[Program
 
 
 def _failure_of(ended: Run) -> str:
+    """Return how a run has failed, as the end of a sentence, or "" if it has succeeded."""
     return _LOST if ended.exit_code is None and not ended.failure else ended.failure
 
 

@@ -79,6 +79,7 @@ class ServiceProblems:
         self._node = node
         self._traffic = traffic
         self.judgments: dict[ServiceName, Judgment] = {}
+        """The judgment of each service that is down or degraded. ``Monitor`` maintains it."""
         self.dependencies: dict[ServiceName, list[ServiceName]] = {}
         """The failing services that each of these services has recently called."""
         self._depths: dict[ServiceName, int] = {}
@@ -120,6 +121,7 @@ class ServiceProblems:
                 yield caller
 
     def _problems(self, shows: Shows, with_private: bool) -> list[NodeProblem]:
+        """Return the visible problems. The first problem of each service gets the details."""
         failing = self._traffic.call_health.failing
         causes = {dependency for name in failing for dependency in self.dependencies.get(name, ())}
         problems = [*self._of_states(shows), *self._of_calls(shows, with_private)]
@@ -154,6 +156,7 @@ class ServiceProblems:
 
         by_reason = defaultdict[Reason | None, dict[ServiceName, str]](dict)
         for name, judgment in self.judgments.items():
+            # ``_of_calls`` already reports a usable service whose calls fail.
             is_covered = judgment.health.pickable and name in self._traffic.call_health.failing
             if shows(name) and not is_covered:
                 by_reason[judgment.reason][name] = ""

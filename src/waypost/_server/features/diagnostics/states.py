@@ -2,6 +2,10 @@
 
 ``ServiceStates.judge`` is the only source of the state in the lists, the console, the problems, the
 metrics and the alerts. The state is only displayed, and never decides who gets calls.
+
+An instance is *suspect*, or *silent*, if the registry has lost contact with it, and is otherwise
+*heard*. A *usable* instance is one for which ``is_pickable`` is true. A version is *rejected* if
+the service's routing rule has that verdict on it.
 """
 
 from collections import Counter
@@ -68,12 +72,17 @@ class _Instances(msgspec.Struct, gc=False):
 
     health: ServiceHealth
     revisions: tuple[Revision | None, Revision]
+    """The revisions of the service and of its checks for which these values are valid."""
     failed: dict[InstanceId, str] = {}
     """A sentence for each of the first few instances that are critical or suspect."""
     is_checked: bool = False
+    """True if a usable instance has a health check of its own."""
     has_suspects: bool = False
+    """True if an instance is resolvable but not usable, because it is silent."""
     needs_suspects: bool = False
+    """True if the heard instances cannot replace the silent ones."""
     has_failures: bool = False
+    """True if an instance is silent, or is critical without being drained or in maintenance."""
 
 
 class _Verdict(NamedTuple):
@@ -112,6 +121,7 @@ class ServiceStates:
                 self._evicted_from.discard(name)
 
     def _note_removals(self, _: Revision, applied: Applied) -> None:
+        """Note the services with a crash, and forget the calls of removed or replaced instances."""
         calls = self._traffic.instance_calls
         registered = self._node.catalog.services.by_name
         for record in applied.crashed:
@@ -201,6 +211,7 @@ class ServiceStates:
             cause = _cause_of(len(failing), len(blocked), health.pickable)
             advice = ""
 
+        # If no faulty instance stands out from the others, the fault is the whole service's.
         is_common = bool(faults) and not outliers
         if is_common:
             worst = failing[0] if failing else faults[0]
@@ -253,12 +264,15 @@ class ServiceStates:
         return catalog.service_revision(name), catalog.checks.revision_of(name)
 
     def _instances(self, name: ServiceName) -> Steps[_Instances]:
+        """Summarize a service's instances. The result is cached until the service changes."""
         catalog = self._node.catalog
         revisions = self._revisions(name)
         if (cached := self._cache.get(name)) is not None and cached.revisions == revisions:
             return cached
 
-        instances = _Instances(ServiceHealth(name, 0, 0, {}), revisions)
+        instances = _Instances(
+            ServiceHealth(name, instances=0, pickable=0, by_health={}), revisions
+        )
         pickable = 0
         rejected = 0
         counts = Counter[str]()
@@ -287,6 +301,7 @@ class ServiceStates:
             name, counts.total(), pickable, dict(counts), versions=common, rejected=rejected
         )
 
+        # The catalog may have changed while the loop above was paused.
         if counts and self._revisions(name) == revisions:
             self._cache[name] = instances
             if pickable or instances.has_suspects:
@@ -310,6 +325,7 @@ class ServiceStates:
         )
 
     def _has_failed(self, record: Record) -> bool:
+        """Return True if an instance is critical, but neither drained nor in maintenance."""
         if record.health != "critical" or is_drained(record):
             return False
         table = self._node.catalog.checks
@@ -325,6 +341,7 @@ def _failure_note(record: Record) -> str:
 
 
 def _cause_of(failing: int, blocked: int, usable: int) -> Cause:
+    """Return the cause, given the numbers of failing, blocked and usable instances."""
     if failing >= usable:
         return "failing"
     return "instance" if failing or blocked else "impaired"
