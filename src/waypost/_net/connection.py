@@ -17,6 +17,7 @@ from waypost._net.tls import TCP_TRANSPORT
 BUFFER_BYTES: Final = 64 * 1024
 """How much input may wait for the other side. It equals the write buffer of a transport."""
 _NO_LINGER: Final = struct.pack("hh" if sys.platform == "win32" else "ii", 1, 0)
+"""The value of ``SO_LINGER`` (on, for 0 seconds) with which closing a socket sends a reset."""
 
 
 class Connections(set["Connection"]):
@@ -31,7 +32,9 @@ class Connections(set["Connection"]):
         self.requests = 0
         """The number of HTTP/1.1 requests in progress."""
         self.with_input: list[BatchedConnection] = []
+        """The connections whose input the next batch delivers."""
         self.with_output: list[BatchedConnection] = []
+        """The connections whose output the next batch writes."""
 
     def run_batch(self) -> None:
         """Deliver all input that waits, and then write all output. See ``BatchedConnection``."""
@@ -63,8 +66,10 @@ class Connection(asyncio.Protocol, ABC):
         """Whether the peer reads more slowly than this side writes."""
         self.is_reading = True
         self.has_eof = False
+        """Whether the peer has ended its output."""
         self.loop = asyncio.get_running_loop()
         self._postponed: bytes = b""
+        """The output that was held back, and that the next ``write`` sends first."""
         self._keepalive: Keepalive | None = None
 
     @abstractmethod
@@ -84,18 +89,20 @@ class Connection(asyncio.Protocol, ABC):
         old.transport.set_protocol(self)
         self.connection_made(old.transport)
 
-        if old not in old.open_connections:  # Its last input was read after a reset.
+        # The old protocol may already be lost, if this call comes from the input that its
+        # ``connection_lost`` reads after a reset. The transport does not report the loss again.
+        if old not in old.open_connections:
             self.loop.call_soon(self.connection_lost, None)
         old.open_connections.discard(old)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.open_connections.discard(self)
-        # ``os.read`` can read neither TLS nor a socket of Windows.
         if exc is None or os.name != "posix":
             return
 
         # A server that rejects an upload responds and resets the connection. If a write notices
-        # the reset first, the transport does not read that response.
+        # the reset first, the transport does not read that response, so read it here. This works
+        # only on POSIX and without TLS, because it uses ``os.read``.
         if sock := self._plain_socket():
             with suppress(OSError):
                 if data := os.read(sock.fileno(), BUFFER_BYTES):
@@ -148,7 +155,8 @@ class Connection(asyncio.Protocol, ABC):
         if self in self.open_connections:
             self.set_option(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
         self.write()
-        if not self.transport.is_closing():  # TLS would first announce a normal end.
+        if not self.transport.is_closing():
+            # Close the transport below any TLS, because TLS would first announce a normal end.
             self.transport.get_extra_info(TCP_TRANSPORT, self.transport).close()
 
     def reset_now(self) -> None:
@@ -164,7 +172,10 @@ class Connection(asyncio.Protocol, ABC):
             self.transport.close()
 
     def has_undelivered_output(self) -> bool:
-        """Return True if the peer has not received all output. Only Linux shows the kernel's."""
+        """Return True if the peer has not received all output.
+
+        The output that waits in the kernel counts only on Linux.
+        """
         if self.transport.get_write_buffer_size():
             return True
         if sys.platform == "linux" and (sock := self.transport.get_extra_info("socket")):
@@ -202,7 +213,8 @@ class Connection(asyncio.Protocol, ABC):
 
     def time_out(self) -> None:
         """End the connection as the kernel does if the peer acknowledges nothing."""
-        self.transport.set_protocol(asyncio.Protocol())  # It would report a normal end.
+        # Detach from the transport, which would otherwise report the abort as a normal end.
+        self.transport.set_protocol(asyncio.Protocol())
         self.set_option(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
         self.transport.abort()
         self.connection_lost(TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
@@ -247,7 +259,7 @@ class BatchedConnection(Connection):
     def deliver_in_batch(self) -> None:
         """Deliver after the other events of this iteration of the event loop."""
         others = self.open_connections
-        if not (others.with_input or others.with_output):
+        if not (others.with_input or others.with_output):  # No batch is scheduled yet.
             self.loop.call_soon(others.run_batch)
         others.with_input.append(self)
 

@@ -50,16 +50,21 @@ class _Name:
 
     def __init__(self) -> None:
         self.result: _Result | None = None
+        """The addresses or the error, or None until the first lookup has ended or timed out."""
         self.until_s = 0.0
         """The time at which the result must be refreshed."""
-        self.is_pending = self.has_thread = False
+        self.is_pending = False
+        """Whether a lookup is queued or running."""
+        self.has_thread = False
+        """Whether the pending lookup has left the queue and is running."""
         self.waiting: set[asyncio.Future[None]] = set()
 
 
 class LookupPolicy:
     """Decides which name gets the next thread, and which names survive when the cache is cleared.
 
-    First lookups go before refreshes, because callers wait for them.
+    First lookups go before refreshes, because callers wait for them. ``done``, ``use`` and
+    ``retained`` do nothing here, and exist for subclasses.
     """
 
     def __init__(self) -> None:
@@ -149,6 +154,10 @@ class HostNames:
         return is_ip_address(host) or (name is not None and name.result is not None)
 
     async def _result(self, host: str) -> _Result | None:
+        """Start a lookup if one is due, wait for a limited time, and return the result.
+
+        Return None if the first lookup had to queue for a thread, and has no result yet.
+        """
         loop = asyncio.get_running_loop()
         name = self._refresh(host)
         if name.is_pending:
@@ -162,6 +171,8 @@ class HostNames:
             finally:
                 name.waiting.discard(completed)
 
+            # Record a timeout only if the lookup ran for the whole wait. Time in the queue says
+            # nothing about the name.
             if name.result is None and has_started:
                 name.result = _timed_out()
         return name.result
@@ -191,6 +202,10 @@ class HostNames:
     def _start_threads(
         self, loop: asyncio.AbstractEventLoop, *, skips_unused: bool = False
     ) -> None:
+        """Start queued lookups, as far as ``THREADS_MAX`` and the policy allow.
+
+        With ``skips_unused``, forget a queued name that has no addresses and no waiting task.
+        """
         while self._threads < THREADS_MAX:
             host = self._policy.pop()
             if host is None:
@@ -211,6 +226,7 @@ class HostNames:
                 loop.call_soon(self._completed, loop, host, _temporary(error))
 
     def _look_up(self, loop: asyncio.AbstractEventLoop, host: str) -> None:
+        """Resolve a name on a lookup thread, and pass the result to ``_completed`` on the loop."""
         result: _Result
         try:
             entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
@@ -229,6 +245,7 @@ class HostNames:
             loop.call_soon_threadsafe(self._completed, loop, host, result)
 
     def _completed(self, loop: asyncio.AbstractEventLoop, host: str, result: _Result) -> None:
+        """Store a lookup's result, wake the waiting tasks, and start the next lookups."""
         self._threads -= 1
         self._policy.done(host)
 
@@ -236,12 +253,15 @@ class HostNames:
         if isinstance(result, tuple):
             name.result = result
         else:
+            # The last known addresses normally outlast an error. Every error but EAI_AGAIN, which
+            # is a temporary failure, counts as a sign that the name no longer exists.
             has_addresses = isinstance(name.result, tuple)
             is_deleted = getattr(result, "errno", 0) != socket.EAI_AGAIN
             if not has_addresses or (self._forgets_deleted and is_deleted):
                 name.result = result.with_traceback(None)
 
-        name.is_pending = name.has_thread = False
+        name.is_pending = False
+        name.has_thread = False
         name.until_s = loop.time() + self._ttl_s
 
         for waiter in name.waiting:

@@ -32,12 +32,17 @@ _END_S: Final = 2.0
 class ReusableTls(Connection):
     """The protocol of the TLS connection. It is among the open connections only between uses.
 
-    A connection on which both sides have ended their output is a *spare*.
+    The connection is in one of three states:
+
+    - In use: ``_use`` is set. At least one of ``_is_sending`` and ``_is_receiving`` is True.
+    - Closed by this side: ``_use`` is None, but ``_is_receiving`` is True until the peer's end.
+    - *Spare*: Both sides have ended their output, so another use can begin.
     """
 
     spare_s_max: float
     """How long a spare stays open."""
     _first: asyncio.Protocol
+    """The protocol of the first use, from ``start`` until ``connection_made``."""
 
     def __init__(self, open_connections: Connections, tls: TlsTransport) -> None:
         """Prepare the protocol for a completed handshake. ``start`` connects it."""
@@ -45,7 +50,10 @@ class ReusableTls(Connection):
         self._tls = tls
         self._expires_at = ssl.cert_time_to_seconds(tls.peer_certificate["notAfter"])
         self._use: _Use | None = None
-        self._is_sending = self._is_receiving = False
+        self._is_sending = False
+        """Whether this side has yet to end its output of the latest use."""
+        self._is_receiving = False
+        """Whether the peer has yet to end its output of the latest use."""
         self._closed_at_s = 0.0
         """The time at which the latest use was closed."""
         self._header = b""
@@ -58,7 +66,10 @@ class ReusableTls(Connection):
         """Keep or close the connection, which can now carry another use."""
 
     def on_begin(self) -> None:
-        """Call ``begin`` or ``close``, because the client has begun another use."""
+        """Handle the client's frame that begins another use.
+
+        A server overrides this to call ``begin`` or ``close``. On a client, the frame is invalid.
+        """
         self.transport.abort()
 
     @property
@@ -87,7 +98,8 @@ class ReusableTls(Connection):
 
     def begin(self, protocol: asyncio.Protocol) -> None:
         assert self.is_spare
-        self._is_sending = self._is_receiving = True
+        self._is_sending = True
+        self._is_receiving = True
         self.open_connections.discard(self)
         self._use = _Use(self, self._tls, protocol)
         protocol.connection_made(self._use)
@@ -111,6 +123,7 @@ class ReusableTls(Connection):
                 self._tls.resume_reading()
 
     def _finish(self) -> None:
+        """Make the connection a spare or close it, after both sides have ended their output."""
         self.end_use()
         if self.is_full or self.has_expired or self._tls.is_closing():
             self.close()
@@ -119,7 +132,7 @@ class ReusableTls(Connection):
 
     def data_received(self, data: bytes) -> None:
         use = self._use
-        size = len(data) - 4
+        size = len(data) - 4  # The size of the payload, if the read is one header and its payload.
         is_at_start = self._is_receiving and not (self._missing or self._header)
         if use and is_at_start and size > 0 and _HEADER.unpack_from(data)[0] == size:
             use.protocol.data_received(data[4:])  # Most reads have exactly one frame.
@@ -127,6 +140,7 @@ class ReusableTls(Connection):
             self._parse(self._header + data)
 
     def _parse(self, data: bytes) -> None:
+        """Split the input into frames, which may begin or end in other reads."""
         chunks = list[bytes]()
         start = 0
 
@@ -157,6 +171,7 @@ class ReusableTls(Connection):
             self.transport.abort()
 
     def _deliver(self, chunks: list[bytes]) -> None:
+        """Pass the collected data to the current use, and empty ``chunks``."""
         if not chunks:
             return
         data = b"".join(chunks)
@@ -170,6 +185,7 @@ class ReusableTls(Connection):
             self._use.protocol.data_received(data)
 
     def _control(self, number: int) -> None:
+        """Handle a ``_BEGIN`` or ``_END`` frame. One that is out of order ends the connection."""
         if self._tls.is_closing():
             return
         if number == _BEGIN and self.is_spare:
@@ -180,7 +196,8 @@ class ReusableTls(Connection):
             self.transport.abort()
 
     def _end_input(self) -> None:
-        self._tls.resume_reading()  # No data can follow, but a reset can.
+        # The use may have paused reading. It gets no more data, so read on to notice a reset.
+        self._tls.resume_reading()
         if (use := self._use) is not None and not use.protocol.eof_received():
             use.close()
         self._is_receiving = False
@@ -222,7 +239,8 @@ class ReusableTls(Connection):
         if self.is_spare:
             if self.has_expired or unused_s > self.spare_s_max:
                 self.close()
-        # After a close, the peer's end would cause a reset, which discards the remaining output.
+        # The peer has not ended a closed use in time. Close only once it has all output, because
+        # its ``_END`` frame would hit a closed socket, whose reset discards the remaining output.
         elif unused_s > _END_S and not self.has_undelivered_output():
             self.close_if_idle()
 
@@ -238,11 +256,13 @@ class _Use(asyncio.Transport):
         self._can_write = True
 
     def detach(self) -> None:
-        self._owner = self._tls = self._tcp = None
+        self._owner = None
+        self._tls = None
+        self._tcp = None
 
     def report_loss(self, error: Exception | None) -> None:
         protocol = self.protocol
-        self.protocol = asyncio.Protocol()  # The old protocol refers to its transport.
+        self.protocol = asyncio.Protocol()  # Break the reference cycle with the old protocol.
         protocol.connection_lost(error)
 
     def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:

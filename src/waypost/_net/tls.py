@@ -5,7 +5,8 @@ read. That is most of the memory of a client, and a third of the CPU time of an 
 sends no alert for a refused certificate, and loses a response after a half-close.
 
 The context must forbid renegotiation, as TLS 1.3 does, so that no write has to wait for a read.
-The protocol's ``eof_received`` is called only after the peer's ``close_notify``.
+The protocol's ``eof_received`` is called only after the peer's ``close_notify``, which is the TLS
+message that marks the regular end of its output.
 """
 
 import _ssl
@@ -45,8 +46,8 @@ def mutual_context(
     key: bytes, chain: bytes, roots: bytes, protocols: Sequence[str], is_server: bool
 ) -> ssl.SSLContext:
     """Create a context that presents a certificate, and requires one that ``roots`` have signed."""
-    # gevent replaces the class with a subclass, which its sockets need. truststore replaces it with
-    # a wrapper that also trusts the system's roots, and that breaks the standard class's setters.
+    # Two libraries replace ``ssl.SSLContext``. gevent installs a subclass that its sockets need, so
+    # use that. truststore installs a wrapper that also trusts the system's roots, so avoid that.
     kind = ssl.SSLContext if StandardContext in ssl.SSLContext.__mro__ else StandardContext
     context = kind(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
 
@@ -56,7 +57,8 @@ def mutual_context(
         "verify_flags": context.verify_flags | ssl.VERIFY_X509_STRICT,
     }
     for name, value in settings.items():
-        # Use the setters of the C base class, which no library replaces.
+        # The standard class's setters break under truststore. Use those of its C base class, which
+        # no library replaces.
         descriptor = getattr(StandardContext.__base__, name)
         descriptor.__set__(context, value)
 
@@ -115,14 +117,19 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
     def __init__(
         self, context: ssl.SSLContext, server_hostname: str | None, *, is_mutual: bool = False
     ) -> None:
-        """Prepare a client, or without a name a server.
+        """Prepare the client's side, or the server's side if ``server_hostname`` is None.
 
         ``is_mutual`` states that the peer is one of Waypost's, with which a half-close works.
         """
         super().__init__()
         self._is_mutual = is_mutual
         self._is_server = server_hostname is None
-        self._has_sent_eof = self._has_received_eof = self._has_closed = False
+        self._has_sent_eof = False
+        """Whether this side has sent ``close_notify``."""
+        self._has_received_eof = False
+        """Whether the peer's ``close_notify`` has arrived."""
+        self._has_closed = False
+        """Whether this side has ended the connection with ``close``."""
         self.handshake: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         """A future for the server's certificate, in DER encoding. It can fail with ``OSError``."""
         self._incoming = ssl.MemoryBIO()
@@ -132,6 +139,7 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         )
         self._tcp: asyncio.Transport
         self._protocol: asyncio.Protocol | None = None
+        """The protocol inside TLS, or None before ``start`` and after the connection is lost."""
         self._error: ssl.SSLError | None = None
 
     @property
@@ -156,7 +164,10 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
             raise ConnectionResetError
         self._protocol = protocol
         protocol.connection_made(self)
-        if self._incoming.pending or self._is_mutual:  # The server may be the first to write.
+
+        # Deliver any input that came with the handshake. This also sends the last message of the
+        # handshake, which under mutual TLS cannot wait, because the server may write first.
+        if self._incoming.pending or self._is_mutual:
             self.buffer_updated(0)
 
     # The transport for the inner protocol
@@ -208,13 +219,17 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._tcp = cast("asyncio.Transport", transport)
-        self.buffer_updated(0)
+        self.buffer_updated(0)  # Begin the handshake.
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002
         return _buffer.view
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Process the new bytes and any earlier ones. A separate method would slow every read."""
+        """Process ``nbytes`` new bytes from the read buffer, and any input that is still waiting.
+
+        This class calls it with 0 to process only the waiting input. Moving the shared code into
+        another method would add a call to every read.
+        """
         protocol = self._protocol
         incoming = self._incoming
         incoming.write(_buffer.view[:nbytes])
@@ -266,9 +281,11 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
             self.handshake.set_result(self._tls.getpeercert(binary_form=True) or b"")
 
     def _fail(self, error: ssl.SSLError) -> None:
+        """End a failed handshake. On a client, ``connection_lost`` then fails ``handshake``."""
         self._error = error
         if self._is_server:
-            # Closing with unread input would send a reset, which can overtake the alert.
+            # Closing with unread input would send a reset, which can overtake the alert that tells
+            # the client why it was refused. Discard the input for a while instead.
             self.handshake.set_exception(error)
             self._tcp.set_protocol(asyncio.Protocol())
             asyncio.get_running_loop().call_later(_ALERT_S, self._tcp.abort)
@@ -284,7 +301,8 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
                 self.handshake.set_exception(error or ConnectionResetError())
             return
 
-        # Anyone on the network can end a connection. HTTP notices that, but a tunnel would not.
+        # Anyone on the network can end the TCP connection without a ``close_notify``. HTTP notices
+        # a truncated message itself. A tunnel would see a normal end, so it gets a reset instead.
         is_cut = self._is_mutual and not (self._has_received_eof or self._has_closed)
         if error is None and is_cut and self.protocol_name not in ("http/1.1", "h2"):
             error = ConnectionResetError()
@@ -299,5 +317,6 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
             self._protocol.resume_writing()
 
     def _send(self) -> None:
+        """Write the encrypted output that waits to the TCP connection."""
         if self._outgoing.pending and not self._tcp.is_closing():
             self._tcp.write(self._outgoing.read())

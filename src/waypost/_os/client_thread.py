@@ -80,11 +80,11 @@ class ClientLoop:
 
         future = self.submit(what)
         try:
-            if has_greenlets():
+            if has_greenlets():  # Unlike ``result``, this lets the other greenlets run.
                 future.wait()
             return future.result()
         finally:
-            future.cancel()
+            future.cancel()  # This has an effect only if the wait was interrupted.
 
     def call(self, what: Callable[[], _T]) -> _T:
         """Call a non-blocking function on this loop, and return its result."""
@@ -134,7 +134,7 @@ def _start(what: Coroutine[Any, Any, _T], future: OsFuture[_T]) -> None:
     def finish(_: object) -> None:
         if task.cancelled():
             future.cancel()
-        elif future.set_running_or_notify_cancel():
+        elif future.set_running_or_notify_cancel():  # False if the caller has canceled.
             if (error := task.exception()) is None:
                 future.set_result(task.result())
             else:
@@ -200,6 +200,7 @@ class ClientThread(ClientLoop):
         self.count = 0
         """The number of clients that are open or being opened."""
         self.has_ended = start_thread(self._serve, "waypost client")
+        """A flag that is set when the thread has ended."""
 
     def stop(self) -> None:
         """Stop the thread after it finishes the work that was already submitted."""
@@ -214,7 +215,7 @@ class ClientThread(ClientLoop):
             self.loop.run_until_complete(asyncio.wait(left, timeout=SHUTDOWN_TIMEOUT_S))
         for task in asyncio.all_tasks(self.loop):
             task.cancel()
-        self.loop.run_until_complete(asyncio.sleep(0))
+        self.loop.run_until_complete(asyncio.sleep(0))  # Let the tasks handle their cancellation.
         self.loop.close()
 
 

@@ -54,7 +54,11 @@ class _Line(NamedTuple):
 
 
 class _HubQueue:
-    """The lines that wait for a greenlet of the application."""
+    """The lines that wait for a greenlet of the application.
+
+    ``put`` asks gevent's main hub, which is its event loop, to call ``flush``. In case the hub does
+    not run, ``put`` also starts a thread that writes overdue lines to standard error.
+    """
 
     def __init__(self) -> None:
         self.hub: Any = None
@@ -75,6 +79,7 @@ class _HubQueue:
             self._timed_pid = pid
 
     def flush(self, handle: Callable[[_Line], None] = _Line.deliver) -> None:
+        """Empty the queue. Lines from before a fork are dropped, because the parent logs them."""
         with suppress(IndexError):  # Another thread may take the last line at any time.
             while True:
                 pid, _, line = self._lines.popleft()
@@ -82,16 +87,19 @@ class _HubQueue:
                     handle(line)
 
     def _expire(self) -> None:
+        """Write all lines to standard error whenever the oldest is overdue, until none waits."""
         while True:
             sleep = sys.modules["gevent.monkey"].get_original("time", "sleep")
             sleep(HUB_WAIT_S)
 
-            self._timed_pid = 0  # This precedes the check, so that ``put`` cannot be missed.
+            # Mark this thread as ended before looking at the queue. A line that arrives just after
+            # the queue was found empty then starts a new thread.
+            self._timed_pid = 0
             try:
                 _, deadline_s, _ = self._lines[0]
                 if deadline_s <= monotonic():
                     self.flush(_Line.write)
-            except IndexError:
+            except IndexError:  # The queue is empty.
                 return
             self._timed_pid = os.getpid()
 
@@ -102,6 +110,7 @@ def _is_patched() -> bool:
 
 
 def _must_queue() -> bool:
+    """Return True if the caller is one of Waypost's threads in a process that gevent patched."""
     return _is_patched() and get_native_id() in own_threads
 
 
@@ -138,7 +147,9 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
     def announce(self, text: str) -> None:
         """Log a line at INFO level, even if Python's default configuration would hide it.
 
-        Most servers configure only their own loggers. Waitress adds a root handler without a level.
+        Most servers configure only their own loggers, so the line goes to standard error if there
+        is no handler. A handler alone does not show that the user has chosen a level, because
+        Waitress adds one to the root logger. Only an explicit level hides the line.
         """
         has_level = self.logger.level or _package_logger.level
         is_default = not has_level and logging.root.level == logging.WARNING
@@ -160,6 +171,7 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
     ) -> None:
         logger = self.logger
         with suppress(Exception):
+            # Skip this method and the one that called it, to name the code that logs.
             path, line_number, function, _ = logger.findCaller(stacklevel=3)
             info = None if error is None else (type(error), error, error.__traceback__)
 
@@ -204,5 +216,6 @@ log = SafeLogger("waypost.client")
 _package_logger: Final = logging.getLogger("waypost")
 _queue: Final = _HubQueue()
 atexit.register(_queue.flush)
-# Asyncio logs debug messages about the client's event loop.
+# Asyncio logs debug messages about the client's event loop. Under gevent, drop them, because they
+# would run the application's handlers on Waypost's thread.
 logging.getLogger("asyncio").addFilter(lambda _: not _must_queue())

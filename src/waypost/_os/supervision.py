@@ -2,6 +2,11 @@
 
 This file runs as a script in a new interpreter, which needs a quarter of the memory of the forked
 one. It must import nothing from Waypost. It also avoids ``contextlib``, ``enum`` and ``typing``.
+
+The *wrapper* is the ``waypost run`` process, and the *program* is the command that it runs. The
+wrapper sends signal numbers over a socket, one per byte, and the supervisor reports the program's
+end on that socket. The supervisor is in the wrapper's process group. The program has its own group,
+whose id is the program's process id.
 """
 
 # ruff: noqa: PTH123, PTH208 - pathlib alone would add a third to the memory
@@ -33,16 +38,22 @@ class Supervision:
         """``wrapper`` is the descriptor of the socket, and ``program`` is a process id."""
         self._wrapper = wrapper
         self._program = program
-        self._has_wrapper = self._is_running = True
+        self._has_wrapper = True
+        self._is_running = True
+        """Whether the program's main process runs. Its descendants may outlive it."""
         self._kill_at: float | None = None
+        """The time from which all remaining processes get SIGKILL, or None if none is planned."""
         try:
             self._terminal = os.open("/dev/tty", os.O_RDONLY)
         except OSError:
-            self._terminal = -1
+            self._terminal = -1  # There is no controlling terminal.
 
     def run(self) -> None:
         """Supervise the program until it and all of its descendants have exited."""
         _set_name()
+
+        # Make SIGCHLD end the ``select`` below. Python writes a byte to the pipe for each signal
+        # that has a handler, even if the handler does nothing.
         woken, waking = os.pipe()
         os.set_blocking(waking, False)
         signal.set_wakeup_fd(waking, warn_on_full_buffer=False)
@@ -66,10 +77,14 @@ class Supervision:
             send_signal(os.killpg, self._program, signal.SIGTERM)
 
     def _time_left(self) -> float | None:
-        left = 0.0 if self._kill_at is None else self._kill_at - time.monotonic()
+        """Return the time until ``_kill_at``, or None if no such deadline lies ahead."""
+        if self._kill_at is None:
+            return None
+        left = self._kill_at - time.monotonic()
         return left if left > 0 else None
 
     def _receive(self) -> None:
+        """Forward the signals that the wrapper has sent, or stop the program if it has died."""
         try:
             received = os.read(self._wrapper, 64)
         except ConnectionError:
@@ -77,7 +92,7 @@ class Supervision:
 
         for byte in received:
             if byte == signal.SIGKILL:
-                self._kill_at = 0.0
+                self._kill_at = 0.0  # This time has passed, so ``run`` kills at once.
             elif self._is_for_group(byte):
                 send_signal(os.killpg, self._program, byte)
             else:
@@ -125,7 +140,7 @@ class Supervision:
             except ChildProcessError:
                 are_any_left = False
                 continue
-            if pid == 0:
+            if pid == 0:  # Children remain, but none has exited or been suspended.
                 break
             if pid != self._program:
                 continue
@@ -148,6 +163,7 @@ class Supervision:
     def _on_suspended(self, program: int, number: int) -> None:
         """Give the program the terminal if it needs it, or suspend the wrapper along with it."""
         wrapper = os.getpgrp()
+        # These two signals suspend a process that uses the terminal from the background.
         if number in (signal.SIGTTIN, signal.SIGTTOU) and self._terminal >= 0:
             if self._pass_terminal(wrapper, program) or self._has_terminal(program):
                 send_signal(os.killpg, program, signal.SIGCONT)
@@ -215,6 +231,7 @@ def status_of(pid: int) -> list[bytes]:
 
 
 def _set_name() -> None:
+    """Set the name that ``ps`` and ``top`` show on Linux, which allows 15 characters."""
     try:
         with open("/proc/self/comm", "wb") as file:
             file.write(b"waypost-superv")

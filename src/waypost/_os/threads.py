@@ -7,8 +7,9 @@ the client's loop. Greenlets also survive a fork, and one busy greenlet would st
 Background work therefore always runs on real threads, whether gevent patches the process before or
 after they start. A greenlet that waits for such a thread lets the other greenlets run.
 
-The interpreter can crash if it shuts down while such a thread runs its own gevent hub. These
-threads therefore wait for a ``Flag`` without their hubs, and destroy no hub during the exit.
+A *hub* is the event loop that gevent creates for each thread that uses it. The interpreter can
+crash if it shuts down while one of Waypost's threads runs its hub. These threads therefore wait for
+a ``Flag`` on a real lock, and destroy no hub during the exit.
 """
 
 import _thread
@@ -98,6 +99,7 @@ _Waiter = tuple[Callable[[], None], Callable[[float | None], object]]
 
 
 def _thread_waiter() -> _Waiter:
+    """Return a waiter that blocks the whole thread, on a lock that is held until the wakeup."""
     lock = unpatched("_thread", "allocate_lock")()
     lock.acquire()
 
@@ -108,6 +110,10 @@ def _thread_waiter() -> _Waiter:
 
 
 def _greenlet_waiter(stack: ExitStack) -> _Waiter | None:
+    """Return a waiter that lets other greenlets run, or None if the caller must block its thread.
+
+    Closing ``stack`` releases the resources of the waiter.
+    """
     if not has_greenlets() or _thread.get_native_id() in own_threads:
         return None
 
@@ -159,6 +165,7 @@ def _destroy_hub() -> None:
 
 @atexit.register
 def _finish_hub_cleanups() -> None:
+    """Keep further threads from destroying their hubs, and wait for those that have begun."""
     _exiting.set()
     for is_done in hub_cleanups.copy():
         is_done.wait(HUB_EXIT_S)
@@ -200,7 +207,7 @@ def run_in_thread(target: Callable[[], object], name: str) -> "asyncio.Future[No
     import asyncio  # A WSGI worker imports this module, and does not need asyncio.
 
     future = OsFuture[None]()
-    future.set_running_or_notify_cancel()
+    future.set_running_or_notify_cancel()  # A running future cannot be canceled.
     wrapped = asyncio.wrap_future(future)
 
     def run() -> None:

@@ -100,7 +100,11 @@ FRAMING: Final = frozenset(("connection", "content-length", "transfer-encoding",
 Checks may not set them, because that would enable request smuggling.
 """
 _URL: Final = re.compile(
-    r"(?i:https?)://(?:[^/?#]*@)?(?:\[[0-9A-Fa-f:.]+\]|[\w.-]+|(?=:\d))(?::(\d{0,5}))?(?:[/?#].*)?"
+    r"(?i:https?)://"
+    r"(?:[^/?#]*@)?"  # The user and the password
+    r"(?:\[[0-9A-Fa-f:.]+\]|[\w.-]+|(?=:\d))"  # The host, which may be empty if a port follows
+    r"(?::(\d{0,5}))?"  # The port, which is group 1
+    r"(?:[/?#].*)?"  # The path, the query and the fragment
 )
 
 
@@ -241,6 +245,7 @@ SEVERITIES: Final[dict[Health, int]] = {
     "critical": 3,
     "draining": 4,
 }
+"""The order in which ``worst`` compares health values. A higher number is worse."""
 
 
 def worst(declared: Health, why: str, checks: Iterable[CheckState]) -> tuple[Health, str]:
@@ -260,7 +265,9 @@ def worst(declared: Health, why: str, checks: Iterable[CheckState]) -> tuple[Hea
 
 
 def _awaits_first_probe(state: CheckState) -> bool:
-    # A new check is critical, as in Consul, and every probe has an output.
+    """Return True if a check of an instance is critical only because it has not run yet."""
+    # A new check starts as critical, as in Consul. Every probe leaves an output, so a critical
+    # check without one has not been probed.
     is_probed = state.check.kind in (*DIALLED_KINDS, "script")
     return is_probed and state.status == "critical" and not state.output and not state.node
 
@@ -271,7 +278,10 @@ def by_agent(name: NodeName, origin: str) -> str:
 
 
 def agent_of(check: Check) -> tuple[NodeName, str]:
-    """Return the arguments of ``by_agent`` for a check, which are empty if a node runs it."""
+    """Return the agent that runs a check, and the origin from which the check was registered.
+
+    This reverses ``by_agent``. Both values are "" if a node of the registry runs the check.
+    """
     if not check.registered_from.startswith(BY_AGENT):
         return "", ""
     name, _, origin = check.registered_from.removeprefix(BY_AGENT).rpartition(" ")

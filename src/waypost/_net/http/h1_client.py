@@ -37,7 +37,9 @@ class Http1Client(BatchedConnection):
         self.stream: _Stream | None = None
         self.reader = ResponseReader()
         self.received_s = monotonic()
+        """The time of the latest input."""
         self._parts = deque[Part[Http1Response]]()
+        """The input that has been parsed, and waits for ``deliver``."""
 
     def open_stream(self) -> ClientStream:
         """Return the stream for a request. The connection must be new or reusable."""
@@ -52,7 +54,9 @@ class Http1Client(BatchedConnection):
         """Note that the server has ended the connection instead of responding."""
 
     def data_received(self, data: bytes) -> None:
-        if self.stream is None:  # For example, a 408 precedes an idle timeout.
+        # No request waits for this input. For example, a server may send the status 408 before it
+        # closes an idle connection.
+        if self.stream is None:
             self.abort()
         else:
             self.received_s = monotonic()
@@ -84,14 +88,17 @@ class Http1Client(BatchedConnection):
         self._detach()
 
         # A server that has not read a body may take it for another request, and respond again.
+        # The body may be unread if the response came before its end, if the request was refused
+        # or redirected, if the method normally has no body, or if some output is still buffered.
         may_be_unread = stream.body_sent_s and (
             stream.body_sent_s > self.received_s
             or response.status >= 300
             or stream.method in (b"GET", b"HEAD")
             or self.transport.get_write_buffer_size()
         )
-        is_spoiled = self._postponed or self.reader.error or stream.is_half_closed
-        if may_be_unread or is_spoiled or not response.keeps_alive:
+        has_unsent_output = self._postponed
+        is_unusable = has_unsent_output or self.reader.error or stream.is_half_closed
+        if may_be_unread or is_unusable or not response.keeps_alive:
             self.close()
             return
 
@@ -106,6 +113,7 @@ class Http1Client(BatchedConnection):
     def eof_received(self) -> None:
         self.deliver()
         response = self.stream.response if self.stream else None
+        # A response without a length or chunks ends with the connection, unless that was reset.
         if response and response.framing == "close" and not self.was_reset():
             self._parts.append(Part(is_last=True))
             self.deliver()
@@ -162,7 +170,11 @@ class _Stream:
         """The head of the final response."""
         self.body_sent_s = 0.0
         """The time of the latest part of the body, or 0 if the body is empty so far."""
-        self.is_sent = self.is_received = self.is_half_closed = False
+        self.is_sent = False
+        """Whether the last part of the request has been written."""
+        self.is_received = False
+        """Whether the last part of the response has arrived."""
+        self.is_half_closed = False
 
     @property
     def is_full(self) -> bool:

@@ -3,6 +3,9 @@
 The readers return only what llhttp has parsed, without the headers that describe the connection.
 The writers frame each body themselves. A peer therefore cannot disagree with a proxy about where a
 forwarded message ends.
+
+llhttp is the C parser behind ``httptools``. A *head* is the first line and the headers of a
+message. A *part* is the piece of a message that one read has delivered (see ``stream.Part``).
 """
 
 import re
@@ -97,7 +100,18 @@ def has_no_body(method: bytes, status: int) -> bool:
 
 
 class _Messages(Generic[_H]):
-    """Collects the headers and bodies that ``httptools`` reports, and turns them into parts."""
+    """Collects the headers and bodies that ``httptools`` reports, and turns them into parts.
+
+    ``on_header`` collects headers until the reader builds a head from them and calls ``begin``.
+    ``on_body`` then collects data until ``on_message_complete``. Headers that arrive after
+    ``begin`` are trailers. After each read, ``take_parts`` returns what has been collected.
+
+    Attributes:
+        headers: The end-to-end headers so far, in their original order and case.
+        by_name: The values of ``headers``, by lowercase name.
+        per_hop: The values of the headers in ``_PER_HOP``, by lowercase name.
+        is_in_body: Whether a message has begun and not ended. Otherwise, data is discarded.
+    """
 
     def __init__(self, fields_max: float = FIELDS_MAX) -> None:
         self._fields_max = fields_max
@@ -106,9 +120,12 @@ class _Messages(Generic[_H]):
         self.per_hop: dict[bytes, bytes] = {}
         self.is_in_body = False
         self._head: _H | None = None
+        """The head of the current message, until it is put into a part."""
         self._chunks: list[bytes] = []
         self._parts: list[Part[_H]] = []
-        self._unfinished_bytes = self.field_count = 0
+        self._unfinished_bytes = 0
+        """The total size of the reads since the latest one that produced a part."""
+        self.field_count = 0
         self.repeats: dict[bytes, list[bytes]] = {}
         """The further values of repeated names, until ``join_repeats``."""
 
@@ -131,7 +148,10 @@ class _Messages(Generic[_H]):
             raise ValueError(f"it has more than {FIELDS_MAX:,} headers")
 
     def join_repeats(self) -> None:
-        """Complete the indexes. Joining after each header would take quadratic time."""
+        """Append the values in ``repeats`` to the first value of their name, with commas.
+
+        This happens once per head, because joining after each header would take quadratic time.
+        """
         for key, values in self.repeats.items():
             index = self.per_hop if key in _PER_HOP else self.by_name
             index[key] = b",".join((index[key], *values))
@@ -145,7 +165,10 @@ class _Messages(Generic[_H]):
         self.field_count = 0
 
     def begin(self, head: _H) -> None:
-        """Start a message, whose head has taken the headers so far."""
+        """Start a message with a head that the caller has built from the headers so far.
+
+        The headers that ``Connection`` names are hop-by-hop, so they are removed from the head.
+        """
         options = self.per_hop.get(b"connection")
         if options and options != b"keep-alive":
             names = {option.strip() for option in options.lower().split(b",")}
@@ -170,7 +193,8 @@ class _Messages(Generic[_H]):
             if self.headers or self.per_hop:
                 trailers = without(self.headers, (b"content-length",))
                 self.forget_headers()
-            self._parts.append(Part(self._head, b"".join(self._chunks), True, trailers))
+            is_last = True
+            self._parts.append(Part(self._head, b"".join(self._chunks), is_last, trailers))
             self._head = None
             self._chunks = []
             self.is_in_body = False
@@ -197,6 +221,7 @@ class _Messages(Generic[_H]):
 
     @property
     def is_chunked(self) -> bool:
+        """Whether chunks alone delimit the body. The message must have ``Transfer-Encoding``."""
         coding = self.per_hop[b"transfer-encoding"]
         return coding.lower() == b"chunked" and b"content-length" not in self.by_name
 
@@ -224,6 +249,7 @@ class RequestReader(BaseRequestParser):
         self.error = ""
         self.rejected_method = b""
         self._raw_target = b""
+        """The real target of the current request if llhttp was given "/" instead, or b""."""
         self.unparsed: bytes | None = None
 
     def read(self, data: bytes) -> list[Part[Http1Request]]:
@@ -239,8 +265,8 @@ class RequestReader(BaseRequestParser):
             data = self._set_aside_raw_target(data)
 
         try:
-            while again := self.feed(data):
-                data = again
+            while rewritten_input := self.feed(data):
+                data = rewritten_input
         except ProxyRequest:
             self._fail("This port leads to one service. Use it as the URL, not as $HTTP_PROXY.")
         except MalformedRequest as error:
@@ -294,6 +320,8 @@ class RequestReader(BaseRequestParser):
 
         if parser.should_upgrade():
             if is_http_10 or method == b"CONNECT" or not self._may_upgrade():
+                # ``_after_upgrade_offer`` is called next. It fails the request, or has it parsed
+                # again without the offer.
                 return
             upgrade = per_hop[b"upgrade"]
             self.unparsed = b""
@@ -323,7 +351,9 @@ class RequestReader(BaseRequestParser):
             parser.should_keep_alive(),
         )
 
-        self._url = self._raw_target = self.unknown_method = b""
+        self._url = b""
+        self._raw_target = b""
+        self.unknown_method = b""
         messages.begin(request)
 
     def on_message_complete(self) -> None:
@@ -332,15 +362,18 @@ class RequestReader(BaseRequestParser):
         self._messages.on_message_complete()
 
     def _fail(self, why: str) -> None:
+        """Set ``error``, unless an earlier call has set it."""
         self.error = self.error or why
 
     def _may_upgrade(self) -> bool:
+        """Return True if the request has no body, and offers only protocols other than HTTP."""
         if self._messages.announces_body:
             return False
         offers = self._messages.per_hop.get(b"upgrade", b"").lower().split(b",")
         return all(offer and not offer.strip().startswith(_HTTP_UPGRADES) for offer in offers)
 
     def _after_upgrade_offer(self, rest: bytes) -> bytes | None:
+        """Store the input after a valid offer in ``unparsed``. The base class handles others."""
         if self.unparsed is None:
             return super()._after_upgrade_offer(rest)
         self.unparsed = rest
@@ -379,8 +412,9 @@ class ResponseReader:
         self.on_message_complete = messages.on_message_complete
         self._parser = httptools.HttpResponseParser(self)
         self._parser.set_dangerous_leniencies(
-            # llhttp would accept nothing after an interim response with HTTP/1.0 or Connection:
-            # close. ``on_message_begin`` rejects input after the last response.
+            # Without this option, llhttp would reject the final response after an interim one that
+            # has HTTP/1.0 or "Connection: close". The option is safe, because ``on_message_begin``
+            # rejects a response that has no request.
             lenient_keep_alive=True,
             lenient_headers=is_lenient,
             lenient_chunked_length=is_lenient,
@@ -390,6 +424,7 @@ class ResponseReader:
         self._reason = b""
         self._is_lenient = is_lenient
         self._has_switched = False
+        """Whether the status 101 has arrived, after which the input is no longer HTTP."""
         self._requests = deque[tuple[bytes, bool]]()
         """The method of each request without a response, and whether it offers an upgrade."""
 
@@ -428,6 +463,7 @@ class ResponseReader:
         vars(self).pop("_parser", None)
 
     def _keep_broken_head(self) -> None:
+        """Begin a response with the status and the headers that preceded a parse error."""
         messages = self._messages
         status = self._parser.get_status_code()
         messages.join_repeats()
@@ -441,7 +477,8 @@ class ResponseReader:
 
         self._reason = b""
         messages = self._messages
-        if messages.headers or messages.per_hop:  # A body that is not allowed had trailers.
+        # Headers are left over if the previous response had a forbidden body with trailers.
+        if messages.headers or messages.per_hop:
             messages.forget_headers()
 
     def on_status(self, reason: bytes) -> None:
@@ -465,8 +502,9 @@ class ResponseReader:
         framing: Framing = "none"
         method, _ = self._requests.popleft()
         if has_no_body(method, status):
-            # llhttp expects a body after HEAD. Some servers also send a body that is not allowed,
-            # which must not become the next response.
+            # If the headers announce a body, the connection cannot be reused. After HEAD, llhttp
+            # would take the next response for that body. Some servers also send the body although
+            # it is forbidden, and it must not be taken for the next response.
             if messages.announces_body:
                 keeps_alive = False
         elif b"content-length" in messages.by_name:

@@ -47,7 +47,16 @@ Closing at once would reset the connection, and the client could lose the respon
 
 
 class Http1Server(BatchedConnection):
-    """Handles keep-alive, pipelining, half-closes and upgrades."""
+    """Handles keep-alive, pipelining, half-closes and upgrades.
+
+    ``stream`` is the request in progress, or None between requests. ``deliver`` starts a stream,
+    and it ends in one of these ways:
+
+    - ``end_stream``: The response is complete, and another request may follow.
+    - ``break_off``: The response is incomplete, so the connection closes.
+    - ``take_over``: The connection becomes a tunnel, after an upgrade.
+    - ``connection_lost``: The connection has ended.
+    """
 
     def __init__(self, open_connections: Connections) -> None:
         super().__init__(open_connections)
@@ -58,7 +67,9 @@ class Http1Server(BatchedConnection):
         self._parts = deque[Part[Http1Request]]()
         """The input that waits for the end of the current stream."""
         self._timer: asyncio.TimerHandle | None = None
+        """The timer for ``_LINGER_S`` or ``_HALF_CLOSED_S_MAX``."""
         self._received_s = 0.0
+        """The time of the latest input, or of the latest pause or resumption of reading."""
         self._head_s = 0
         """The seconds for which the head of the next request has been incomplete."""
 
@@ -76,7 +87,8 @@ class Http1Server(BatchedConnection):
             self.deliver_soon(len(data))
             return
 
-        # A request must not be forwarded on a connection whose end is among the same events.
+        # Let the loop handle its other events first. One of them may report the end of the
+        # connection on which the new request would otherwise be forwarded.
         self.deliver_in_batch()
         if len(data) >= BUFFER_BYTES:
             self.set_reading(False)
@@ -90,7 +102,13 @@ class Http1Server(BatchedConnection):
         if can_start and (parts or error):
             request = parts[0].head if parts else None
             if request is None:  # The head is invalid, but the error response needs a stream.
-                request = Http1Request([], {}, self._reader.rejected_method, b"", None)
+                request = Http1Request(
+                    headers=[],
+                    by_name={},
+                    method=self._reader.rejected_method,
+                    target=b"",
+                    authority=None,
+                )
             stream = self.stream = _Stream(self, request)
             self.open_connections.requests += 1
             self._head_s = 0
@@ -101,7 +119,8 @@ class Http1Server(BatchedConnection):
             if stream is None or self.stream is not stream or stream.is_received:
                 break
 
-            # The part that directly precedes a fault is not worth forwarding.
+            # Report invalid input once no part is left. If the only remaining part does not end
+            # its request, that request is the invalid one, so the part is dropped.
             if error and (not parts or (len(parts) == 1 and not parts[0].is_last)):
                 stream.keeps_alive = False
                 stream.receiver.on_error(StreamError("invalid", error))
@@ -117,14 +136,19 @@ class Http1Server(BatchedConnection):
         self.regulate()
 
     def regulate(self) -> None:
-        """Pause or resume reading. It continues after a request, to notice a client that leaves."""
+        """Read while the stream wants input and no earlier input waits. Otherwise, pause.
+
+        Reading also continues after a complete request, in order to notice a client that leaves.
+        """
         stream = self.stream
         reader = self._reader
         is_wanted = stream is None or stream.is_received or stream.is_reading
         has_room = is_wanted and not (self._parts or reader.unparsed or reader.error)
         if has_room != self.is_reading and not self.is_finished:
             self.set_reading(has_room)
-            self._received_s = monotonic()  # The end of the input may have arrived in a pause.
+            # An end of input that arrived during a pause is seen only now. Restarting the time
+            # lets ``eof_received`` still treat it as a half-close.
+            self._received_s = monotonic()
 
     def on_writable(self) -> None:
         if self.stream is None:
@@ -148,6 +172,7 @@ class Http1Server(BatchedConnection):
         self.is_finished = True
         may_send_more = not stream.is_received or request.keeps_alive or self._parts or reader.error
         if may_send_more and not self.has_eof:
+            # Discard the client's further input for a while. See ``_LINGER_S``.
             self.write_eof()
             self.set_reading(True)
             self._timer = self.loop.call_later(_LINGER_S, self.close)
@@ -158,7 +183,7 @@ class Http1Server(BatchedConnection):
         """Close the connection, so that an incomplete response cannot look complete."""
         self._detach(stream)
         self.is_finished = True
-        if stream.framing == "close":
+        if stream.framing == "close":  # A normal close would mark the end of this body.
             self.reset()
         else:
             self.close()
@@ -187,9 +212,10 @@ class Http1Server(BatchedConnection):
             receiver = stream.receiver
             self.break_off(stream)
             receiver.on_error(CLOSED)
-        return True
+        return True  # Tell asyncio not to close the transport itself.
 
     def _give_up(self) -> None:
+        """Disconnect a half-closed client whose response has still not started."""
         if self.awaits_response:
             self.transport.abort()
 
@@ -210,6 +236,7 @@ class Http1Server(BatchedConnection):
         return self.stream is not None and self.stream.framing is None
 
     def close_if_unused(self) -> None:
+        """Fail a request whose head takes too long to arrive. Each call counts as a second."""
         if self.stream is None and self.is_reading and self._reader.is_in_request:
             self._head_s += 1
             if self._head_s > HEAD_S_MAX:
@@ -242,7 +269,10 @@ class _Stream:
         self.keeps_alive = request.keeps_alive
         self.framing: Framing | None = None
         """The framing of the response, or None until the response starts."""
-        self.is_received = self.is_sent = False
+        self.is_received = False
+        """Whether the last part of the request has been delivered."""
+        self.is_sent = False
+        """Whether the last part of the response has been written."""
         self.is_reading = True
 
     @property
@@ -288,8 +318,9 @@ class _Stream:
         else:
             self.framing = "close" if request.is_http_10 else "chunks"
 
-        is_cut = response.ends_upload and not self.is_received
-        if is_cut or self.framing == "close" or self._connection.open_connections.is_stopping:
+        leaves_request_unread = response.ends_upload and not self.is_received
+        is_stopping = self._connection.open_connections.is_stopping
+        if leaves_request_unread or self.framing == "close" or is_stopping:
             self.keeps_alive = False
 
         if not self.keeps_alive:

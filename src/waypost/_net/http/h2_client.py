@@ -3,12 +3,13 @@
 To notice a dead server, the client sends an empty SETTINGS frame, which the server must
 acknowledge. A PING would serve as well, but a gRPC server disconnects a client that pings it more
 often than every five minutes (gRFC A8). Tomcat 10 disconnects after about ten frames of either kind
-without a request in between. Each request therefore allows one such probe, and the client then
-tests the server with a new connection first.
+without a request in between. The SETTINGS frame is called a *probe*. If no request has been sent
+since the latest probe, the client first opens a new connection, which is called a *test*. It sends
+another probe only if that test fails.
 
 ``waypost run`` assumes that a request is in flight if a connection's client has sent the last data.
-A response to another stream or to a probe would hide the request, so the client follows such a
-response with a window update of one byte.
+After a response to another stream or to a probe, the server has sent the last data, although a
+request may still wait. The client then sends a window update of one byte, to be the last again.
 """
 
 import asyncio
@@ -75,6 +76,7 @@ class Http2Client(Http2Connection):
         self.ready: asyncio.Future[None] = self.loop.create_future()
         self.streams_max = STREAMS_MAX
         self._silent_s = 0
+        """The seconds since the server last sent data or passed a test."""
         self._unanswered_s = 0
         """The age of the probe that waits for its acknowledgment, or 0 if there is none."""
         self._updates = 0
@@ -108,7 +110,7 @@ class Http2Client(Http2Connection):
 
     def open_stream(self) -> ClientStream:
         """Return the stream for a request, which must be sent at once."""
-        return Http2Stream(self, 0)
+        return Http2Stream(self, 0)  # ``send_head`` assigns the id.
 
     def send_head(self, stream: Http2Stream, head: Request, is_all: bool) -> None:
         fields = [
@@ -130,7 +132,8 @@ class Http2Client(Http2Connection):
             self.http2.reset_stream(stream.id, ErrorCode.CANCEL)
 
     def data_received(self, data: bytes) -> None:
-        self._silent_s = self._unanswered_s = 0
+        self._silent_s = 0
+        self._unanswered_s = 0
         super().data_received(data)
         if self._waiting is not None:
             self._show_request()
@@ -142,6 +145,7 @@ class Http2Client(Http2Connection):
             return
         with suppress(NGH2Error):
             # Envoy disconnects a client that sends more than two needless updates per stream.
+            # A client's ids are 1, 3, 5 and so on, so the limit is twice the streams so far.
             if self._updates < self.http2.next_stream_id - 1:
                 self._updates += 1
                 stream.window_size += 1
@@ -161,7 +165,8 @@ class Http2Client(Http2Connection):
             if stream is not None and not has_too_long(event.headers):
                 stream.receiver.on_part(Part(_response_of(event.headers)))
         elif type(event) is ngh2.SettingsReceived:
-            # With a limit of 0, a stream waits in nghttp2 instead of causing endless connections.
+            # Treat a limit of 0 as 1, so that a stream waits in nghttp2. Otherwise, no connection
+            # would ever have room, and new ones would be opened endlessly.
             limit = event.settings.get(Setting.MAX_CONCURRENT_STREAMS, self.streams_max)
             self.streams_max = min(max(limit, 1), STREAMS_MAX)
             if not self.ready.done():
@@ -178,6 +183,7 @@ class Http2Client(Http2Connection):
             self.ready.set_exception(OSError(errno.EPROTO, why))
 
     def close_if_unused(self) -> None:
+        """Probe or test a silent server, and close the connection if it is dead or unused."""
         # Counting the calls, unlike a clock, ignores the time for which this process was suspended.
         self._silent_s += 1
         self._waiting = next(
@@ -186,8 +192,8 @@ class Http2Client(Http2Connection):
         if self._silent_s == 1:
             self._show_request()
 
-        is_early = self._may_probe and self._waiting is None
-        probe_after_s = PROBE_AFTER_S if is_early else PROBE_REQUEST_AFTER_S
+        may_probe_early = self._may_probe and self._waiting is None
+        probe_after_s = PROBE_AFTER_S if may_probe_early else PROBE_REQUEST_AFTER_S
         is_test_due = not self._may_probe and self._silent_s == probe_after_s - _TEST_S
 
         if self.streams and self.open_connections.is_patient:
@@ -211,7 +217,9 @@ class Http2Client(Http2Connection):
         self.write_soon()
 
     async def _test_server(self) -> None:
-        # Any failure only leads to a probe, because a server that is stopping accepts nothing.
+        """Open and close another connection. If that works, the server's silence starts again."""
+        # A failure does not prove that the server is dead: one that is stopping refuses new
+        # connections, but still serves this one. The probe that follows decides.
         with suppress(Exception):
             async with asyncio.timeout(_TEST_S):
                 connection = await self._connect_again()

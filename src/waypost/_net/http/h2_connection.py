@@ -57,8 +57,12 @@ _HEADS_BYTES_MAX: Final = 8_192 * STREAMS_MAX
 It gives each stream the 8 KiB that gRPC allows by default.
 """
 UNCOUNTED_STREAMS: Final = _HEADS_BYTES_MAX // HEAD_BYTES_MAX
-"""The streams that need no count, because even the largest heads would fit that limit."""
+"""The number of open streams up to which a connection does not call ``count_head``.
+
+So few streams stay within ``_HEADS_BYTES_MAX`` even if each has the largest possible head.
+"""
 _PING_ACK: Final = b"\x00\x00\x08\x06\x01"
+"""The start of the frame that acknowledges a ping: the length 8, the type PING and the flag ACK."""
 _PING_BYTES: Final = 17
 _PING_ACK_S: Final = 0.05
 """How long the acknowledgment of a ping waits for other output.
@@ -73,7 +77,17 @@ class _TooLargeError(Exception):
 
 
 class Http2Connection(BatchedConnection):
-    """Collects each stream's frames into parts, and writes the frames of all streams together."""
+    """Collects each stream's frames into parts, and writes the frames of all streams together.
+
+    ``_collect`` stores the input in its stream and adds the stream to ``changed``. ``deliver``
+    later passes that input to the receivers. Output waits in nghttp2 until ``write``.
+
+    A stream with too much unsent data is *full*, and its sender waits. An event that may let the
+    data leave adds the stream to ``unblocked``. The next ``write`` adds those streams to
+    ``changed``, so that ``Http2Stream.deliver`` resumes each sender whose data has left.
+
+    ``changed``, ``full`` and ``unblocked`` are dicts that serve as ordered sets.
+    """
 
     # CPython stores at most 30 ordinary attributes compactly. With more, every access is slower.
     __slots__ = (
@@ -93,7 +107,9 @@ class Http2Connection(BatchedConnection):
         self.error: StreamError | None = None
         """The reason why the connection has ended."""
         self.will_write = False
+        """Whether a call of ``write`` is scheduled."""
         self.heads_size = 0
+        """The size of the headers that ``count_head`` has counted for the open streams."""
         self.filter = HeaderFilter(len(HTTP2_PREFACE) if role is ngh2.Role.SERVER else 0)
         self.head_bytes_max = HEAD_BYTES_MAX
         """The peer's limit. Some peers end the whole connection if a stream exceeds it."""
@@ -136,10 +152,13 @@ class Http2Connection(BatchedConnection):
                 self._collect(http2.events())
         except NGH2Error as error:
             self.end_for_limit(str(error))
-        # A request must not be forwarded on a connection whose end is among the same events.
+
+        # Let the loop handle its other events first. One of them may report the end of the
+        # connection on which a new request would otherwise be forwarded.
         self.deliver_in_batch()
 
     def _collect(self, events: list[ngh2.Event]) -> None:
+        """Store the effects of nghttp2's events in their streams, for the next ``deliver``."""
         streams = self.streams
         changed = self.changed
         for event in events:
@@ -149,7 +168,7 @@ class Http2Connection(BatchedConnection):
                     stream.chunks.append(event.data)
                     stream.has_last = event.end_stream
                     changed[stream] = None
-                elif event.data:
+                elif event.data:  # The stream has ended, but its data still uses the window.
                     self.acknowledge(event.stream_id, len(event.data))
 
             elif type(event) is ngh2.StreamClosed:
@@ -198,7 +217,11 @@ class Http2Connection(BatchedConnection):
                 self.on_event(event)
 
     def received(self, stream: "Http2Stream", fields: Sequence[Header]) -> Sequence[Header] | None:
-        """Return headers or trailers, or fail their stream if the filter has had to remove one."""
+        """Check incoming headers or trailers for a string that ``HeaderFilter`` has replaced.
+
+        Return the fields to deliver. A gRPC status that was too long is shortened. If any other
+        string was too long, fail the stream and return None.
+        """
         is_affected = self.filter.has_replaced and has_too_long(fields)
         if not is_affected:
             return fields
@@ -261,7 +284,10 @@ class Http2Connection(BatchedConnection):
             self.write_last(b"", must_batch=True)
 
     def write(self, data: bytes = b"") -> None:
-        """Write the frames that wait. They stay in nghttp2 while the peer does not read."""
+        """Write the frames that wait. They stay in nghttp2 while the peer does not read.
+
+        The argument is ignored, because all output comes from nghttp2.
+        """
         self.will_write = False
         earlier_error = self.error
         if self.transport.is_closing():
@@ -291,6 +317,7 @@ class Http2Connection(BatchedConnection):
             self.deliver_in_batch()
 
     def _postpone_ack(self, frame: bytes) -> None:
+        """Hold back a ping's acknowledgment until the next output, or for ``_PING_ACK_S``."""
         self._postponed = frame
         if self._ack_timer is None:
             self._ack_timer = self.loop.call_later(_PING_ACK_S, self._write_ack)
@@ -323,7 +350,14 @@ class Http2Stream:
     Attributes:
         id: The stream's id, or 0 until a client has sent its head.
         has_response: Whether the head of the final response has been sent or received.
+        head: The head that has arrived and is not yet delivered, or None.
+        chunks: The data that has arrived and is not yet delivered.
         has_last: Whether the end of the peer's message has arrived.
+        is_sent: Whether this side has sent the last part of its message.
+        is_open: Whether the stream still has its receiver. ``detach`` ends that.
+        is_full: Whether the sender must wait, because too much of its data is unsent.
+        may_send_body: False for the response to a HEAD request.
+        heads_size: The stream's part of its connection's ``heads_size``.
         error: The reason why the stream has failed, which follows the input.
         reset_code: The code with which a server's ``abort`` resets the stream.
     """
@@ -344,17 +378,20 @@ class Http2Stream:
         self.may_send_body = True
         self.has_last = False
         self._is_received = False
+        """Whether the end of the message, which ``has_last`` notes, has also been delivered."""
         self.has_response = False
         self.is_sent = False
         self.is_full = False
         self._unacknowledged = 0
+        """The delivered bytes that have not yet been returned to the peer's window."""
         self.heads_size = 0
 
     def deliver(self) -> None:
         """Pass on the input, and then the error. Resume a sender that has had to wait."""
         receiver = self.receiver
         head = self.head
-        if head is not None or self.chunks or self.has_last != self._is_received:
+        has_undelivered_end = self.has_last != self._is_received
+        if head is not None or self.chunks or has_undelivered_end:
             data = b"".join(self.chunks)
             is_last = self.has_last
             self.head = None
@@ -379,6 +416,7 @@ class Http2Stream:
             receiver.on_writable()
 
     def discard_input(self) -> None:
+        """Drop the undelivered input, including the end of the message if that has arrived."""
         self._unacknowledged += sum(map(len, self.chunks))
         self.head = None
         self.chunks = []
@@ -394,6 +432,7 @@ class Http2Stream:
             connection.write_soon()
 
         try:
+            # A message that has only a head ends with its HEADERS frame.
             is_all = part.head is not None and part.is_last and not (data or part.trailers)
             if part.head is not None:
                 connection.send_head(self, part.head, is_all)
@@ -404,6 +443,7 @@ class Http2Stream:
             elif data or (part.is_last and not is_all):
                 connection.http2.send_data(self.id, data, end_stream=part.is_last)
         except NGH2Error:
+            # A stream without an id has sent nothing, so the server cannot have processed it.
             self.error = CLOSED if self.id else REFUSED
             connection.changed[self] = None
             return
@@ -423,7 +463,11 @@ class Http2Stream:
             connection.unblocked[self] = None
 
     def _has_backlog(self) -> bool:
-        """Return True if more data waits than one part from another stream can have."""
+        """Return True if more than one window of this stream's data is unsent.
+
+        A part that is forwarded from another HTTP/2 stream is at most that large, so a single such
+        part never pauses its sender.
+        """
         connection = self._connection
         return not connection.error and connection.http2.queued_body_size(self.id) > WINDOW_BYTES
 

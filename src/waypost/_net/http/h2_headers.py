@@ -2,7 +2,12 @@
 
 nghttp2 cannot decode a name or a value of more than 64 KiB. It then loses the compression state
 that all streams share. ``HeaderFilter`` therefore replaces such a string with ``TOO_LONG`` before
-nghttp2 sees it. Both strings exceed the dynamic table, so they have the same effect on it.
+nghttp2 sees it.
+
+The compression state is the *dynamic table*, which holds 4 KiB of recent headers. Adding a header
+that does not fit empties the table. Neither the original string nor ``TOO_LONG`` fits, so the
+tables of both sides stay equal. A *header block* is the compressed form of a head or of trailers.
+It is sent as one HEADERS frame, and any number of CONTINUATION frames.
 
 Sources: RFC 9113, sections 4.1, 6.2 and 6.10, and RFC 7541, sections 4.4, 5 and 6.
 """
@@ -68,7 +73,9 @@ def with_short_status(fields: Sequence[Header]) -> list[Header]:
         text = dict(fields).get(_MESSAGE, b"").removesuffix(TOO_LONG)
         if len(text) > _MESSAGE_BYTES_MAX:
             text = text[:_MESSAGE_BYTES_MAX]
-            text = text[:-2] + text[-2:].partition(b"%")[0]  # An escape must stay complete.
+            # The text has escapes such as "%20". Drop one that the cut has left incomplete.
+            ending, _, _ = text[-2:].partition(b"%")
+            text = text[:-2] + ending
         shortened.append((_MESSAGE, (text + _CUT).strip()))
     return shortened
 
@@ -83,11 +90,11 @@ class HeaderFilter:
     def __init__(self, preface_bytes: int) -> None:
         self.has_replaced = False
         self._skipped = preface_bytes
-        """The bytes that pass before the next frame begins."""
+        """The number of coming bytes that pass unread: the rest of the preface or of a frame."""
         self._held = bytearray()
         """The start of a frame's header, or of a header block that needs several frames."""
         self._scanned: int = 0
-        """The bytes of ``_held`` that belong to the frames found so far."""
+        """The position in ``_held`` after the last complete frame that ``_release`` has seen."""
 
     def read(self, data: bytes) -> bytes:
         """Return the input for nghttp2. Anything invalid passes unchanged, for it to reject."""
@@ -116,6 +123,8 @@ class HeaderFilter:
                 self._skipped = start - size
                 return passed + data
 
+            # The rest begins with such a block, or with an incomplete frame header. Hold it, and
+            # let the next iteration check whether it can be released.
             passed += data[:start]
             self._held = bytearray(data[start:])
             self._skipped = 0
@@ -123,7 +132,11 @@ class HeaderFilter:
             data = b""
 
     def _release(self) -> tuple[bytes, bytes] | None:
-        """Return the bytes that can pass and the bytes after them, or None to wait for more."""
+        """Empty ``_held`` if it has a complete header block, or a frame that needs no filter.
+
+        Return the bytes for nghttp2, and the remaining bytes, which ``read`` must still scan.
+        Return None if more input is needed.
+        """
         held = self._held
         while self._scanned + _FRAME_HEADER_BYTES <= len(held):
             start: int = self._scanned
@@ -138,7 +151,8 @@ class HeaderFilter:
             is_too_large = size > _FRAME_BYTES_MAX or end > HEAD_BYTES_MAX
             if is_whole_block or is_too_large or held[start + _TYPE_AT] != expected_type:
                 self._held = bytearray()
-                # An invalid header block ends the connection, so the rest needs no filter.
+                # A first frame passes unchanged, so skip its payload. A later frame gets here only
+                # if the block is invalid. That ends the connection, so skip all further input.
                 self._skipped = size if is_first else sys.maxsize
                 return bytes(held[:payload_start]), bytes(held[payload_start:])
 
@@ -151,6 +165,7 @@ class HeaderFilter:
         return None
 
     def _filtered(self, frames: bytes) -> bytes:
+        """Return the frames of a complete header block, with its long strings replaced."""
         if len(frames) <= STRING_BYTES_MAX:
             return frames
 
@@ -212,7 +227,7 @@ def _frames_of(block: bytes, flags: int, stream_id: bytes) -> bytes:
 def _without_long_strings(block: bytes) -> bytes:
     """Replace the long strings of a header block, or raise ``IndexError`` if it is invalid."""
     parts = list[bytes]()
-    copied = 0
+    copied = 0  # The position up to which ``parts`` covers the block.
     at = 0
     for _ in range(2 * FIELDS_MAX):  # nghttp2 refuses a block with more fields.
         if at >= len(block):

@@ -77,7 +77,17 @@ _SIGNS_CERTIFICATES: Final = x509.KeyUsage(
 Strict verifiers, such as the ``ssl`` module of Python 3.13, reject CA certificates that lack this
 extension.
 """
-_SIGNS_HANDSHAKES: Final = x509.KeyUsage(True, *[False] * 8)
+_SIGNS_HANDSHAKES: Final = x509.KeyUsage(
+    digital_signature=True,
+    content_commitment=False,
+    key_encipherment=False,
+    data_encipherment=False,
+    key_agreement=False,
+    key_cert_sign=False,
+    crl_sign=False,
+    encipher_only=False,
+    decipher_only=False,
+)
 """The key usage "digital signature" alone, which SPIFFE requires of a leaf certificate."""
 
 
@@ -86,7 +96,7 @@ def derive(secret: bytes, label: bytes, length: int) -> bytes:
 
     Different labels produce independent results.
     """
-    return HKDF(hashes.SHA256(), length, None, label).derive(secret)
+    return HKDF(hashes.SHA256(), length, salt=None, info=label).derive(secret)
 
 
 def registry_key(secret: bytes) -> SigningKey:
@@ -133,9 +143,9 @@ def registry_certificate(key: SigningKey, issuer: SigningKey | None = None) -> x
     is_repeatable = default_backend().ecdsa_deterministic_supported()
     return (
         _certificate(_name_of(key), public, issuer, number=number)
-        .add_extension(x509.BasicConstraints(True, 1), True)
-        .add_extension(_SIGNS_CERTIFICATES, True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), False)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=1), critical=True)
+        .add_extension(_SIGNS_CERTIFICATES, critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
         .sign(issuer, hashes.SHA256(), ecdsa_deterministic=is_repeatable)
     )
 
@@ -144,11 +154,12 @@ def node_certificate(name: str, key: SigningKey, registry: SigningKey) -> x509.C
     """Issue a node certificate, signed by the registry key."""
     uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     oid = x509.ObjectIdentifier(REGISTRY_OF_NODE)
+    registry_extension = x509.UnrecognizedExtension(oid, _encoded(registry.public_key()))
     builder = (
         _certificate(_name(name), key.public_key(), registry)
-        .add_extension(x509.BasicConstraints(False, None), True)
-        .add_extension(x509.ExtendedKeyUsage(uses), False)
-        .add_extension(x509.UnrecognizedExtension(oid, _encoded(registry.public_key())), False)
+        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
+        .add_extension(registry_extension, critical=False)
     )
     return builder.sign(registry, hashes.SHA256())
 
@@ -164,11 +175,12 @@ def server_certificate(
 
     ``names`` may contain host names and IP addresses.
     """
+    alternative_names = [_alternative_name(name) for name in sorted(names)]
     builder = (
         _certificate(_name("waypost"), key.public_key(), registry, begins=begins, ends=ends)
-        .add_extension(x509.BasicConstraints(False, None), True)
-        .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), False)
-        .add_extension(x509.SubjectAlternativeName(list(map(_client_name, sorted(names)))), False)
+        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
+        .add_extension(x509.SubjectAlternativeName(alternative_names), critical=False)
     )
     return builder.sign(registry, hashes.SHA256())
 
@@ -182,8 +194,8 @@ def client_certificate(
     """
     return (
         _certificate(_name(token_sha256.hex()), key, clients)
-        .add_extension(x509.BasicConstraints(False, None), True)
-        .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), False)
+        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False)
         .sign(clients, hashes.SHA256())
     )
 
@@ -199,7 +211,9 @@ def service_certificate(
 ) -> x509.Certificate:
     """Issue an X.509-SVID (SPIFFE). Without ``server_name``, it is valid only for a caller.
 
-    The subject has only the identity's stamp. Some verifiers take a common name for a host name.
+    The subject has only the identity's stamp, which is a value that changes when the identity's
+    certificates are revoked. The stamp is stored as a serial number attribute, because some
+    verifiers would take a common name for a host name.
     """
     subject = x509.Name([x509.NameAttribute(x509.NameOID.SERIAL_NUMBER, stamp)])
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(spiffe_id)]
@@ -210,10 +224,10 @@ def service_certificate(
 
     return (
         _certificate(subject, key, services, begins=begins, ends=ends)
-        .add_extension(x509.BasicConstraints(False, None), True)
-        .add_extension(_SIGNS_HANDSHAKES, True)
-        .add_extension(x509.ExtendedKeyUsage(uses), False)
-        .add_extension(x509.SubjectAlternativeName(names), False)
+        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .add_extension(_SIGNS_HANDSHAKES, critical=True)
+        .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
+        .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .sign(services, hashes.SHA256())
     )
 
@@ -293,7 +307,7 @@ def _name_of_purpose(purpose: bytes) -> x509.Name:
     return _name(hashlib.sha256(purpose).hexdigest())
 
 
-def _client_name(name: str) -> x509.GeneralName:
+def _alternative_name(name: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(name))
     except ValueError:
@@ -309,6 +323,7 @@ def _certificate(
     begins: datetime.datetime = _BEGINS,
     ends: datetime.datetime = _ENDS,
 ) -> x509.CertificateBuilder:
+    """Begin a certificate. ``number`` is its serial number, or 0 for a random one."""
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -318,6 +333,6 @@ def _certificate(
         .not_valid_before(begins)
         .not_valid_after(ends)
         .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.public_key()), False
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.public_key()), critical=False
         )
     )

@@ -7,6 +7,11 @@ Grants refer to services by their canonical catalog names. A pattern that ends i
 the names with that prefix in one namespace. That is the identity's own, unless a pattern for
 services starts with ``NAMESPACE/``, or with ``/`` for none. Only a pattern that starts with ``*/``
 applies to every namespace.
+
+A *workload* is an identity that a trust rule has created (see ``trust_rules``). A *holder* is a
+machine that has its own token for a program's identity, so that one machine's token can be replaced
+without affecting the others. *Cluster time* is the clock of the replicated log, which ignores
+corrections of the wall clock.
 """
 
 import re
@@ -92,7 +97,11 @@ class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Downtime(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The times from which a token's deadline is restored if a wrong clock measured a downtime."""
+    """A record of how the registry's downtime has brought a token's expiry forward.
+
+    Only the wall clock can measure a downtime. If that clock turns out to have been wrong, these
+    times allow the token's deadline to be restored.
+    """
 
     latest_ms: int
     """The cluster time at which the token would expire if downtime did not count."""
@@ -167,7 +176,7 @@ class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False):
     bytes: int
 
 
-IMPLIED: Final = {DNS: Identity(DNS, Grants(resolve=("*",)), 0)}
+IMPLIED: Final = {DNS: Identity(DNS, Grants(resolve=("*",)), generation=0)}
 """The default definitions of built-in identities.
 
 An admin can override a default by creating an identity with the same name.
@@ -191,6 +200,7 @@ def covers_service(patterns: Collection[str], name: str) -> bool:
 
     namespace = namespace_of(name)
     for granted in patterns:
+        # Convert the pattern to one for the name's namespace, or skip it if it is for another.
         if granted.startswith(ANY_NAMESPACE):
             pattern = granted.removeprefix(ANY_NAMESPACE)
             if namespace:
@@ -215,7 +225,10 @@ def covers_namespace(patterns: Collection[str], namespace: str) -> bool:
 
 
 def key_patterns(patterns: Collection[str], own_namespace: str, key: str) -> list[str]:
-    """Return the full forms of an identity's key patterns that apply to a full key's namespace."""
+    """Return those of an identity's key patterns that apply to the namespace of ``key``.
+
+    ``key`` and the returned patterns are full keys, which include their namespace.
+    """
     namespace = namespace_of(key)
     return [
         full_key(pattern.removeprefix(ANY_NAMESPACE), namespace)
@@ -341,6 +354,7 @@ def validate_grants(grants: Grants) -> Grants:
 
 
 def _of_identity(name: str) -> str:
+    """Return a name in the grant ``deploy`` unchanged, or raise ``Invalid``."""
     if not _NAME.fullmatch(name) or name in (OPERATOR, *WITHOUT_TOKEN):
         raise Invalid(
             f"The tokens of {shortened(name, 80)!r} cannot be granted. Use the exact name of a "
@@ -351,9 +365,11 @@ def _of_identity(name: str) -> str:
 
 
 def _of_service(namespace: str, pattern: str) -> str:
+    """Return the canonical form of a service pattern, for an identity's default namespace."""
     full = qualified(pattern, namespace)
     full = full.lower() if full.endswith("*") else validate_service(full)
-    # Keep the slash for "no namespace", so that validating the result again does not change it.
+    # A name without a namespace keeps its leading slash if the identity has a default namespace.
+    # Otherwise, validating the result again would move the name into that namespace.
     return full if qualified(full, namespace) == full else f"/{full}"
 
 
@@ -363,6 +379,7 @@ def _of_key(pattern: str) -> str:
 
 
 def _canonical(patterns: tuple[str, ...], canonical: Callable[[str], str]) -> tuple[str, ...]:
+    """Check the length of each pattern, convert it with ``canonical``, and drop duplicates."""
     return tuple(sorted({canonical(_checked(pattern)) for pattern in patterns}))
 
 

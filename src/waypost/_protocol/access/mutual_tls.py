@@ -1,4 +1,12 @@
-"""The names and the messages of mutual TLS between services. See ``design/mtls.md``."""
+"""The names and the messages of mutual TLS between services. See ``design/mtls.md``.
+
+An *inbound proxy* accepts the TLS connections of callers in front of a program. It polls the
+registry for the service's *admission*, which lists the callers that may connect. A service is
+*enforced* if its proxies refuse all other callers.
+
+Each identity has a *stamp*, which its certificates contain. The registry revokes all certificates
+of an identity by changing the stamp, because they then no longer match the admission.
+"""
 
 import re
 from collections.abc import Sequence
@@ -116,7 +124,8 @@ class Admission(msgspec.Struct, frozen=True, array_like=True, gc=False):
     enforced_at: Revision
     """The revision at which the enforcement began, or 0 if every caller is admitted.
 
-    Unlike a flag, it keeps the confirmation of an earlier enforcement from counting again.
+    Each proxy confirms the enforcement by reporting this value. With a flag instead, an old report
+    would count again after the enforcement has been switched off and on.
     """
     stamps: dict[str, str]
     """The stamp of each identity whose ``calls`` grant covers the service."""
@@ -139,6 +148,7 @@ class ProtectionRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     service: ServiceName
     is_enforced: bool | None = None
+    """The new setting, or None to only show the state."""
     anyway: bool = False
     """Whether to proceed even if the change would cut off callers."""
 
@@ -178,7 +188,10 @@ decode_protection: Final = msgspec.msgpack.Decoder(Protection).decode
 
 
 def validate_callers(callers: Sequence[ReportedCaller]) -> None:
-    """Raise ``Invalid`` for a malformed name, because operators see it as a part of a command."""
+    """Raise ``Invalid`` if a caller's name is neither an identity nor an IP address.
+
+    Operators see these names in suggested commands, so a name must not contain shell syntax.
+    """
     for caller in callers:
         pattern = _IDENTITY if caller.stamp else _ADDRESS
         if not pattern.fullmatch(caller.name):
@@ -204,7 +217,8 @@ def spiffe_id_of(cluster: str, identity: str) -> str:
 
 def identity_in(spiffe_id: str) -> str:
     """Reverse ``spiffe_id_of``. The cluster id is ignored, because a restore changes it."""
-    return "@".join(reversed(spiffe_id.split("/")[3:]))
+    path_segments = spiffe_id.split("/")[3:]  # These follow "spiffe://CLUSTER/".
+    return "@".join(reversed(path_segments))
 
 
 def has_mutual_tls(instance: Instance) -> bool:

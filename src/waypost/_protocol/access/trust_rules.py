@@ -3,6 +3,13 @@
 The identity of a workload is named ``NAME@RULE``. An admin cannot create a name that contains '@',
 so a login never takes over an identity that has a permanent token. All subjects that a rule maps to
 one name share that identity.
+
+A rule requires claims to match *globs*. One glob may contain the placeholder ``{name}``, and the
+text that it matches becomes the ``NAME``.
+
+If several rules accept a JWT, the oldest one that has its signing key gets the login. A newer rule
+that gets a login because an older one lacks the key records a *precedent*. From then on, the newer
+rule comes first for that key, even if the older one obtains the key.
 """
 
 import re
@@ -171,7 +178,9 @@ def match_claims(rule: TrustRule, claims: Claims) -> Match | Mismatch:
         if isinstance(value, str):
             matched[claim] = value
         else:
-            matched[claim] = (*matched.get(claim, ()), matches[0].group())
+            # Keep one matching item for each glob, because several globs can name the same list.
+            earlier_items = matched.get(claim, ())
+            matched[claim] = (*earlier_items, matches[0].group())
 
     return Mismatch(unmet) if unmet else Match(name, matched)
 
@@ -190,8 +199,9 @@ def oldest_first(rules: Iterable[TrustRule]) -> list[TrustRule]:
 
 def may_widen(before: TrustRule, rule: TrustRule) -> bool:
     """Return True if a changed rule may match a JWT that it did not match before."""
+    has_dropped_glob = not set(before.globs).issubset(rule.globs)
     return (
-        not set(before.globs).issubset(rule.globs)
+        has_dropped_glob
         or before.key_source != rule.key_source
         or before.audience != rule.audience
         or _name_pattern(before) != _name_pattern(rule)
@@ -209,6 +219,7 @@ def can_take_logins(rule: TrustRule, other: TrustRule) -> bool:
 
 
 def _have_disjoint_claim(rule: TrustRule, other: TrustRule) -> bool:
+    """Return True if both rules require one claim, with globs that no text matches together."""
     for claim, glob in rule.globs:
         for other_claim, other_glob in other.globs:
             if claim == other_claim and are_disjoint(glob, other_glob):
@@ -217,11 +228,16 @@ def _have_disjoint_claim(rule: TrustRule, other: TrustRule) -> bool:
 
 
 def _name_pattern(rule: TrustRule) -> str:
+    """Return the regular expression for ``{name}``, which depends on where the grants use it."""
     grants = rule.grants
     services = (*grants.register, *grants.lookups, *grants.operate)
-    pattern = _SERVICE_NAME if NAME in "".join(services) else _HOST_NAME
     if NAME in grants.namespace:
         pattern = _NAMESPACE
+    elif NAME in "".join(services):
+        pattern = _SERVICE_NAME
+    else:
+        pattern = _HOST_NAME
+
     return pattern.replace("a-z", "A-Za-z") if rule.lowercases_name else pattern
 
 
@@ -234,7 +250,7 @@ def grants_for(rule: TrustRule, name: str) -> Grants:
     """Return the canonical grants of a rule for one value of ``{name}``, or raise ``Invalid``."""
     filled: dict[str, tuple[str, ...]] = {}
     for field, patterns in msgspec.structs.asdict(rule.grants).items():
-        if not isinstance(patterns, bool | str):
+        if not isinstance(patterns, bool | str):  # Skip the flags and the namespace.
             filled[field] = tuple(pattern.replace(NAME, name) for pattern in patterns)
 
     namespace = rule.grants.namespace.replace(NAME, name)
@@ -304,15 +320,17 @@ def _validate_claims(rule: TrustRule) -> None:
     for claim, glob in rule.globs:
         validate_claim(claim, glob)
 
-    names = sum(glob.count(NAME) for _, glob in rule.globs)
-    if names > 1:
+    placeholder_count = sum(glob.count(NAME) for _, glob in rule.globs)
+    if placeholder_count > 1:
         raise Invalid("The claims use '{name}' more than once. Use '{any}'.", field="claims")
-    if not names and (rule.lowercases_name or NAME in repr(rule.grants)):
+    needs_placeholder = rule.lowercases_name or NAME in repr(rule.grants)
+    if needs_placeholder and not placeholder_count:
         raise Invalid(
             "The grants or --lowercase-name need '{name}', but no claim has it. Add it to a glob.",
             field="claims",
         )
 
+    # Everyone can get a JWT from a public issuer, so a glob must spell out the repository's owner.
     owner_claims = _OWNER_CLAIMS.get(rule.issuer, ())
     owner_globs = [glob for claim, glob in rule.globs if claim in owner_claims]
     if owner_claims and not any(fixes_first_part(glob) for glob in owner_globs):

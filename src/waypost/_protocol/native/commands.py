@@ -9,6 +9,10 @@ Every command that can be decoded can also be applied. A refusal is returned as 
 never raised, because an exception would halt the log. Commands never read a clock or generate
 random numbers. A command that depends on time uses the timestamp of its batch, which is cluster
 time in milliseconds.
+
+A *session* is the lease under which a provider's instances stay registered. A *lock session* holds
+locks on keys, as in Consul. In the commands for checks and transactions, a *node* is a machine on
+which instances run. Elsewhere, it is a server of the registry.
 """
 
 from collections.abc import Sequence
@@ -294,8 +298,8 @@ class ReadKey(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
 class CheckKey(msgspec.Struct, frozen=True, array_like=True, tag=38, gc=False):
     """A transaction operation that checks a condition on a key.
 
-    The condition can be that the key has a given revision, is locked by a given session, or does
-    not exist.
+    The key must have the revision ``revision`` unless that is negative, and must be locked by the
+    lock session ``holder`` unless that is None. If neither is given, the key must not exist.
     """
 
     key: str
@@ -411,6 +415,9 @@ class ReportCheck(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False
     """Record the result of a health check. The command returns 0.
 
     The command has no effect if the check already has this status and output.
+
+    ``is_silent`` and ``has_timed_out`` correspond to the fields of ``CheckState``. ``is_answered``
+    states that the target itself gave the result, so that a critical one sets ``has_failed``.
     """
 
     service: ServiceName
@@ -899,7 +906,8 @@ class LogBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
 
-_WITH_PARTS: Final = frozenset((RegisterChecked, Apply, PutCheck, Override))
+_COSTLY_COMMANDS: Final = frozenset((RegisterChecked, Apply, PutCheck, Override))
+"""The commands that can cost more than 1. See ``cost_of``."""
 _SEARCH_COST: Final = 256
 """The cost of overriding a default id, which searches its service for secondary ids."""
 _batch_decoder = msgspec.msgpack.Decoder(LogBatch)
@@ -923,7 +931,8 @@ def encode_batch(
         optional_fields.pop()
 
     # The parts are already encoded, so this function assembles the ``LogBatch`` itself.
-    batch_head = _array_head(2 + len(optional_fields))
+    required_field_count = 2  # These are ``stamp_ms`` and ``parts``.
+    batch_head = _array_head(required_field_count + len(optional_fields))
     stamp = _encoder.encode(stamp_ms)
     parts_head = _array_head(len(parts))
     return b"".join((batch_head, stamp, parts_head, *parts, *map(_encoder.encode, optional_fields)))
@@ -941,7 +950,7 @@ def decode_part(part: bytes) -> list[Command]:
 
 def cost_of(command: Command) -> int:
     """Return how much a command counts toward ``COMMANDS_PER_WRITE_MAX``."""
-    if type(command) not in _WITH_PARTS:
+    if type(command) not in _COSTLY_COMMANDS:
         return 1
     if type(command) is Override:
         return _SEARCH_COST if is_generated(command.id) else 1

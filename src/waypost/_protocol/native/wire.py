@@ -9,6 +9,9 @@ This module has all frame kinds, and the messages for connecting, reading and wa
 need no others, so those are in ``provider_wire``, ``admin_wire``, ``agent_wire`` or the module of
 their feature.
 
+Many requests have no response kind of their own. They are answered with a ``PIECE`` frame, whose
+body depends on the request.
+
 ``design/protocol.md`` describes the protocol for authors of clients in other languages.
 """
 
@@ -605,6 +608,7 @@ decode_text = msgspec.msgpack.Decoder(str).decode
 decode_nodes = msgspec.msgpack.Decoder(tuple[str, ...]).decode
 decode_bytes = msgspec.msgpack.Decoder(bytes).decode
 decode_number = msgspec.msgpack.Decoder(int).decode
+# A ``SEEN`` frame has a revision, alone or together with counts of the client's connections.
 decode_seen = msgspec.msgpack.Decoder(
     int | tuple[int, dict[str, Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]]]
 ).decode

@@ -1,11 +1,18 @@
 """Counts single attempts and calls, and turns them into traffic reports. All sources use it.
 
+A *call* is a request as the application sees it, and an *attempt* is one try of it at one instance.
+Attempts are counted under an ``AttemptKey``, two of whose fields can carry extra information:
+
+- The status is "" for a success. It may have a prefix, such as ``LONG_POLL``. Attempts with a
+  prefix get their own row in the report.
+- The latency bucket may be replaced by a negative marker, such as ``FAILED``.
+
 Any thread may count. If threads share a tally, a direct update of ``attempts`` or ``calls`` needs
 ``counter_lock``.
 
 A stream counts when it ends, or as a success once it has been open for ``SERVED_S``. If it then
 breaks before ``STREAM_S``, its error replaces a success. A report cannot take back an earlier one,
-so the tally omits one of the instance's next successes instead.
+so the tally omits one of the instance's next successes instead. This is called a *retraction*.
 """
 
 from collections import defaultdict
@@ -106,9 +113,15 @@ def bucket_for(status: str, latency_ns: int | None) -> int:
 
 
 def long_poll_status(status: str, bucket: int) -> str:
-    """Return the status for the key of an attempt that may be a long poll."""
+    """Return the status for the key of an attempt that may be a long poll.
+
+    The status gets the prefix ``LONG_POLL`` if the attempt was canceled, or if it has waited for
+    ``OVERDUE_S`` without an error.
+    """
     has_waited = not status and (bucket == OVERDUE or bucket >= OVERDUE_BUCKET)
-    return LONG_POLL + status if has_waited or status == CANCELED else status
+    if has_waited or status == CANCELED:
+        return LONG_POLL + status
+    return status
 
 
 def is_early(age_ns: float) -> bool:
@@ -134,6 +147,7 @@ class Tally:
         self.uncounted: dict[Hashable, AttemptKey] = {}
         """The open streams that have not been counted, and the success that each would count as."""
         self._retracted: dict[_Series, _Retraction] = {}
+        """The retractions that have not yet found successes to omit. They outlast a report."""
         self._failed_pages: dict[tuple[bytes, _PageFault], None] = {}
         """The latest page loads that have failed, and their faults. The oldest is first."""
 
@@ -206,6 +220,7 @@ class Tally:
                     prefix = PAGE_PART if status.startswith(PAGE_PART) else ""
                     self.count((service, instance_id, version, prefix, RETRACTED))
         elif success is not None:
+            # A stream that has lasted for ``STREAM_S`` is a success, however it has ended.
             self.count(key if is_young else success)
 
     def revise(self, row: _Row, failure: str, count: int = 1) -> None:
@@ -243,7 +258,9 @@ class Tally:
         reports: list[TrafficReport] = []
         for start in range(0, max(len(rows), len(calls)), ROWS_PER_REPORT_MAX):
             part = slice(start, start + ROWS_PER_REPORT_MAX)
-            report = TrafficReport(consumer, period_ms, {}, dict(calls[part]), source)
+            report = TrafficReport(
+                consumer, period_ms, services={}, calls=dict(calls[part]), source=source
+            )
             for (key, prefix), counts in rows[part]:
                 service, instance_id, version = key
                 row_routes = routes_by_row.get((key, prefix), [])
@@ -271,7 +288,10 @@ class Tally:
         attempts: Iterable[tuple[AttemptKey, int]],
         routes: Iterable[tuple[RouteKey, int]],
     ) -> None:
-        """Add another tally's result of ``take_attempts``, as that of an instance and version."""
+        """Add another tally's result of ``take_attempts``.
+
+        ``row`` replaces the service, the instance and the version in each of its keys.
+        """
         with counter_lock:
             for (_, _, _, status, bucket), count in attempts:
                 self.attempts[*row, status, bucket] += count
@@ -279,6 +299,10 @@ class Tally:
                 self.routes.add((*row, status, route), count)
 
     def _rows_of(self, attempts: dict[AttemptKey, int]) -> dict[tuple[_Row, str], Counts]:
+        """Apply the retractions, and sum up the attempts by row and status prefix.
+
+        Call this once per report, because it also ages the retractions.
+        """
         rows = defaultdict[tuple[_Row, str], Counts](Counts)
         for key, count in self._without_retracted(attempts).items():
             service, instance_id, version, full_status, bucket = key
@@ -298,7 +322,7 @@ class Tally:
             if bucket == FAILED:
                 counts.errors += count
                 continue
-            if status:
+            if status:  # The attempt has an error status, but has not failed.
                 counts.client_errors += count
             if bucket != UNTIMED:
                 counts.latency[bucket] = counts.latency.get(bucket, 0) + count
@@ -313,6 +337,7 @@ class Tally:
         return attempts
 
     def _note_retractions(self, attempts: dict[AttemptKey, int]) -> None:
+        """Move the counts with the marker ``RETRACTED`` from ``attempts`` to ``_retracted``."""
         for key in list(attempts):
             bucket = key[-1]
             if bucket != RETRACTED:
@@ -325,6 +350,7 @@ class Tally:
             self._retracted[series] = _Retraction(successes, _RETRACTED_REPORTS)
 
     def _omit_successes(self, attempts: dict[AttemptKey, int]) -> None:
+        """Subtract the retracted successes from ``attempts``, and keep any that are still owed."""
         for key in list(attempts):
             series = key[:-1]
             bucket = key[-1]
@@ -338,6 +364,7 @@ class Tally:
                 attempts[key] = count - owed
 
     def _age_retractions(self) -> None:
+        """Count one report for each retraction, and forget those that are done or too old."""
         remaining: dict[_Series, _Retraction] = {}
         for series, (successes, reports_left) in self._retracted.items():
             if successes and reports_left:

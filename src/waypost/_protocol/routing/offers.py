@@ -1,6 +1,11 @@
 """Decides which instances of a service get calls, and how many. The APIs only encode the result.
 
-Calls go to the first of these that has a usable instance:
+The decision about one instance is its *offer*. An instance is *usable* if its health allows calls.
+A usable instance is *serving* if it gets calls, and otherwise a *spare*. Its *own weight* is the
+one that it has registered. Its *equivalent weight* also includes the share of its version, for
+clients that know only weights.
+
+Calls go to the first of these that has a usable instance. Steps 1 to 4 are the *tiers*.
 
 1. The versions with a share. Versions have shares under a split, and while one of them is a canary.
 2. The versions that no split lists. Usually these are all versions.
@@ -109,6 +114,7 @@ class _Weights(msgspec.Struct, gc=False):
     total: float = 0.0
     heaviest: float = 0.0
     has_fractions: bool = False
+    """Whether any weight is not a whole number."""
 
 
 class Offers(dict[Candidate, Offer]):
@@ -123,7 +129,7 @@ class Offers(dict[Candidate, Offer]):
         self._usable: dict[tuple[str, int], _Weights] = defaultdict(_Weights)
         """The weights of the usable instances, by version and contact."""
         self._healthy: set[str | None] = set()
-        """The ``_peers_of`` each version that has a usable instance that is not suspect."""
+        """The groups (see ``_group_of``) that have a usable instance that is not suspect."""
         self._best = True, REJECTED, True
         """The lowest ``_rank`` of a usable instance. It begins as the worst rank."""
         self._best_tier = REJECTED
@@ -147,7 +153,7 @@ class Offers(dict[Candidate, Offer]):
                 weights.heaviest = max(weights.heaviest, candidate.weight)
                 weights.has_fractions |= candidate.weight % 1 != 0
                 if candidate.contact == _HEALTHY:
-                    self._healthy.add(self._peers_of(candidate.version))
+                    self._healthy.add(self._group_of(candidate.version))
 
     def of(self, record: Record) -> Offer:
         return self[candidate_of(record)]
@@ -162,6 +168,7 @@ class Offers(dict[Candidate, Offer]):
         return "serving" if self._serves(candidate.version, candidate.contact) else "spare"
 
     def __missing__(self, candidate: Candidate) -> Offer:
+        """Compute and store an offer when it is first read."""
         role = self.role_of(candidate)
         is_listed = self._is_listed(candidate, role)
         is_serving = role == "serving" and candidate.version in self._serving
@@ -170,11 +177,13 @@ class Offers(dict[Candidate, Offer]):
         weight = None
         must_state_weight = False
         scaled_weight = None
-        if len(self.shares) > 1:
+        if len(self.shares) > 1:  # The own weights alone cannot express the versions' shares.
             weight = HEAVIEST * fraction / self._largest
         else:
-            must_state_weight = candidate.weight == 1 and 0 < fraction < self._largest
-            if 0 < fraction < 1 and self._has_fractions:
+            has_default_weight = candidate.weight == 1
+            must_state_weight = has_default_weight and 0 < fraction < self._largest
+            is_one_of_several = 0 < fraction < 1
+            if is_one_of_several and self._has_fractions:
                 scaled_weight = max(1, round(HEAVIEST * fraction / self._largest))
 
         offer = Offer(role, is_listed, fraction, weight, must_state_weight, scaled_weight)
@@ -184,6 +193,8 @@ class Offers(dict[Candidate, Offer]):
     def _is_listed(self, candidate: Candidate, role: Role) -> bool:
         if candidate.is_drained or (role == "spare" and not candidate.fails_check):
             return False
+
+        # Without any usable instance, list the best tier that is not entirely draining.
         _, best_usable_tier, _ = self._best
         tier_in_use = best_usable_tier if self._usable else self._best_tier
         return tier_of(self._rule, candidate.version) <= tier_in_use
@@ -200,6 +211,7 @@ class Offers(dict[Candidate, Offer]):
             offer = self[candidate]
             if offer.weight:
                 exact = offer.weight + carried.get(candidate.version, 0.0)
+                # Only the first instance of a version is sure to keep a positive weight.
                 lightest = 0 if candidate.version in carried else 1
                 weight = min(max(round(exact), lightest), HEAVIEST)
                 carried[candidate.version] = exact - weight
@@ -241,6 +253,7 @@ class Offers(dict[Candidate, Offer]):
         )
 
     def _fraction(self, version: str, weight: float) -> float:
+        """Return the part of the service's calls that a serving instance with this weight gets."""
         if not self.shares:
             return weight / self._total
         return self.shares[version] * (weight / self._serving[version].total)
@@ -250,16 +263,22 @@ class Offers(dict[Candidate, Offer]):
         return contact == _UNCONFIRMED, tier_of(self._rule, version), contact != _HEALTHY
 
     def _serves(self, version: str, contact: int) -> bool:
+        """Return True if the usable instances with this version and contact get calls."""
         rank = self._rank(version, contact)
         is_unconfirmed_instance, tier, _ = rank
-        if tier == SHARED and self._healthy.isdisjoint((self._peers_of(version), None)):
-            # No healthy instance can take over this version's share, so suspects serve too.
+        if tier == SHARED and self._healthy.isdisjoint((self._group_of(version), None)):
+            # Neither this version's group nor the accepted versions beside a canary (None) have a
+            # healthy instance to take over the share. Ignore whether the instances are suspect.
             is_best_unconfirmed, best_tier, _ = self._best
             return (is_unconfirmed_instance, tier) <= (is_best_unconfirmed, best_tier)
         return rank <= self._best
 
-    def _peers_of(self, version: str) -> str | None:
-        """Return the version, or None for the accepted versions beside a canary."""
+    def _group_of(self, version: str) -> str | None:
+        """Return the key of the group of versions that have one share together.
+
+        Beside a canary, all accepted versions form one group, whose key is None. Any other version
+        is a group of its own, whose key is the version.
+        """
         rule = self._rule
         if rule is not None and rule.canary and rule.accepts(version):
             return None

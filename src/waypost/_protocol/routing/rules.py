@@ -3,6 +3,10 @@
 A service has at most one rule, which is replicated state. Without one, calls follow the instances.
 A rule makes three exceptions: an operator's split, a canary, and the rejected versions. A split and
 a canary never exist together.
+
+A *split* gives each version a fixed percentage of the calls. A *canary* is a new version whose
+share a *rollout* raises in steps, until a *verdict* accepts or rejects the version. A *witness* is
+a provider or caller whose traffic reports count toward that verdict.
 """
 
 from collections.abc import Collection
@@ -124,8 +128,8 @@ class RoutingRule(msgspec.Struct, frozen=True):
     @property
     def effect(self) -> tuple[object, ...]:
         """A hashable value that is equal for two rules only if they route calls alike."""
-        limit = self.rollout.limit if self.rollout and self.canary else 0
-        return frozenset(self.shares.items()), self.canary, limit, self.rejected
+        canary_limit = self.rollout.limit if self.rollout and self.canary else 0
+        return frozenset(self.shares.items()), self.canary, canary_limit, self.rejected
 
     def with_rollout(self, **changes: Any) -> Self:
         """Return the rule with some fields of its rollout changed."""
@@ -189,7 +193,9 @@ def event_of(rule: RoutingRule | Split) -> SplitEvent:
     """Return the kind of change that has produced a rule."""
     if (rollout := rule.rollout) is None:
         return "split"
-    return "waiting" if rollout.state == "running" and not rollout.has_begun else rollout.state
+    if rollout.state == "running" and not rollout.has_begun:
+        return "waiting"
+    return rollout.state
 
 
 def state_text(state: RolloutState, label: RolloutLabel) -> str:
@@ -226,7 +232,7 @@ def validate_rule(rule: RoutingRule) -> RoutingRule:
             field="shares",
         ) from None
 
-    if rule.rollout is None or rule.shares:
+    if rule.rollout is None or rule.shares:  # Only a rule with a rollout may have no shares.
         _validate_shares(rule.shares)
     if (rollout := rule.rollout) is not None:
         validate_names((rollout.version,), "version")
