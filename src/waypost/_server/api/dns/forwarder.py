@@ -71,13 +71,15 @@ class Forwarder:
     def reserve(self, sender: str, owner: str = "") -> Callable[[], None] | None:
         """Count a query, and return the function that ends it, or None if there is no room.
 
-        ``owner`` has registered the host name that the query resolves, and may have chosen a slow
-        one. A network has a second share for such queries, whose subjects are the owners' tenants.
+        An ordinary query counts toward the sender's network. If the query resolves the host name of
+        an instance, ``owner`` is the identity that registered it. An owner could choose a name that
+        resolves slowly, so the network has a separate share of the limit for these queries. That
+        share is divided among the owners' tenants (see ``tenants``).
         """
         network = network_of(sender)
         account = account_at(network, is_tenant=True)
         if owner:
-            tenant = tenant_of(owner).replace("@", "+")
+            tenant = tenant_of(owner).replace("@", "+")  # "@" separates the parts of an account.
             account = f"{tenant}@{network}"
 
         if not self._waiting.take(account):

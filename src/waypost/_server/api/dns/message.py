@@ -18,6 +18,7 @@ from typing import Final
 
 import msgspec
 
+# Record types
 A: Final = 1
 NS: Final = 2
 CNAME: Final = 5
@@ -31,9 +32,11 @@ IXFR: Final = 251
 AXFR: Final = 252
 ANY: Final = 255
 
+# Record classes
 IN: Final = 1
 CLASS_ANY: Final = 255
 
+# Response codes
 NOERROR: Final = 0
 FORMERR: Final = 1
 SERVFAIL: Final = 2
@@ -43,14 +46,16 @@ REFUSED: Final = 5
 BADVERS: Final = 16
 
 HEADER: Final = struct.Struct("!HHHHHH")
+"""The id, the flags, and the counts of questions, answers, authorities and additional records."""
 _TYPE_CLASS: Final = struct.Struct("!HH")
 _RECORD_TAIL: Final = struct.Struct("!HHIH")
-QR: Final = 0x8000
-AA: Final = 0x0400
-TC: Final = 0x0200
-RD: Final = 0x0100
-RA: Final = 0x0080
-CD: Final = 0x0010
+"""The fields after a record's name: type, class, TTL and data length."""
+QR: Final = 0x8000  # The message is a reply.
+AA: Final = 0x0400  # The answer is authoritative.
+TC: Final = 0x0200  # The reply is truncated.
+RD: Final = 0x0100  # The client wants recursion.
+RA: Final = 0x0080  # The server offers recursion.
+CD: Final = 0x0010  # The client has disabled DNSSEC checks.
 _OPCODE: Final = 0x7800
 RCODE: Final = 0x000F
 """The bits of the flags that hold the response code."""
@@ -158,7 +163,7 @@ def read_query(data: bytes) -> Question | Bad | None:
         return Bad(NOTIMP, end, has_edns=edns is not None)
 
     payload = PAYLOAD_MIN if edns is None else min(max(edns, PAYLOAD_MIN), PAYLOAD_MAX)
-    return Question(flags, labels, kind, rr_class, end, payload, edns is not None)
+    return Question(flags, labels, kind, rr_class, end, payload, has_edns=edns is not None)
 
 
 def _read_name(data: bytes) -> tuple[Labels, int] | None:
@@ -209,7 +214,7 @@ def _read_extras(data: bytes, end: int, count: int) -> int | Bad | None:
             version = (ttl >> 16) & 0xFF  # EDNS stores it in the second byte of the TTL.
             if version != 0:
                 return Bad(BADVERS, end, has_edns=True)
-            edns = size
+            edns = size  # An OPT record has the payload size in place of the class.
 
     return edns if at == len(data) else Bad(FORMERR, end)
 
@@ -262,7 +267,7 @@ def write_truncated(reply: bytes) -> bytes:
     """
     query_id, flags, questions, *_ = HEADER.unpack_from(reply)
     end = QUESTION_AT
-    if questions:
+    if questions:  # Skip the name's labels, its final zero byte, the type and the class.
         while reply[end]:
             end += reply[end] + 1
         end += 1 + _TYPE_CLASS.size

@@ -192,6 +192,7 @@ class Names:
             site = self._datacenter
 
         match rest:
+            # These names only lead to longer ones, such as "service" to "NAME.service".
             case [] | [b"service" | b"node" | b"addr"] | [_, b"ns"] | [b"service", _, b"ns"]:
                 return Branch()
             case [_, *_, kind] if kind in _UNSUPPORTED_KINDS:
@@ -209,11 +210,13 @@ class Names:
         return label == self._datacenter or label in self._sites
 
     def _service(self, labels: str) -> Meaning:
+        """Return the services that the dotted labels before the domain can mean."""
         candidates, site = parse_service_host(labels)
         is_unknown_site = site and not self._is_site(site.encode())
         if not candidates or is_unknown_site:
             return Nothing()
 
+        # If there are other sites, a name with a site must only match the instances of that site.
         suffix = AT_SITE + site if site and self._sites else ""
         valid: list[Candidate] = []
         for name, tag in candidates:

@@ -1,5 +1,9 @@
 """Encode, cache and shuffle DNS replies. This module does no I/O.
 
+An *answer* is the result of a lookup in the zone, with all of its records. A *reply* is the message
+for one query, which has the records that fit, in one *order*. A client's *scope* is its namespace
+and its grants, or None if it sees everything.
+
 The cache key is the lowercased query without its id, so a typical query costs one lookup, one
 revision comparison and one concatenation. The reply always echoes the name with its original case.
 A reply with several records is cached in several weighted random orders, which are gradually
@@ -97,6 +101,7 @@ _RECORD_BYTES: Final = 80
 _ID_BYTES: Final = 2
 """The size of the query id, with which every message starts."""
 _TYPE_AND_CLASS: Final = 4
+"""The size of the QTYPE and QCLASS fields, with which the question section ends."""
 _ALIAS_DATA_AT: Final = 12
 """The offset of the target name in an encoded CNAME record.
 
@@ -114,7 +119,14 @@ def _key_of(data: bytes, scope: DnsScope | None) -> _Key:
 
 
 class _CachedReply:
-    """A cached reply, with the state needed to validate and reshuffle it."""
+    """A cached reply, with the state needed to validate and reshuffle it.
+
+    The reply is current if ``revision`` is the catalog's revision. If the catalog has changed, the
+    reply is still current if its services have the same ``revisions``. Otherwise it is stale, and
+    is only served until ``good_until_s``.
+
+    Queries get the entries of ``orders`` in rotation, and one entry is replaced now and then.
+    """
 
     __slots__ = (
         "answer", "cumulative", "digest", "end", "good_until_s", "is_cheap", "limit", "mask",
@@ -135,6 +147,7 @@ class _CachedReply:
         equal. These bytes must therefore be compared separately.
         """
         self.limit = limit
+        """The maximum size of the reply, in bytes."""
         self.revision = revision
         """The latest revision at which the reply is known to be correct."""
         self.revisions: tuple[int | None, ...] = ()
@@ -142,6 +155,7 @@ class _CachedReply:
         self.good_until_s = 0.0
         """The monotonic time until which the reply may be served even if it is stale."""
         self.end = question.end
+        """The offset at which the question section ends."""
         self.orders: list[tuple[bytes, bytes]] = []
         """The encoded reply for each permutation of the records.
 
@@ -151,6 +165,7 @@ class _CachedReply:
         """The number of times that the reply has been served."""
 
         items = answer.items
+        # The estimate is rounded up, and assumes that all records have the size of the first.
         records_that_fit = limit // len(items[0].record) + 1 if items else 0
         self.cumulative: list[float] = []
         """The running total of the weights, if sampling is cheaper than shuffling all records."""
@@ -162,6 +177,7 @@ class _CachedReply:
         self.mask = reshuffle_every - 1
         """The bits of ``turn`` that are all zero when the next shuffle is due."""
 
+        # ``size`` is the estimated memory of all orders, which counts toward ``CACHE_BYTES_MAX``.
         if len(items) < 2:
             self.size = _SMALL_REPLY_BYTES
         else:
@@ -173,6 +189,7 @@ class _CachedReply:
         if len(self.answer.items) < 2:
             return not self.orders
         is_due = (self.turn & self.mask) == 0
+        # If orders are cheap, every query adds one until the list is full.
         return is_due or (self.is_cheap and len(self.orders) < ORDERS)
 
 
@@ -215,6 +232,7 @@ class DatedAnswer(NamedTuple):
     revision: int
     service_revisions: tuple[int | None, ...]
     generation: int
+    """The number of times that ``Replies.forget`` had been called."""
 
 
 class Replies:
@@ -233,15 +251,19 @@ class Replies:
     ) -> None:
         """Create an empty cache. ``random`` must return numbers in the range [0, 1).
 
-        ``on_unknown`` receives the services that a query may mean if none of them is registered.
-        ``lookups`` receives those of the other queries, each with the namespace of its client.
+        ``forwards`` is True if the node has upstream servers for external names.
+
+        One DNS name can mean several services. If none of them is registered, ``on_unknown`` is
+        called with their names. If the answer is not NXDOMAIN, the names become a key of
+        ``lookups``, whose value is the client's namespace.
         """
         self._lookups = {} if lookups is None else lookups
         self._on_unknown = on_unknown
         self._now_s = now_s
         self._known = known
         self._zone = zone
-        self._ours = zone.names.ends
+        self._own_domains = zone.names.ends
+        """The registry's domains in wire format."""
         self._service_revision = known.service_revision
         self._random = random
         self.recursion = RA if forwards else 0
@@ -265,8 +287,8 @@ class Replies:
         """
         if (cached := self._find(data, over_tcp, scope)) is not None:
             if cached.answer.services not in self._lookups:
-                self._note(cached.answer, scope)
-            return self._next(data, cached)
+                self._record_lookup(cached.answer, scope)
+            return self._serve(data, cached)
 
         question = read_query(data)
         if question is None:
@@ -275,19 +297,21 @@ class Replies:
             return write_bad(data, question)
 
         answer = self._zone.answer(question, scope)
-        if answer is None:
+        if answer is None:  # The name is outside the zone.
             return question
-        self._note(answer, scope)
+        self._record_lookup(answer, scope)
 
         if isinstance(answer, LargeAnswer):
             return LargeQuery(data, question, over_tcp, scope)
-        dated = DatedAnswer(answer, *self._state_of(answer.services))
+        revision, service_revisions, generation = self._state_of(answer.services)
+        dated = DatedAnswer(answer, revision, service_revisions, generation)
         return self._build_reply(data, question, over_tcp, scope, dated)
 
-    def _note(self, answer: ZoneAnswer | LargeAnswer, scope: DnsScope | None) -> None:
+    def _record_lookup(self, answer: ZoneAnswer | LargeAnswer, scope: DnsScope | None) -> None:
         """Record that a client has looked up the services of an answer."""
         is_positive = isinstance(answer, LargeAnswer) or not answer.is_negative
-        # One lookup above the limit makes ``Needs`` count all services as used.
+        # The dict may grow to one entry above the limit. ``Needs`` then sees that lookups may be
+        # missing, and counts all services as used.
         if is_positive and len(self._lookups) <= NEEDS_MAX:
             self._lookups[answer.services] = "" if scope is None else scope.namespace
 
@@ -295,23 +319,25 @@ class Replies:
         """Look up the answer in steps, between which the catalog may change."""
         answer = self._zone.answer(query.question, query.scope)
         assert answer is not None, "The name of a service is inside the zone."
-        state = self._state_of(answer.services)
+
+        # Read the state first, so that a change during the steps makes the answer stale.
+        revision, service_revisions, generation = self._state_of(answer.services)
         if isinstance(answer, LargeAnswer):
             answer = yield from answer.steps
             yield
-        return DatedAnswer(answer, *state)
+        return DatedAnswer(answer, revision, service_revisions, generation)
 
     def cached_reply(self, query: LargeQuery) -> bytes | None:
         """Return the reply to a query if it has been cached meanwhile."""
         cached = self._find(query.data, query.over_tcp, query.scope)
-        return None if cached is None else self._next(query.data, cached)
+        return None if cached is None else self._serve(query.data, cached)
 
     def reply_with(self, query: LargeQuery, answer: DatedAnswer) -> bytes | Alias:
         """Return the reply to a query, given the answer for any query with the same key."""
         return self._build_reply(query.data, query.question, query.over_tcp, query.scope, answer)
 
     def _state_of(self, services: tuple[str, ...]) -> tuple[int, tuple[int | None, ...], int]:
-        """Return the fields of a ``DatedAnswer`` that follow the answer."""
+        """Return the catalog's revision, each service's revision, and the cache's generation."""
         service_revisions = tuple(map(self._service_revision, services))
         return self._known.revision, service_revisions, self._generation
 
@@ -322,12 +348,14 @@ class Replies:
             return None
 
         is_current = cached.revision == self._known.revision
-        if not is_current and not self._is_valid(cached):
+        if not is_current and not self._revalidate(cached):
             return None
+        # A node whose data has become too old must answer SERVFAIL instead of a cached NXDOMAIN.
         if cached.answer.is_negative and not self._zone.may_deny:
             return None
 
-        return cached if data[cached.end - _TYPE_AND_CLASS :] == cached.rest else None
+        is_same_query = data[cached.end - _TYPE_AND_CLASS :] == cached.rest
+        return cached if is_same_query else None
 
     def source_of(
         self, data: bytes, over_tcp: bool, scope: DnsScope | None
@@ -359,7 +387,7 @@ class Replies:
         """Return an error reply without records."""
         return self._render(data, question, ZoneAnswer(code, is_ours=False))
 
-    def _next(self, data: bytes, cached: _CachedReply) -> bytes:
+    def _serve(self, data: bytes, cached: _CachedReply) -> bytes:
         """Return the cached reply to a query, using the next permutation of its records."""
         is_unknown_service = cached.answer.services and not cached.answer.considered
         if is_unknown_service:
@@ -386,8 +414,11 @@ class Replies:
         answer = ZoneAnswer(NOERROR, items, is_cut=is_cut)
         return self._render(data, alias.question, answer, over_tcp=over_tcp)
 
-    def _is_valid(self, cached: _CachedReply) -> bool:
-        """Return True if a cached reply is still correct, or is stale but may still be served."""
+    def _revalidate(self, cached: _CachedReply) -> bool:
+        """Return True if a cached reply is still correct, or is stale but may still be served.
+
+        A correct reply gets the current revision, so that the next query can skip this check.
+        """
         answer = cached.answer
         if answer.depends_on_all:
             return False
@@ -406,14 +437,17 @@ class Replies:
         scope: DnsScope | None,
         dated: DatedAnswer,
     ) -> bytes | Alias:
+        """Encode and cache the reply, or return an ``Alias`` if it needs an upstream query."""
         answer = dated.answer
-        if not answer.is_ours:
+        if not answer.is_ours:  # The answer is REFUSED or SERVFAIL, which is never cached.
             return self._render(data, question, answer)
 
+        # The client wants an address, but the answer has CNAME records. Choose one of them. If its
+        # target is external, the upstream servers can supply the address.
         if answer.takes_one and self._forwards and question.kind in (A, AAAA):
             chosen = put_in_order(answer.items, self._random)[0]
             alias = Alias(question, chosen.record, answer)
-            if question.wants_recursion and not alias.target.endswith(self._ours):
+            if question.wants_recursion and not alias.target.endswith(self._own_domains):
                 return alias
 
         limit = TCP_BYTES_MAX if over_tcp else question.payload
@@ -426,7 +460,7 @@ class Replies:
 
         if dated.generation == self._generation:
             self._store(_key_of(data, scope), cached, over_tcp)
-        return self._next(data, cached)
+        return self._serve(data, cached)
 
     def _store(self, key: _Key, cached: _CachedReply, over_tcp: bool) -> None:
         replaced = self._cache[over_tcp].pop(key, None)
@@ -464,6 +498,7 @@ class Replies:
     def _render(
         self, data: bytes, question: Question, answer: ZoneAnswer, *, over_tcp: bool = False
     ) -> bytes:
+        """Encode a reply without shuffling or caching it."""
         limit = TCP_BYTES_MAX if over_tcp else question.payload
         head, tail = fit(question, answer, answer.items, limit, self.recursion)
         return data[:_ID_BYTES] + head + data[QUESTION_AT : question.end] + tail
@@ -474,9 +509,10 @@ def fit(
 ) -> tuple[bytes, bytes]:
     """Encode as much of an answer as fits in a reply of ``limit`` bytes.
 
+    ``items`` are the answer's records in the order to send. ``recursion`` is the RA flag, or 0.
     Return the header without the query id, and the bytes that follow the question section.
     """
-    opt = write_opt(0) if question.has_edns else b""
+    opt = write_opt(NOERROR) if question.has_edns else b""
     room = limit - question.end - len(opt)
     if answer.takes_one:
         items = items[:1]
@@ -492,7 +528,7 @@ def fit(
     if answer.is_ours:
         flags |= AA
 
-    extras = dict[bytes, None]()
+    extras = dict[bytes, None]()  # An ordered set of the additional records.
     records_needed = 1 if answer.takes_one else len(answer.items)
     if answer.is_cut or len(records) < records_needed:
         flags |= TC
@@ -507,8 +543,9 @@ def fit(
     authority = answer.authority if len(answer.authority) <= room else b""
     authority_count = 1 if authority else 0
     extra_count = len(extras) + 1 if opt else len(extras)
-    header = HEADER.pack(0, flags, 1, len(records), authority_count, extra_count)
-    head = header[_ID_BYTES:]
+    question_count = 1
+    header = HEADER.pack(0, flags, question_count, len(records), authority_count, extra_count)
+    head = header[_ID_BYTES:]  # Remove the placeholder for the query id.
     return head, b"".join([*records, authority, *extras, opt])
 
 
@@ -537,11 +574,12 @@ def sample_first(
     """Return up to ``count`` records from the start of a weighted random permutation.
 
     This avoids shuffling a long list. Records are sampled by weight and duplicates are skipped,
-    which gives the same distribution as ``put_in_order``.
+    which gives the same distribution as ``put_in_order``. ``cumulative`` is the running total of
+    the records' weights.
     """
     sampled: dict[int, None] = {}
     last = len(items) - 1
-    for _ in range(2 * count):
+    for _ in range(2 * count):  # Allow for duplicates, but bound the work.
         point = random() * cumulative[-1]
         at = min(bisect.bisect(cumulative, point), last)
         sampled[at] = None

@@ -116,12 +116,15 @@ class DnsServer:
         self._large = LargeQueries(self._replies, self._tasks)
 
     def _note_unknown(self, services: tuple[str, ...]) -> None:
+        """Record a lookup of a service that is not registered."""
         # A resolver's search list turns any host, such as "example.com", into a service name.
+        # Names with a dot are therefore ignored.
         if "." not in services[0]:
             self._registry.node.observers.consumers.note_lookup(services[0], DNS)
 
     def _log_refusal(self, services: list[str]) -> None:
-        # Anyone can send queries, and invented names must not use up the log's limit.
+        # Log only a registered service. Anyone can send queries, and invented names must not use up
+        # the log's limit.
         name = next(filter(self._registry.node.catalog.service, services), None)
         if name and self._refusals.admit(DNS, time.monotonic(), name):
             log.info(
@@ -196,7 +199,7 @@ class DnsServer:
         """Return the server's listening or advertised IP address, or None if it is unknown."""
         own = read_host(host)
         # The server is bound to a wildcard address, so use the advertised address instead.
-        if isinstance(own, bytes) and not any(own):
+        if isinstance(own, bytes) and not any(own):  # All bytes are zero.
             own = read_host(self._known.advertised_host)
         return own if isinstance(own, bytes) and any(own) else None
 
@@ -273,7 +276,8 @@ class DnsServer:
     ) -> AgentReply:
         """Return the reply to an agent's query, and the complete answer if the agent lacks it.
 
-        The reply is empty if the query should be ignored.
+        The reply is empty if the query should be ignored. An agent keeps a copy of the complete
+        answer for use during an outage, and sends the digest of the copy that it has.
         """
         data = request.query
         over_tcp = request.over_tcp
@@ -284,7 +288,8 @@ class DnsServer:
             self._large.add(reply, built.put_nowait)
             reply = await built.get()
 
-        about = reply
+        # Keep the zone's result, because forwarding replaces ``reply`` with the encoded message.
+        lookup = reply
         if isinstance(reply, Question | Alias):
             if not request.may_forward and self._forwarder_for(reply, sender):
                 return AgentReply(b"", owner=self._owner_of_target(reply), needs_upstream=True)
@@ -297,7 +302,7 @@ class DnsServer:
         counts = self._counts.by_tcp if over_tcp else self._counts.by_udp
         counts.count(reply)
 
-        source = self._source_of(reply, about, request, scope)
+        source = self._source_of(reply, lookup, request, scope)
         if source is None:
             return AgentReply(reply, revision)
 
@@ -306,8 +311,8 @@ class DnsServer:
             return AgentReply(reply, revision, digest)
 
         targets: dict[bytes, list[bytes]] = {}
-        if isinstance(about, Alias):
-            targets = await self._targets_of(about, sender)
+        if isinstance(lookup, Alias):
+            targets = await self._targets_of(lookup, sender)
             if not targets:
                 return AgentReply(reply, revision, digest)
 
@@ -315,18 +320,18 @@ class DnsServer:
         return AgentReply(reply, revision, digest, copy, self._owner_of(answer.services))
 
     def _source_of(
-        self, reply: bytes, about: Reply, request: AgentQuery, scope: DnsScope | None
+        self, reply: bytes, lookup: Reply, request: AgentQuery, scope: DnsScope | None
     ) -> tuple[ZoneAnswer, bytes] | None:
         """Return the answer behind a reply and its digest, or None if an agent may not keep it."""
-        was_forwarded = isinstance(about, Question)
+        was_forwarded = isinstance(lookup, Question)
         if was_forwarded:
             return None
-        code = reply[3] & RCODE
+        code = reply[3] & RCODE  # The fourth byte is the lower half of the flags.
         if code not in (NOERROR, NXDOMAIN):
             return None
 
-        if isinstance(about, Alias):
-            return about.answer, digest_of(about.answer)
+        if isinstance(lookup, Alias):
+            return lookup.answer, digest_of(lookup.answer)
         return self._replies.source_of(request.query, request.over_tcp, scope)
 
     def _owner_of(self, services: tuple[str, ...]) -> str:
@@ -337,16 +342,20 @@ class DnsServer:
                 return catalog.owners.owner_of((name, instance_id))
         return ""
 
-    def _owner_of_target(self, about: Question | Alias) -> str:
-        return self._owner_of(about.answer.services) if isinstance(about, Alias) else ""
+    def _owner_of_target(self, lookup: Question | Alias) -> str:
+        """Return the identity that registered an alias's service, or "" for a plain question."""
+        return self._owner_of(lookup.answer.services) if isinstance(lookup, Alias) else ""
 
-    def _forwarder_for(self, about: Question | Alias, sender: str) -> Forwarder | None:
+    def _forwarder_for(self, lookup: Question | Alias, sender: str) -> Forwarder | None:
         """Return the forwarder, or None if a query must not go upstream."""
-        question = about.question if isinstance(about, Alias) else about
+        question = lookup.question if isinstance(lookup, Alias) else lookup
         return self._forwarder if question.wants_recursion and may_forward_for(sender) else None
 
     async def _targets_of(self, chosen: Alias, sender: str) -> dict[bytes, list[bytes]]:
-        """Resolve a weighted sample of an answer's CNAME records, and omit those that fail."""
+        """Resolve a weighted sample of an answer's CNAME records, and omit those that fail.
+
+        Return the upstream records of each target, keyed by the encoded CNAME record.
+        """
         forwarder = self._forwarder_for(chosen, sender)
         targets = dict[bytes, list[bytes]]()
 
@@ -373,29 +382,29 @@ class DnsServer:
     def _forward(
         self,
         data: bytes,
-        about: Question | Alias,
+        lookup: Question | Alias,
         sender: Address,
         send: Send,
         *,
         over_tcp: bool = False,
     ) -> None:
         """Resolve an external name upstream, or reply locally if forwarding is not allowed."""
-        question = about.question if isinstance(about, Alias) else about
-        forwarder = self._forwarder_for(about, sender[0])
+        question = lookup.question if isinstance(lookup, Alias) else lookup
+        forwarder = self._forwarder_for(lookup, sender[0])
         if forwarder is None:
-            if isinstance(about, Alias):
-                send(self._replies.with_alias(data, about, (), over_tcp=over_tcp))
+            if isinstance(lookup, Alias):
+                send(self._replies.with_alias(data, lookup, (), over_tcp=over_tcp))
             else:
                 send(self._replies.refuse(data, question, REFUSED))
             return
 
-        release = forwarder.reserve(sender[0], self._owner_of_target(about))
+        release = forwarder.reserve(sender[0], self._owner_of_target(lookup))
         if release is None:
             send(self._replies.refuse(data, question, SERVFAIL))
             return
 
         self._counts.forwarded += 1
-        pending = self._answer_elsewhere(forwarder, data, about, send, over_tcp=over_tcp)
+        pending = self._answer_elsewhere(forwarder, data, lookup, send, over_tcp=over_tcp)
         task = asyncio.get_running_loop().create_task(pending)
         task.add_done_callback(lambda _: release())
         self._tasks.add(task)
@@ -405,29 +414,32 @@ class DnsServer:
         self,
         forwarder: Forwarder,
         data: bytes,
-        about: Question | Alias,
+        lookup: Question | Alias,
         send: Send,
         *,
         over_tcp: bool,
     ) -> None:
-        if not isinstance(about, Alias):
-            answer = await forwarder.forward(data, about.end, over_tcp=over_tcp)
+        """Query the upstream servers for a question or an alias's target, and send the reply."""
+        if not isinstance(lookup, Alias):
+            answer = await forwarder.forward(data, lookup.end, over_tcp=over_tcp)
             if answer is None:
-                send(self._replies.refuse(data, about, SERVFAIL))
+                send(self._replies.refuse(data, lookup, SERVFAIL))
             elif over_tcp or len(answer) <= PAYLOAD_MAX:
                 send(as_ours(answer))
             else:
                 send(write_truncated(as_ours(answer)))
             return
 
-        query = write_question(about.target, about.question.kind)
+        query = write_question(lookup.target, lookup.question.kind)
         answer = await forwarder.forward(query, len(query), over_tcp=over_tcp, whole=True)
         # The CNAME target could not be resolved but may exist, so report a temporary failure.
         if answer is None or has_failed(answer):
-            send(self._replies.refuse(data, about.question, SERVFAIL))
+            send(self._replies.refuse(data, lookup.question, SERVFAIL))
             return
 
         records = read_records(answer, len(query))
         send(
-            self._replies.with_alias(data, about, records, over_tcp=over_tcp, is_cut=is_cut(answer))
+            self._replies.with_alias(
+                data, lookup, records, over_tcp=over_tcp, is_cut=is_cut(answer)
+            )
         )

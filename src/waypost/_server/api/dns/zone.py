@@ -9,6 +9,9 @@ A node that has been out of contact with the cluster for ``NEGATIVE_AGE_MS_MAX``
 instead of NXDOMAIN, so that resolvers try the next server. It keeps serving positive answers
 regardless of their age, because stale instances are more useful than no answer.
 
+A client's *scope* is its namespace and its grants, or None if it sees everything. A *share* is the
+relative weight of a record, which decides how often the record comes first.
+
 This module does no I/O. Size limits, ordering and caching are handled in ``replies``.
 """
 
@@ -184,6 +187,7 @@ class ZoneAnswer(msgspec.Struct, frozen=True, gc=False):
     code: int
     items: tuple[DnsRecord, ...] = ()
     authority: bytes = b""
+    """The encoded SOA record of an answer without records, or b""."""
     services: tuple[str, ...] = ()
     """The services that the answer depends on. A change to any of them invalidates the answer."""
     depends_on_all: bool = False
@@ -196,6 +200,7 @@ class ZoneAnswer(msgspec.Struct, frozen=True, gc=False):
     extras: tuple[bytes, ...] = ()
     """Additional records to include regardless of which items are sent."""
     is_ours: bool = True
+    """True if the answer is authoritative. REFUSED and SERVFAIL answers are not."""
     is_cut: bool = False
     """True if the answer is incomplete, so the reply must set the TC flag."""
     considered: int = 0
@@ -260,6 +265,7 @@ class Zone:
         return ZoneAnswer(SERVFAIL, is_ours=False)
 
     def _names_unreached_site(self, names: tuple[str, ...]) -> bool:
+        """Return True if the answer depends on a remote site that has not been copied yet."""
         if not self._has_sites:
             return False
         # A DNS name can have several meanings, and the first registered one decides the answer.
@@ -306,6 +312,10 @@ class Zone:
     def _service(
         self, question: Question, candidates: tuple[Candidate, ...], scope: DnsScope | None
     ) -> ZoneAnswer | LargeAnswer:
+        """Answer for the first candidate that is registered and that the client may see.
+
+        The candidates are the services that the DNS name can mean, in order of preference.
+        """
         hidden: list[str] = []
         if scope is not None:
             full = [_with_full_name(candidate, scope) for candidate in candidates]
@@ -324,7 +334,7 @@ class Zone:
             registered = self._known.service(candidate.service)
             if registered is not None:
                 break
-        else:
+        else:  # No visible candidate is registered.
             if hidden:
                 self._on_hidden(hidden)
                 return ZoneAnswer(REFUSED, is_ours=False)
@@ -336,13 +346,17 @@ class Zone:
     def _instances(
         self, question: Question, candidate: Candidate, names: tuple[str, ...]
     ) -> Steps[ZoneAnswer]:
-        """Build the answer from the instances that exist when the first step runs."""
+        """Build the answer from the instances that exist when the first step runs.
+
+        ``names`` are all services that the DNS name can mean, on which the answer depends.
+        """
         limit = SRV_RECORDS_MAX if question.kind == SRV else RECORDS_MAX
         tag = candidate.tag
         rule = self._known.routing(candidate.service)
 
         rows = self._known.rows(candidate.service)
-        # A sample takes the first rows, so start at a random one.
+        # If there are too many rows, ``sample_of`` takes the first ones. Rotate the list by a
+        # random amount, so that it does not always take the same instances.
         start = int(self._random() * len(rows)) if len(rows) > SPLIT_RECORDS_MAX else 0
         rows = rows[start:] + rows[:start]
 
@@ -359,7 +373,8 @@ class Zone:
     def _service_answer(
         self, question: Question, records: list[Record], rule: RoutingRule | None, ttl_s: int
     ) -> Steps[ZoneAnswer]:
-        # The instances in the answer divide all calls, also if they are only a sample.
+        # An offer is an instance's weight under the routing rule. Compute the offers from these
+        # records alone, even if they are a sample, because the client will call no others.
         candidates = list(map(candidate_of, records))
         offers = yield from offers_for(rule, candidates)
 
@@ -397,9 +412,9 @@ class Zone:
         self, question: Question, records: list[Record], offers: Iterable[Offer], ttl_s: int
     ) -> Steps[tuple[DnsRecord, ...]]:
         """Build an SRV record for each instance, with its address as an additional record."""
-        size = self.names.below(question.labels)
-        domain = write_name(question.labels[-size:])
-        to_domain = _pointer_to(question.offset_of(size))
+        domain_labels = self.names.below(question.labels)
+        domain = write_name(question.labels[-domain_labels:])
+        to_domain = _pointer_to(question.offset_of(domain_labels))
         own_scale = _scale_of(records)
 
         items: list[DnsRecord] = []
@@ -421,7 +436,7 @@ class Zone:
 
             share: float
             scale: float
-            if offer.weight:
+            if offer.weight:  # This weight replaces the instance's own.
                 share = offer.weight
                 scale = _COARSE
             else:
@@ -438,6 +453,7 @@ class Zone:
     def _addresses(
         self, question: Question, shares: Mapping[bytes, float], ttl_s: int
     ) -> tuple[DnsRecord, ...]:
+        """Return a record for each packed address of the family that the question asks for."""
         items: list[DnsRecord] = []
         for address, share in shares.items():
             kind = _kind_of(address)
@@ -455,6 +471,7 @@ class Zone:
         depends_on_all: bool = False,
         takes_one: bool = False,
     ) -> ZoneAnswer:
+        """Return an answer with these records, or NOERROR with the SOA if there are none."""
         if not items:
             return self._negative(question, NOERROR, depends_on_all=depends_on_all)
         return ZoneAnswer(NOERROR, items, depends_on_all=depends_on_all, takes_one=takes_one)
@@ -467,11 +484,12 @@ class Zone:
         services: tuple[str, ...] = (),
         depends_on_all: bool = False,
     ) -> ZoneAnswer:
-        size = self.names.below(question.labels)
-        if not size:  # Reverse lookup names are outside the zone, so omit the SOA record.
+        """Return an answer without records. ``code`` is NXDOMAIN, or NOERROR if the name exists."""
+        domain_labels = self.names.below(question.labels)
+        if not domain_labels:  # Reverse lookup names are outside the zone, so omit the SOA record.
             return ZoneAnswer(code, services=services, depends_on_all=depends_on_all)
 
-        owner = _pointer_to(question.offset_of(size))
+        owner = _pointer_to(question.offset_of(domain_labels))
         return ZoneAnswer(
             code,
             authority=self._soa(owner),
@@ -480,8 +498,9 @@ class Zone:
         )
 
     def _apex(self, question: Question) -> ZoneAnswer:
+        """Answer a query for the domain itself, which has an SOA and an NS record."""
         items: tuple[DnsRecord, ...] = ()
-        name_server = b"\x02ns" + TO_QUESTION
+        name_server = b"\x02ns" + TO_QUESTION  # "ns.DOMAIN", in wire format.
         ttl_s = self._settings.ttl_s
 
         if question.kind in (SOA, ANY):
@@ -519,6 +538,7 @@ class Zone:
             for key, value in self._known.meta_of_node(name, scope).items()
         ]
 
+        # The metadata is part of the answer if it was asked for, and otherwise additional records.
         if question.kind in (TXT, ANY):
             items += tuple(map(DnsRecord, texts))
             texts = []
@@ -551,7 +571,7 @@ class Zone:
             names = [self.names.written(f"{node}.node") for node in nodes]
         else:
             names = self._service_names_at(address, scope)
-        if not any(names):
+        if not any(names):  # A name that is not valid in DNS is b"".
             return None
 
         items: tuple[DnsRecord, ...] = ()

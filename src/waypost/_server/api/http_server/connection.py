@@ -12,6 +12,10 @@ A proxy or an agent may send the requests of different tenants on one connection
 therefore counts toward a principal only from a request's authentication until its response has been
 sent (but see ``Holdings.lapsed``). While it waits for its client at any other time, it is *idle*,
 and may be closed to make room.
+
+The scheduler gives clients' work a limited *time slice* in each iteration of the event loop. Work
+that does not fit is *deferred* to a later slice, where it waits for the turn of its *account*: the
+identity of the request's token, or else the client's network (see ``tenants``).
 """
 
 import asyncio
@@ -91,7 +95,21 @@ _OUTBOX_BYTES_MAX: Final = 16 << 10
 
 
 class HttpConnection(asyncio.Protocol):
-    """The server side of one HTTP connection."""
+    """The server side of one HTTP connection.
+
+    Input passes through three stages:
+
+    1. ``_arrived`` holds it until the event loop has read from all sockets.
+    2. ``_unparsed`` holds it if it is large, if the slice is over, or if other input is waiting.
+    3. ``_parse`` turns it into ``_requests``. The first of these is handled, and is removed when it
+       calls ``completed``.
+
+    Two conditions slow a client down. While several requests are pending, the connection stops
+    reading. While the write buffer is full (``_drained`` is set), it starts no request.
+
+    ``_end`` begins to close the connection. From then on, ``_is_discarding`` is true and nothing is
+    parsed. ``_release`` frees the state after the transport has closed.
+    """
 
     def __init__(
         self,
@@ -119,7 +137,9 @@ class HttpConnection(asyncio.Protocol):
         self._is_deferred = False
         """True while ``_continue`` is waiting for a time slice."""
         self._is_processing = False
+        """True inside ``_process_pending``, which a handler may cause to be called again."""
         self._is_paused = False
+        """True while the transport does not read from the socket."""
         self._parser = RequestParser(self)
         self._transport: asyncio.Transport | None = None
 
@@ -133,13 +153,19 @@ class HttpConnection(asyncio.Protocol):
         """The account in whose turn the connection was last deferred."""
 
         self._head_timer: asyncio.TimerHandle | None = None
+        """The timeout of a request head, which exists while the head is incomplete."""
         self._held_bytes = 0
         """The memory of unfinished input that counts toward the client's limit."""
         self._outbox = b""
+        """The output that ``write`` has buffered for ``flush``."""
         self._unread = b""
-        """The body that the client has not read. The reference keeps its ``id`` unique."""
-        self._chunk = b""
-        """The chunk that is being parsed, if it starts a request. See ``RepeatedRequests``."""
+        """The response body that the client has yet to read.
+
+        The client's limit identifies the body by its ``id``. This reference keeps Python from
+        giving that ``id`` to another object.
+        """
+        self._request_start = b""
+        """The input being parsed if it starts a request, as a key for ``RepeatedRequests``."""
 
         self._reading: Request | None = None
         """The request whose body is still being received."""
@@ -151,7 +177,7 @@ class HttpConnection(asyncio.Protocol):
         self._drained: asyncio.Future[None] | None = None
         """A future that exists while the write buffer is full."""
         self.active_at_s = 0.0
-        self._timer: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
 
     # Lifecycle
 
@@ -172,14 +198,14 @@ class HttpConnection(asyncio.Protocol):
         client_info.refuse = self._refuse_input
         self._network = self._dispatcher.connection_tracker.network_of(client_info.address)
 
-        # A tunnel has been admitted before its handshake was confirmed.
+        # For an agent's connection, ``HttpServer.accept_tunnel`` has already made room.
         if self._agent is None and not self._connections.make_room(self._network):
             self._refuse(503, FULL)
             return
 
         self._connections.open[self] = None
         self.note_activity()
-        self._timer = self._loop.call_later(IDLE_MS / 1000, self._check_idle)
+        self._idle_timer = self._loop.call_later(IDLE_MS / 1000, self._check_idle)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self._take_arrived()
@@ -188,7 +214,10 @@ class HttpConnection(asyncio.Protocol):
         self._scheduler.call(self._release, Priority.INPUT)
 
     def eof_received(self) -> bool:
-        """Close the connection, in a later slice if there is unparsed input or no time left."""
+        """Close the connection, in a later slice if there is unparsed input or no time left.
+
+        As asyncio defines it, returning False closes the transport, and True keeps it open.
+        """
         self._take_arrived()
         self.flush()
 
@@ -208,8 +237,8 @@ class HttpConnection(asyncio.Protocol):
 
     def _release(self) -> None:
         self._client.info.leave()
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
         self._stop_head_timer()
         for request in self._requests:
             request.leave()
@@ -268,8 +297,11 @@ class HttpConnection(asyncio.Protocol):
         is_running = has_begun and self._drained is None and not self._is_discarding
         if is_running or self._client.info.is_counted or self._operator is not None:
             return None
+
         account = self._waiting_account if self._is_deferred else ""
-        return tenant_of(account) if account and not is_address(account) else self._network
+        if account and not is_address(account):  # The deferred request has a valid token.
+            return tenant_of(account)
+        return self._network
 
     def _count_lasting(self) -> None:
         """Count the connection toward the principal of a request that has not finished at once."""
@@ -277,11 +309,12 @@ class HttpConnection(asyncio.Protocol):
         try:
             if not info.is_counted:
                 info.count_toward(info.principal)
-        except Overloaded as error:  # The dispatcher checks the limit for all but cached reads.
+        except Overloaded as error:
+            # The dispatcher does not check the limit for a cached read, so it may be exceeded here.
             if self._drained is None:
                 self._refuse_input(error.message)
             else:
-                self.abort()
+                self.abort()  # The client is not reading, so an error would not reach it.
         self.note_activity()
 
     def _forget_user(self) -> None:
@@ -300,9 +333,10 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection if it has been idle for too long, or schedule the next check."""
         left_s = IDLE_MS / 1000
         if not self._requests:
-            left_s += self.active_at_s - monotonic()
+            idle_s = monotonic() - self.active_at_s
+            left_s -= idle_s
         if left_s > 0:
-            self._timer = self._loop.call_later(left_s, self._check_idle)
+            self._idle_timer = self._loop.call_later(left_s, self._check_idle)
         else:
             self.close()
 
@@ -320,18 +354,20 @@ class HttpConnection(asyncio.Protocol):
         self._scheduler.call_together(self._take_arrived)
 
     def _take_arrived(self) -> None:
+        """Parse the input that ``data_received`` has kept, or queue it for a later slice."""
         data = self._arrived
         self._arrived = b""
         try:
             if not data:
                 return
-            is_next = len(data) <= _PARSED_AT_ONCE and not self._unparsed
-            if self._is_discarding or (is_next and self._scheduler.has_time()):
+            is_small_and_next = len(data) <= _PARSED_AT_ONCE and not self._unparsed
+            if self._is_discarding or (is_small_and_next and self._scheduler.has_time()):
                 self._parse(data)
             else:
                 self._parse_later(data)
         except Exception:
-            self.abort()  # The transport would do this if it had called the method.
+            # A transport closes itself if ``data_received`` raises, but it cannot see this error.
+            self.abort()
             raise
 
     def _parse_later(self, data: bytes) -> None:
@@ -340,22 +376,25 @@ class HttpConnection(asyncio.Protocol):
         for at in range(0, len(data), _PARSED_AT_ONCE):
             self._unparsed.append(data[at : at + _PARSED_AT_ONCE])
 
-        if not (self._parser.is_in_request or self._requests or self._is_deferred):
+        has_earlier_work = self._parser.is_in_request or self._requests or self._is_deferred
+        if not has_earlier_work:
             self.note_activity()  # A request that waits for its turn must not be evicted first.
         self._defer()
 
     def _defer(self) -> None:
+        """Schedule ``_continue`` for a later slice, unless it is already scheduled."""
         if not self._is_deferred:
             self._is_deferred = True
             account = self._account()
             self._waiting_account = account
-            # A valid token changes the connection's ``idle_group``.
+            # A valid token changes the connection's ``idle_group``, so the eviction order must be
+            # updated. That is already pending for a connection in ``changed``.
             if account and self not in self._connections.changed and not is_address(account):
                 self.note_activity()
             self._scheduler.defer(self._continue, self._priority(), account)
 
     def _account(self) -> str:
-        """Return the account of the next request, whoever has sent the previous one."""
+        """Return the account of the next request, judging by the token in that request."""
         if self._operator is not None:
             return ""
         token = ""
@@ -387,8 +426,9 @@ class HttpConnection(asyncio.Protocol):
             if not self._scheduler.has_time():
                 break
 
-        if not (self._unparsed or self._is_paused or self._held_bytes):
-            return  # ``_parse`` has counted the input.
+        needs_follow_up = self._unparsed or self._is_paused or self._held_bytes
+        if not needs_follow_up:
+            return  # There is nothing to resume, and ``_parse`` has counted the input.
 
         has_backlog = len(self._requests) > 1
         has_full_body = self._reading is not None and self._reading.is_full
@@ -397,6 +437,10 @@ class HttpConnection(asyncio.Protocol):
         self._count_input()
 
     def _parse(self, data: bytes) -> None:
+        """Turn input into requests, from the cache of repeated requests if possible.
+
+        The parser calls ``head_received``, ``body_received`` and ``message_ended``.
+        """
         if self._is_discarding:
             self._linger_bytes_left -= len(data)
             if self._linger_bytes_left < 0:
@@ -404,11 +448,13 @@ class HttpConnection(asyncio.Protocol):
             return
 
         parser = self._parser
-        # The data of a request with an unknown method names a substitute, so bypass the cache.
-        is_between = not (
+        # The cache is only used for input that starts a request on an otherwise quiet connection.
+        # If the method is unknown, ``data`` has been rewritten with a substitute method, so it must
+        # not be mistaken for a real request with that method.
+        is_between_requests = not (
             parser.is_in_request or self._requests or self._drained or parser.unknown_method
         )
-        repeated = self._connections.repeated.find(data) if is_between else None
+        repeated = self._connections.repeated.find(data) if is_between_requests else None
         if repeated is not None:
             head, body = repeated
             self._requests.append(Request.of(self, self._client, head, body))
@@ -417,23 +463,24 @@ class HttpConnection(asyncio.Protocol):
                 self._count_input()
             return
 
-        self._chunk = data if is_between else b""
+        self._request_start = data if is_between_requests else b""
         try:
             rewritten = parser.feed(data)
         except ProxyRequest as error:
             self._refuse(405, str(error))
             return
         except MalformedRequest as error:
-            if self._requests and self._reading is None:  # The earlier requests are valid.
+            if self._requests and self._reading is None:
+                # The earlier requests are valid, so respond to them and close after the last one.
                 self._requests[-1].keeps = False
             else:
                 self._refuse(400, str(error))
         else:
-            if rewritten is not None:
+            if rewritten is not None:  # The head had an unknown method or offered an upgrade.
                 self._parse(rewritten)
                 return
 
-        self._chunk = b""
+        self._request_start = b""
 
         if self._reading is not None:  # Authenticate the client before it sends the whole body.
             self._process_pending()
@@ -457,7 +504,8 @@ class HttpConnection(asyncio.Protocol):
             self._head_timer = self._loop.call_later(HEAD_TIMEOUT_S, self._head_timed_out)
 
     def _head_timed_out(self) -> None:
-        if self._requests or self._unparsed or self._drained:  # The server has stopped reading.
+        is_server_delaying = self._requests or self._unparsed or self._drained
+        if is_server_delaying:  # The client may have sent the rest, so give it more time.
             self._head_timer = self._loop.call_later(HEAD_TIMEOUT_S, self._head_timed_out)
         else:
             self._refuse(408, f"The request headers did not arrive within {HEAD_TIMEOUT_S:g} s.")
@@ -470,7 +518,7 @@ class HttpConnection(asyncio.Protocol):
     def _count_input(self) -> None:
         """Count the requests that are unfinished or waiting toward the client's limit."""
         size = 0
-        if self._head_timer is not None:
+        if self._head_timer is not None:  # A head is incomplete.
             size = self._parser.unfinished_bytes + HEADER_BYTES * self._parser.header_count
         if self._requests:
             first = self._requests[0]
@@ -492,15 +540,21 @@ class HttpConnection(asyncio.Protocol):
             self._refuse_input(error.message)
 
     def _hold(self, size: int) -> None:
+        """Set the bytes that count toward the client's limit, or raise ``Overloaded``."""
         self._client.info.hold(UNFINISHED, size)
         self._held_bytes = size
 
     def _refuse_input(self, why: str = _DISPLACED) -> bool:
-        """Refuse the input that is unfinished or waiting. Return False if that is too late."""
+        """Refuse the input that is unfinished or waiting, and close the connection.
+
+        Return False, and do nothing, if the only input is a request that is past refusing. For
+        example, a write that has arrived completely is already running, and needs its response.
+        """
         if self._is_discarding:
             return True
-        # A write that has arrived completely is already running, and needs its response.
-        if len(self._requests) != 1 or self._head_timer or self._requests[0].can_be_refused:
+
+        has_only_one_request = len(self._requests) == 1 and not self._head_timer
+        if not has_only_one_request or self._requests[0].can_be_refused:
             self._refuse(429, why)
         return self._is_discarding
 
@@ -509,9 +563,9 @@ class HttpConnection(asyncio.Protocol):
             self._stop_head_timer()
         self._reading = Request.of(self, self._client, head)
         self._requests.append(self._reading)
-        if self._chunk:
-            self._connections.repeated.keep(self._chunk, head)
-            self._chunk = b""
+        if self._request_start:
+            self._connections.repeated.keep(self._request_start, head)
+            self._request_start = b""
 
     def body_received(self, body: bytes) -> None:
         if self._reading is not None:
@@ -554,6 +608,7 @@ class HttpConnection(asyncio.Protocol):
                 self._count_input()
 
     def _process(self, request: Request) -> None:
+        """Respond to a request from a cache, or start its task, or wait for a future."""
         was_holding = self._held_bytes > 0
         if was_holding:  # The request may count toward someone else from now on.
             self._hold(0)
@@ -566,7 +621,7 @@ class HttpConnection(asyncio.Protocol):
             task.start()
         elif isinstance(response, BufferedResponse):
             request.respond(response)
-        else:
+        else:  # The result is a future, after which ``_end_wait`` handles the request again.
             request.task = response
             request.awaited = response
             request.awaited_since = perf_counter()
@@ -576,6 +631,7 @@ class HttpConnection(asyncio.Protocol):
             self._count_input()
 
     def _end_wait(self, _: object) -> None:
+        """Handle the first request again, now that the future from ``at_once`` is done."""
         if self._is_discarding:
             return
         self._requests[0].task = None
@@ -599,12 +655,14 @@ class HttpConnection(asyncio.Protocol):
     def _interrupted(self, request: Request) -> None:
         """Finish a request whose handler has ended without a complete response.
 
-        nginx stops using a node, for all of its clients, if a connection closes before a response.
+        The request is restarted or gets an error response where that is possible. If the connection
+        just closed, nginx would stop using this node for all of its clients.
         """
         if self._is_discarding and not request.is_responding:
             return  # ``_end`` closes the connection. Aborting it could destroy a refusal.
 
         if request.is_revoked and request.can_be_repeated:
+            # The client's permissions have changed, so authenticate and handle the request anew.
             again = Request.of(self, self._client, request.head, b"")
             self._requests[0] = again
             again.keeps = request.keeps
@@ -612,8 +670,10 @@ class HttpConnection(asyncio.Protocol):
             self._hold(0)
             self._forget_user()
         elif request.is_responding or (self._agent is not None and request.is_revoked):
+            # An error cannot follow a partial response. An agent needs no error, because it knows
+            # which requests it may repeat.
             self._is_discarding = True
-            self.abort()  # An agent knows which requests it may repeat.
+            self.abort()
         elif request.can_be_refused:
             self._send_error(503, "The request was interrupted. Try again.")
             self._end()
@@ -661,9 +721,10 @@ class HttpConnection(asyncio.Protocol):
         else:
             transport.writelines([*filter(None, parts)])  # CPython 3.12 needs nonempty chunks.
 
-        if self._drained is not None:
+        if self._drained is not None:  # The write buffer is full, so count what it holds.
             self._count_lasting()
-            # Without TLS, the transport refers to the body, which other connections may share.
+            # Without TLS, the transport keeps the body (the largest part) instead of a copy. Other
+            # connections may be sending the same cached body, so pass its ``id`` to count it once.
             self._unread = max(parts, key=len, default=b"") if self._scheme == "http" else b""
             shared = id(self._unread) if self._unread else None
             self._client.info.note_unread(transport.get_write_buffer_size(), shared)
@@ -737,6 +798,8 @@ class HttpConnection(asyncio.Protocol):
         The error is omitted if the client could mistake it for the outcome of an earlier write, or
         if a response has already begun.
         """
+        # The error concerns the only pending request if a limit refuses it (429), or if its body
+        # is still arriving. Otherwise it concerns later input.
         is_about_first = len(self._requests) == 1 and (status == 429 or self._reading is not None)
         if not self._requests or (is_about_first and self._requests[0].can_be_refused):
             self._send_error(status, why)
@@ -752,12 +815,12 @@ class HttpConnection(asyncio.Protocol):
     def _end(self, *, is_sending: bool = False) -> None:
         """Close the connection.
 
-        If the client is still sending a request, or may be about to, first read and discard the
-        remaining input for up to ``LINGER_S`` seconds.
+        If the client is still sending a request, or may be about to (``is_sending``), first read
+        and discard the remaining input for up to ``LINGER_S`` seconds.
         """
         assert self._transport is not None
         self.flush()
-        is_whole = not (self._parser.is_in_request or is_sending)
+        expects_input = self._parser.is_in_request or is_sending
 
         self._is_discarding = True
         self.note_activity()
@@ -766,7 +829,7 @@ class HttpConnection(asyncio.Protocol):
         for request in self._requests:
             request.leave()
 
-        if is_whole or self._transport.is_closing():
+        if not expects_input or self._transport.is_closing():
             self._transport.close()
         else:
             # Close the sending side only if the transport supports it. TLS transports do not.

@@ -1,4 +1,9 @@
-"""Authenticate HTTP requests and dispatch them to an API by path prefix."""
+"""Authenticate HTTP requests and dispatch them to an API by path prefix.
+
+The authentication *mode* is "open" (no token is checked), "mixed" (tokens are checked, but are
+optional) or "enforced" (a token is required). A *principal* is an authenticated client. If its
+grants restrict what it may read, its requests go to a *filtered* copy of the API.
+"""
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -50,7 +55,10 @@ class _Access(msgspec.Struct, frozen=True):
     api: AnyApi
     """The API, filtered by the grants."""
     reader: Principal | None
-    """The principal that filters ``api``, which all tokens of the identity share."""
+    """The principal whose grants filter ``api``, or None if ``api`` is not filtered.
+
+    It is a copy of ``principal``, because all requests of the identity share the filtered API.
+    """
 
 
 class ApiDispatcher:
@@ -130,6 +138,7 @@ class ApiDispatcher:
             request.respond(await self._refusal(request, api, error))
             return
 
+        # In this mode, only a health probe gets this far without a principal.
         if principal is None and self.mode == "enforced":
             request.respond(self._health_response(request.path))
             return
@@ -167,6 +176,7 @@ class ApiDispatcher:
     async def _refusal(
         self, request: Request, api: AnyApi, error: WaypostError
     ) -> BufferedResponse:
+        """Return the response to a request that failed authentication or exceeded a limit."""
         if self.mode != "open":
             request.client.info.forget()
             ACCOUNT.set(request.client.info.account)
@@ -176,6 +186,7 @@ class ApiDispatcher:
         return refusal_page(request, error) or api.error_response(error)
 
     def _unwrap(self, request: Request) -> None:
+        """Replace a trusted proxy's address with that of its client, once per request."""
         if not request.client.is_forwarded:
             self._proxies.unwrap(request)
             client = request.client
@@ -223,7 +234,8 @@ class ApiDispatcher:
         filtered_api, reader = self._filtered_for(principal, api)
         access = _Access(principal, grants, account, request.namespace, filtered_api, reader)
 
-        # An operator's token depends on the cluster secret, and not on an identity.
+        # The exact type excludes an operator's principal. Its token depends on the cluster secret,
+        # and not on an identity.
         is_cacheable = type(principal) is Principal and principal.has_token
         if is_cacheable and has_only_headers and not client.info.insecure_reason:
             client.cached = key, access
@@ -317,9 +329,10 @@ class ApiDispatcher:
             access.reader.identity = principal.identity
 
         grants = principal.identity.grants
-        if request.can_be_repeated:
+        if request.can_be_repeated:  # The connection restarts the handler with the new grants.
             return grants == before
-        if not (request.is_responding or request.can_be_refused):
+        is_running_write = not (request.is_responding or request.can_be_refused)
+        if is_running_write:
             return True  # A write is authorized again when it is applied.
 
         # A handler checks the namespace and the admin grant only at its start.

@@ -88,7 +88,12 @@ class Stream(Protocol):
 
 
 class Request(msgspec.Struct, eq=False):
-    """A request in progress. ``RequestHead`` describes the attributes that come from it."""
+    """A request in progress. ``RequestHead`` describes the attributes that come from it.
+
+    The connection passes in the body with ``feed`` and ``complete``. The handler responds either
+    with ``respond``, or with ``start_response``, ``write`` and ``end_response``. After ``leave`` or
+    ``cancel``, nothing more is sent.
+    """
 
     _connection: Stream
     client: HttpClient
@@ -103,28 +108,41 @@ class Request(msgspec.Struct, eq=False):
     body: bytes | None
     """The whole body, or None while ``read_body`` would have to wait for it."""
     is_complete: bool
+    """True once the whole request has arrived."""
     _buffer: bytes
+    """The part of the body that has arrived and that the handler has not read."""
     _received: int
+    """The number of body bytes that have arrived."""
     namespace: str = ""
     """The client's default namespace, which the dispatcher sets."""
     is_responding: bool = False
+    """True once the response's head has been written."""
     is_over: bool = False
+    """True once the whole response has been written."""
     is_held_back: bool = False
     """True inside ``held_back``."""
     is_revoked: bool = False
     """True if the handler was canceled because the principal's permissions have changed."""
     is_repeated: bool = False
-    """True after such a cancellation. Another full wait would exceed the client's timeout."""
+    """True if the request was restarted after such a cancellation.
+
+    A blocking query must not wait for its full time again, which would exceed the client's timeout.
+    """
     task: "EagerTask | asyncio.Future[None] | None" = None
     """The task that handles the request, or the future that the request is waiting for."""
     awaited: "asyncio.Future[None] | None" = None
     """The future that ``at_once`` returned for this request, if any."""
     awaited_since: float = 0.0
+    """The ``perf_counter`` time at which the wait for that future began, or 0."""
     _is_gone: bool = False
+    """True if the client has disconnected or the handler was canceled."""
     _is_chunked: bool = False
     _waiter: "asyncio.Future[None] | None" = None
+    """The future on which ``read_chunk`` waits for more of the body."""
     _gone: "asyncio.Future[None] | None" = None
+    """The future that ``disconnected`` has returned."""
     _retained: tuple[int, Hashable] = (0, None)
+    """The ``retained`` argument of ``start_response``."""
 
     @staticmethod
     def of(
@@ -216,9 +234,10 @@ class Request(msgspec.Struct, eq=False):
 
     @contextmanager
     def held_back(self) -> Generator[None]:
-        """Treat the connection as idle while the handler waits, and cancel that if it is closed.
+        """Treat the connection as idle while the handler waits in this block.
 
-        The request must not have had any effect yet.
+        If the connection closes meanwhile, the handler is canceled. The request must therefore not
+        have had any effect yet.
         """
         self.is_held_back = True
         self._connection.note_activity()

@@ -75,6 +75,7 @@ class HttpServer:
         self._servers: list[asyncio.Server] = []
         self._tls_listeners: list[TlsListener] = []
         self._is_accepting = False
+        """True while a call of ``_accept_backlog`` is scheduled."""
         self._connecting: set[asyncio.Task[None]] = set()
 
     async def start(self) -> tuple[str, int]:
@@ -97,9 +98,11 @@ class HttpServer:
         """Create the protocol for a new connection, and accept the connections behind it.
 
         libuv accepts one connection per iteration. With iterations of several milliseconds, a lease
-        renewal on a new connection could wait in the backlog until the lease has expired. The
-        backlog has no turns for tenants, so it must be emptied even if the scheduler is idle: the
-        work for each accepted connection, such as an agent's handshake, slows the next iteration.
+        renewal on a new connection could wait in the backlog until the lease has expired.
+
+        The kernel's backlog is one queue for all tenants, so one tenant's connections can delay
+        everyone's. It is emptied even if the scheduler is idle, because the work for each accepted
+        connection, such as an agent's handshake, slows the next iteration.
         """
         if not self._is_accepting:
             self._is_accepting = True

@@ -1,7 +1,8 @@
 """Accept one native connection, pass its frames to ``handler``, and detect a dead client.
 
 The first frame must not exceed ``HANDSHAKE_BYTES_MAX`` and must arrive within ``wire.DEADLINE_MS``.
-It also shows whether the connection belongs to a client, another node or an agent's tunnel.
+It also shows whether the connection belongs to a client, another node or an agent's tunnel. A
+*tunnel* is a connection on which an agent forwards the requests of another API, such as HTTP.
 """
 
 import asyncio
@@ -48,7 +49,7 @@ class NativeConnection(FramedConnection):
 
     __slots__ = (
         "_agent_apis",
-        "_is_leaving",
+        "_is_node_stopping",
         "_node",
         "_on_close",
         "_on_open",
@@ -78,9 +79,11 @@ class NativeConnection(FramedConnection):
         self._on_close = on_close
         self._reader = FrameReader(REQUEST_BYTES_MAX)
         self._unfinished_bytes = 0
+        """The size of the incomplete frame that counts toward the client's limit."""
         self._opened_ns = self.last_contact_ns
-        self._is_leaving = False
+        self._is_node_stopping = False
         self.is_going_away = False
+        """True if the client has been asked to move to another node."""
         self.handler = RequestHandler(self, node, features, agent_apis)
 
     # asyncio callbacks
@@ -113,8 +116,12 @@ class NativeConnection(FramedConnection):
             self._is_reading = False
             assert self.transport is not None
             self.transport.pause_reading()
-        elif self.handler.is_handshake_done or not self._divert_first_frames(frames):
+        elif self.handler.is_handshake_done:
             self._take(frames)
+        else:
+            is_diverted = self._divert_first_frames(frames)
+            if not is_diverted:
+                self._take(frames)
 
         has_size_changed = self._reader.unfinished_bytes != self._unfinished_bytes
         if has_size_changed and self.handler.is_handshake_done:
@@ -125,7 +132,7 @@ class NativeConnection(FramedConnection):
         try:
             self.client_info.hold(UNFINISHED, self._unfinished_bytes)
         except Overloaded as error:
-            self._reader = FrameReader(0)
+            self._reader = FrameReader(0)  # This frees the buffered input.
             self.hang_up(error)
 
     def resume_writing(self) -> None:
@@ -133,7 +140,10 @@ class NativeConnection(FramedConnection):
         self.handler.catch_up()
 
     def eof_received(self) -> bool:
-        """Close the connection within a time slice, after the frames that are waiting for one."""
+        """Close the connection within a time slice, after the frames that are waiting for one.
+
+        As asyncio defines it, returning False closes the transport, and True keeps it open.
+        """
         if self.transport is None or self.is_tls:
             return False  # A TLS transport always closes itself.
         has_waiting_frames = self._held_back and self._is_resuming
@@ -157,12 +167,13 @@ class NativeConnection(FramedConnection):
     def _release(self) -> None:
         """Release the connection's resources and start the session's grace period."""
         self._leave()
-        self.handler.end(is_node_leaving=self._is_leaving)
+        self.handler.end(is_node_leaving=self._is_node_stopping)
 
     def _leave(self) -> None:
+        """Stop tracking the connection, because it has closed or another protocol takes it over."""
         self._is_open = False
         self.transport = None
-        self._reader = FrameReader(0)
+        self._reader = FrameReader(0)  # This frees the buffered input.
         self.client_info.leave()
         self._on_close(self)
         self._node.clients.disconnected()
@@ -183,16 +194,16 @@ class NativeConnection(FramedConnection):
                     return
                 take(*frame)
                 if not self._is_reading:
-                    self._held_back.extend(coming)
+                    self._held_back.extend(coming)  # This exhausts the iterator, ending the loop.
                     self._count_unread()
         except ProtocolViolation as violation:
             self.hang_up(violation)
 
     def _divert_first_frames(self, frames: list[Frame]) -> bool:
-        """Return True if a connection's first frames must not be handled as client requests.
+        """Reject a new connection or hand it over if necessary, and return True in that case.
 
-        This is the case if the connection is rejected, or if the frames come from another cluster
-        node.
+        A connection is handed over if it comes from another cluster node or opens a tunnel. Return
+        False if the frames are ordinary client requests.
         """
         if frames:
             _, _, body = frames[0]
@@ -311,7 +322,7 @@ class NativeConnection(FramedConnection):
             if self._reject_if_full():
                 return
             asked_ns = self.handler.standing_asked_ns
-            if asked_ns is not None:
+            if asked_ns is not None:  # A deployed program polls with STANDING, and needs no HELLO.
                 if now_ns - asked_ns > _STANDING_IDLE_NS:
                     self.abort()
                 return
@@ -354,7 +365,7 @@ class NativeConnection(FramedConnection):
         does not start when the connection closes.
         """
         self.is_going_away = True
-        self._is_leaving = is_stopping
+        self._is_node_stopping = is_stopping
 
         body = wire.encode(to) if to else b""
         if self.handler.is_handshake_done:

@@ -54,7 +54,13 @@ _URGENT_KINDS: Final = frozenset(
 
 
 class FramedConnection(asyncio.Protocol, ABC):
-    """The part of a native connection through which requests, sessions and watches respond."""
+    """The part of a native connection through which requests, sessions and watches respond.
+
+    Reading pauses while any of three conditions holds: the write buffer is full (``is_slow``), a
+    task is building a large response (``_is_building``), or too many writes are in flight. Frames
+    that have already arrived wait in ``_held_back``. Once no condition holds, ``_resume`` handles
+    those frames in a later time slice, and reading continues.
+    """
 
     __slots__ = (
         "_clock",
@@ -87,11 +93,15 @@ class FramedConnection(asyncio.Protocol, ABC):
         """The frames that are waiting for reading to resume or for a time slice, in order."""
         self._writes_in_flight = 0
         self._is_open = False
+        """True from the start of the connection until ``hang_up``, a handover or its loss."""
         self._is_building = False
         self._is_reading = True
         self._is_resuming = False
+        """True while a call of ``_resume`` is scheduled."""
         self._unsent = 0
+        """The size of the write buffer when ``_extend_idle_deadline`` last checked it."""
         self._outbox = bytearray()
+        """The encoded frames that wait for ``flush``."""
         self._is_pipelining = False
         """True if the most recently received chunk contained several requests.
 
@@ -102,6 +112,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         self.is_tls = False
         self.is_slow = False
         self.was_reset = False
+        """True if the connection ended with an error."""
         self.last_contact_ns = clock()
         self._pinged_ns = self.last_contact_ns
         self.echoed = 0
@@ -237,11 +248,12 @@ class FramedConnection(asyncio.Protocol, ABC):
         if transport is None or not self._is_open:
             return
 
-        # With TLS, only the response to the last pending write is unlikely to share its record.
-        is_alone = not self.is_tls or (
+        # With TLS, frames are buffered so that they can share one TLS record. The exception is a
+        # small response to the last write in flight, which is unlikely to be followed by others.
+        needs_no_buffering = not self.is_tls or (
             kind == wire.OUTCOMES and not self._writes_in_flight and len(body) < _RECORD_BYTES
         )
-        if is_alone and not (self._is_pipelining or self._outbox):
+        if needs_no_buffering and not (self._is_pipelining or self._outbox):
             transport.write(encode_frame(kind, frame_id, body))
             if self.is_slow:
                 self._count_unread()
@@ -257,8 +269,8 @@ class FramedConnection(asyncio.Protocol, ABC):
 
     def flush(self) -> None:
         """Write the buffered frames to the transport."""
-        # A fan-out calls this for every watcher. Python code is slow between system calls, so the
-        # usual case calls no other Python function.
+        # One change calls this method for every watcher. Python code runs slowly between system
+        # calls, so the usual case avoids calling other Python functions.
         frames = self._outbox
         self._outbox = bytearray()
         transport = self.transport

@@ -8,6 +8,9 @@ reach the log.
 
 Every request gets exactly one response, which may be a ``Fault``. If any command in a write is
 invalid, none of the commands is proposed.
+
+A request that may have to wait runs in a task (see ``_respond_later``). Most of these respond with
+``PIECE``, the general frame kind whose body depends on the request.
 """
 
 import asyncio
@@ -95,7 +98,10 @@ TASKS_MAX: Final = 256
 Each of these requests runs in its own task, so the limit bounds the memory that one client can use.
 """
 _URGENT_TASKS_MAX: Final = 4
-"""The urgent requests that count only toward the limit on connections. An agent sends one."""
+"""The number of running tasks below which an urgent request's memory is not counted.
+
+An agent's report is the only urgent request, and an agent sends one at a time.
+"""
 _TASK_BYTES: Final = 1_024
 """The approximate memory that a waiting task uses."""
 _TAG_BYTES: Final = 64
@@ -192,12 +198,17 @@ class RequestHandler:
         self._watches = NativeWatches(connection, self.session, node, features)
         self._backup = Backup(features.registry)
         self._audit_chunks: Iterator[bytes] = iter(())
+        """The rest of the audit log or access log that the client is reading."""
         self._principal: Principal | None = None
         """The authenticated principal, or None if the client is anonymous and authentication is not
         enforced.
         """
         self._signed_stamp: str | None = None
-        """The stamp in the latest certificate for mutual TLS that this connection has requested."""
+        """The identity's stamp when this connection last requested a certificate for mutual TLS.
+
+        The stamp is a value in all of an identity's certificates, and changing it revokes them.
+        This is None if no identity has requested a certificate on this connection.
+        """
         self.is_handshake_done = False
         self.standing_asked_ns: int | None = None
         """The time of the latest STANDING request that has preceded HELLO."""
@@ -219,6 +230,8 @@ class RequestHandler:
             if kind == wire.WRITE and not self.session.attaching:
                 self._write(frame_id, body)
             elif kind == wire.WRITE:
+                # The write follows an unfinished ATTACH, so it may wait with that request for other
+                # clients that are attaching their sessions.
                 write = partial(self._write, frame_id, body)
                 self._node.writes.gather(self.session.attaching, write)
             elif kind == wire.RESOLVE:
@@ -226,7 +239,8 @@ class RequestHandler:
             elif kind == wire.PING:
                 self._connection.send(wire.PONG, frame_id)
             elif kind == wire.PONG:
-                self._connection.echoed = frame_id or self._connection.echoed
+                if frame_id:  # An ordinary ping has the id 0.
+                    self._connection.echoed = frame_id
             else:
                 self._request(kind, frame_id, body)
         except _UNREADABLE as error:
@@ -245,6 +259,10 @@ class RequestHandler:
         self._watches.catch_up()
 
     def end(self, *, is_node_leaving: bool) -> None:
+        """Release everything after the connection has closed.
+
+        If this node is shutting down (``is_node_leaving``), the grace period does not start.
+        """
         self._watches.end_all()
         self._backup.end()
         for task in self._tasks:
@@ -261,6 +279,7 @@ class RequestHandler:
         try:
             self._connection.client_info.require_tls(principal)
             if principal is None:
+                # An empty token gives no principal only while authentication is not enforced.
                 if principal_of(self._node, "") is not None:
                     raise Unavailable(
                         "This registry now requires authentication. Reconnect with a token."
@@ -274,12 +293,13 @@ class RequestHandler:
                 raise Unavailable(
                     "The limits for this client have changed. Reconnect to apply them."
                 )
-            if self._signed_stamp not in (None, principal.identity.stamp):
+            has_certificate = self._signed_stamp is not None
+            if has_certificate and self._signed_stamp != principal.identity.stamp:
                 raise Unavailable(
                     "The certificate of this client was revoked. Reconnect to renew it."
                 )
 
-            if self.session.id:
+            if self.session.id:  # Check that the client may still control its session.
                 principal.require([Detach(self.session.id)])
             self._watches.reconsider(principal, self._reads)
         except WaypostError as error:
@@ -439,6 +459,7 @@ class RequestHandler:
                 )
 
     def _about_mutual_tls(self, kind: int, frame_id: int, body: bytes) -> None:
+        """Handle a request for a certificate, a provider's report, or a service's protection."""
         if len(body) > MESSAGE_BYTES_MAX:
             raise Invalid(
                 f"The request has {len(body)} bytes. Send at most {MESSAGE_BYTES_MAX}.",
@@ -456,7 +477,7 @@ class RequestHandler:
             validate_callers(report.callers)
             self._require(kind, "serve", report.service)
             work = partial(protection.poll, report)
-        else:
+        else:  # PROTECTION
             request = _bounded(decode_protection_request(body))
             request = replace(request, service=validate_service(request.service))
             work = partial(protection.handle, request)
@@ -468,6 +489,7 @@ class RequestHandler:
         self._respond_later(frame_id, wire.CHECKED, lambda: checked_of(self._reads, service))
 
     def _for_agent(self, kind: int, frame_id: int, body: bytes) -> None:
+        """Handle one of ``_AGENT_REQUESTS``."""
         agents = self._features.agents
         if kind == wire.AGENT_REPORT:
             report = _bounded(agent_wire.decode_agent_report(body))
@@ -496,7 +518,7 @@ class RequestHandler:
             else:
                 account = self._node.catalog.identities.by_token_hash.get(request.token_hash, "")
                 self._connection.send(wire.PIECE, frame_id, wire.encode(account))
-        else:
+        else:  # AGENT_DNS
             query = _bounded(agent_wire.decode_agent_query(body))
             self._require(kind, RUN_AGENT, query.name)
             scope = scope_of_agent(self._node.catalog.identities, query.namespace, self._principal)
@@ -506,7 +528,11 @@ class RequestHandler:
     def _respond_to_anyone(
         self, frame_id: int, work: Callable[[], Coroutine[Any, Any, object]], body: bytes
     ) -> None:
-        """Respond to a request that anyone can cause on an agent, outside the agent's limits."""
+        """Respond to a request that an agent sends on behalf of an unauthenticated client.
+
+        Anyone who can reach the agent can cause such requests, so they must not use up the agent's
+        limits. Their memory counts toward a temporary anonymous client at the agent's address.
+        """
         sender = self._registry.connection_tracker.enter("dns", self._client_address)
         try:
             task = self._respond_later(frame_id, wire.PIECE, work, len(body), holder=sender)
@@ -516,6 +542,7 @@ class RequestHandler:
         task.add_done_callback(lambda _: sender.leave())
 
     def _load(self, frame_id: int, load: LoadReport) -> None:
+        """Record a registered instance's load, and respond with the interval between reports."""
         service = validate_service(load.service)
         rounds = self._features.load_rounds
         self._require(wire.LOAD, "report the load of", service)
@@ -607,22 +634,22 @@ class RequestHandler:
         traffic_interval_ms = self._features.traffic.interval_ms if hello.traffic else 0
 
         return wire.Welcome(
-            min(hello.version, wire.PROTOCOL_VERSION),
-            node.name,
-            node.cluster,
-            node.revision,
-            wire.PING_MS,
-            wire.DEADLINE_MS,
-            self._connection.addresses,
-            node.leader,
-            token_left_ms,
-            self._reads.site_names,
-            cut_off_ms,
-            public_host,
-            traffic_interval_ms,
-            identity_namespace(principal),
-            node.catalog.identities.has_namespaces,
-            node.settings.site,
+            version=min(hello.version, wire.PROTOCOL_VERSION),
+            node=node.name,
+            cluster=node.cluster,
+            revision=node.revision,
+            ping_ms=wire.PING_MS,
+            deadline_ms=wire.DEADLINE_MS,
+            members=self._connection.addresses,
+            leader=node.leader,
+            token_left_ms=token_left_ms,
+            sites=self._reads.site_names,
+            stale_ms=cut_off_ms,
+            public_host=public_host,
+            traffic_ms=traffic_interval_ms,
+            namespace=identity_namespace(principal),
+            has_namespaces=node.catalog.identities.has_namespaces,
+            site=node.settings.site,
         )
 
     def _log_in(self, frame_id: int, text: str) -> None:
@@ -641,7 +668,10 @@ class RequestHandler:
         self._respond_later(frame_id, wire.PIECE, respond, len(text))
 
     def _standing(self, frame_id: int, request: StandingRequest) -> None:
-        """Respond to a deployed program, which keeps a connection without a handshake."""
+        """Tell a deployed program whether a later deploy has stopped it.
+
+        The program may ask repeatedly on a connection on which it never sends HELLO.
+        """
         if not self.is_handshake_done:
             if self._tasks:
                 raise ProtocolViolation("A request is in progress. Wait for its response first.")
@@ -726,8 +756,8 @@ class RequestHandler:
 
         reads = self._across
         is_behind = request.min_revision and request.min_revision > reads.revision
-        is_fresh = request.consistency == "default" and not is_behind
-        encoded = reads.resolve_encoded(request) if is_fresh else None
+        needs_no_wait = request.consistency == "default" and not is_behind
+        encoded = reads.resolve_encoded(request) if needs_no_wait else None
         if encoded is not None:
             self._connection.send(wire.RESOLVED, frame_id, encoded)
         else:
@@ -737,10 +767,11 @@ class RequestHandler:
             task = self._respond_later(
                 frame_id, wire.RESOLVED, lambda: self._resolve_later(request), size
             )
-            if is_fresh:
+            if needs_no_wait:  # The task only has to build the response, which may be large.
                 self._connection.wait_for(task)
 
     async def _resolve_later(self, request: wire.Resolve) -> object:
+        # The rows are already encoded, so ``Raw`` inserts them into the response as they are.
         *head, rows = await self._across.resolve(request)
         return *head, list(map(msgspec.Raw, rows))
 
@@ -767,7 +798,7 @@ class RequestHandler:
                 field="deadline",
             )
 
-        if (why := drain.why) is not None:
+        if (why := drain.why) is not None:  # Only an operator's drain has a reason.
             overrides = self._features.overrides
             key = (service, drain.id)
             self._respond_later(
@@ -822,10 +853,11 @@ class RequestHandler:
         is_urgent: bool = False,
         holder: ClientInfo | None = None,
     ) -> "asyncio.Task[None]":
-        """Respond from a task. ``size`` is the memory that the request holds until then.
+        """Run ``work`` in a task, and send its result in a frame of the given ``kind``.
 
-        The memory counts toward ``holder``, by default the connection. An urgent request does not
-        wait behind reads, or for room in its identity's limits.
+        ``size`` is the memory that the request holds until then. It counts toward ``holder``, by
+        default the connection. An urgent request does not wait behind reads, or for room in its
+        identity's limits.
         """
         if len(self._tasks) >= TASKS_MAX:
             raise Overloaded(

@@ -91,7 +91,9 @@ class NativeServer:
         self._sent: deque[list[NativeConnection]] = deque()
         """The connections that were asked to move in each of the recent rebalancing rounds."""
         self._is_stopping = False
+        """True once ``stop`` has begun."""
         self._has_stopped = False
+        """True once ``stop`` no longer waits for any connection."""
         self._native_port: NativePort | None = None
         self._idle_checker: asyncio.Task[None] | None = None
 
@@ -173,22 +175,22 @@ class NativeServer:
         peers = self._node.peers
         self._to_notify = self.connections
         if peers.are_reachable:
-            await self._until_gone()
+            await self._move_clients_gradually()
         else:
             self._send_going(len(self._to_notify))
-            await self._until_left(_GOING_S)
+            await self._wait_for_disconnects(_GOING_S)
 
         for connection in self.connections:
             connection.client_info.is_dropped = True
             connection.close()
-        await self._until_left(_FLUSHING_S)
+        await self._wait_for_disconnects(_FLUSHING_S)
 
         self._has_stopped = True
         for connection in self.connections:
             # Abort the connection, because the client did not read its remaining data in time.
             connection.abort()
 
-    async def _until_gone(self) -> None:
+    async def _move_clients_gradually(self) -> None:
         """Ask the clients to move to other nodes, and wait for them to disconnect.
 
         Stop waiting after a timeout, or if no client has disconnected for a while.
@@ -200,7 +202,7 @@ class NativeServer:
         self._send_going(LEAVING_MAX)
         while self._connections and idle_steps < _IDLE_STEPS_MAX and loop.time() < end:
             before = len(self._connections)
-            await self._until_left(_STEP_S)
+            await self._wait_for_disconnects(_STEP_S)
             has_stalled = len(self._connections) == before
             if has_stalled and not self._to_notify:
                 idle_steps += 1
@@ -233,17 +235,19 @@ class NativeServer:
 
     def _left(self, connection: NativeConnection) -> None:
         self._connections.pop(connection, None)
-        self._send_going(1)
+        self._send_going(1)  # If clients are being moved, the next one can take this one's place.
         if not self._connections:
             self._all_left.set()
 
-    async def _until_left(self, at_most_s: float) -> None:
+    async def _wait_for_disconnects(self, at_most_s: float) -> None:
+        """Wait until no connection is left, or until the timeout."""
         if self._connections:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(at_most_s):
                     await self._all_left.wait()
 
     async def _check_idle_connections(self) -> None:
+        """Periodically check all connections, and send clients a changed list of nodes."""
         loop = asyncio.get_running_loop()
         has_time = scheduler().has_time
         addresses = self._node.client_addresses
@@ -274,7 +278,7 @@ class NativeServer:
                     # End this check to avoid mistaking those clients for idle ones.
                     break
 
-                due = loop.time()
+                due = loop.time()  # Measure the delay of the next ``pause`` from here.
                 while unchecked and has_time():
                     connection = unchecked.pop()
                     if connection not in self._connections:

@@ -69,7 +69,8 @@ class ConnectionSession:
             )
 
         session = self.id_of(attach.session)
-        if self.id not in ("", session) or self.attaching:
+        has_other_session = self.id and self.id != session
+        if has_other_session or self.attaching:
             raise Invalid(
                 "This connection already has a session. Detach the session, or open another "
                 "connection.",
@@ -120,7 +121,7 @@ class ConnectionSession:
         connection.write_ended()
 
         (outcome,) = outcomes
-        if isinstance(outcome, int):
+        if isinstance(outcome, int):  # The command succeeded, and returned the attachment's number.
             self.id = attach.session
             if self.principal is not None:
                 self.principal.session = self.id
@@ -162,7 +163,10 @@ class ConnectionSession:
             self.id = ""
 
     def keep_lease(self) -> None:
-        """Treat the client as silent when the connection ends, because this node is closing it."""
+        """Let the lease run on when the connection ends, instead of starting the grace period.
+
+        This node is closing the connection, so its end does not show that the client has stopped.
+        """
         self._keeps_lease = True
 
     def disconnected(self) -> None:
@@ -186,7 +190,10 @@ class ConnectionSession:
         self._connection.ping()
 
     def superseded(self, record: Record, by: int) -> None:
-        """Notify the client that another session has replaced one of its instances."""
+        """Notify the client that another session has replaced one of its instances.
+
+        ``by`` is the incarnation of the new registration.
+        """
         # Skip the notification if the incarnation is unchanged. In that case, the same provider has
         # registered the instance again.
         if by != record.instance.incarnation:

@@ -1,4 +1,9 @@
-"""Send watch updates over a native connection, as frames that carry the watch id."""
+"""Send watch updates over a native connection, as frames that carry the watch id.
+
+A watch covers one service, or all of them (``ALL``, the empty name). It starts with a *snapshot* of
+the instances unless it can resume, and continues with changes. A *bookmark* reports a new revision
+without changes. The client *confirms* the revisions that it has applied, which drains wait for.
+"""
 
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
@@ -50,6 +55,10 @@ class NativeWatch:
     """A watch on a native connection.
 
     It receives updates from a ``ReadView`` and sends them to the client as frames.
+
+    A snapshot may need many frames, so ``send_next_part`` sends one at a time: first the routing
+    rules (``_unsent_rules``), then the rows (``_unsent``), and then any request for confirmation
+    that came up meanwhile (``_unsent_request``).
     """
 
     __slots__ = (
@@ -58,7 +67,7 @@ class NativeWatch:
         "_connection",
         "_id",
         "_rule",
-        "_ruled",
+        "_rule_service",
         "_unsent",
         "_unsent_request",
         "_unsent_rules",
@@ -74,21 +83,21 @@ class NativeWatch:
         connection: FramedConnection,
         watch_id: int,
         reads: ReadView,
-        ruled: str | None,
+        rule_service: str | None,
         catch_up_soon: Callable[[], None],
         *,
         is_resumed: bool,
     ) -> None:
         """Create a watch.
 
-        ``ruled`` is the service whose routing rule the client wants, ``ALL`` for every rule, or
-        None. ``catch_up_soon`` schedules the next call of ``send_next_part``.
+        ``rule_service`` is the service whose routing rule the client wants, ``ALL`` for every rule,
+        or None. ``catch_up_soon`` schedules the next call of ``send_next_part``.
         """
         self._catch_up_soon = catch_up_soon
         self._connection = connection
-        self._ruled = ruled
+        self._rule_service = rule_service
         self._rule: RoutingRule | msgspec.UnsetType | None = msgspec.UNSET
-        """The rule that was sent last."""
+        """The rule that was sent last, None for "no rule", or UNSET if nothing was sent yet."""
         self._calls = None if is_resumed else NO_CALL_SETTINGS
         """The call settings that the client has, or None if they are unknown."""
         self.reads = reads
@@ -121,7 +130,7 @@ class NativeWatch:
     def send_snapshot(self, revision: int, records: Records) -> None:
         self._send_rule(revision)
         self._unsent = revision, len(records), records.rows()
-        self._unsent_rules = records.services() if self._ruled == ALL else None
+        self._unsent_rules = records.services() if self._rule_service == ALL else None
         self.send_next_part()
 
     def send_next_part(self) -> None:
@@ -146,7 +155,8 @@ class NativeWatch:
 
         left -= len(part)
         self._unsent = (revision, left, rows) if left else None
-        self._connection.send(wire.SNAPSHOT, self._id, wire.encode((revision, part, left > 0)))
+        has_more = left > 0
+        self._connection.send(wire.SNAPSHOT, self._id, wire.encode((revision, part, has_more)))
 
         if left:
             self._catch_up_soon()
@@ -166,8 +176,9 @@ class NativeWatch:
 
         The encoded batch is cached and shared by all connections.
         """
-        if self._ruled == ALL:
-            # A new service may have had its rule for long, so repeat the rule with every change.
+        if self._rule_service == ALL:
+            # A service that is new to the client may have a rule that has not changed recently.
+            # Therefore send the rule of every changed service, not only the changed rules.
             changed = {change.record.instance.service for change in batch.changes}
             names = iter(changed.union(batch.rerouted))
             has_more = True
@@ -195,18 +206,18 @@ class NativeWatch:
 
         A client that is ahead of this node keeps its own rule and settings, which may be newer.
         """
-        if not self._ruled:
+        if not self._rule_service:  # The client wants no rule (None), or all rules (``ALL``).
             return
 
         catalog = self.reads.catalog
-        is_shown = catalog.shows(self._ruled)
+        is_shown = catalog.shows(self._rule_service)
         if revision <= self.reads.revision:
-            rule = catalog.routing(self._ruled) if is_shown else None
+            rule = catalog.routing(self._rule_service) if is_shown else None
             if rule != self._rule:
                 self._rule = rule
                 self._connection.send(wire.RULE, self._id, wire.encode(_for_consumers(rule)))
 
-            calls = catalog.call_settings(self._ruled) if is_shown else NO_CALL_SETTINGS
+            calls = catalog.call_settings(self._rule_service) if is_shown else NO_CALL_SETTINGS
             if calls != self._calls:
                 self._calls = calls
                 self._connection.send(wire.CALLS, self._id, wire.encode(calls))
@@ -214,7 +225,11 @@ class NativeWatch:
     def _send_rules(
         self, names: Iterator[ServiceName], rerouted: Collection[ServiceName] = ()
     ) -> bool:
-        """Send one frame with the rules of the next services. Return True if more may remain."""
+        """Send one frame with the rules of the next services. Return True if more may remain.
+
+        A service without a rule is only included if it is in ``rerouted``, which lists the services
+        whose rule has just changed. The client then learns that the rule was removed.
+        """
         catalog = self.reads.catalog
         frame_names = list(islice(names, RULES_PER_FRAME))
         rules: dict[ServiceName, dict[str, object] | None] = {}
@@ -264,8 +279,11 @@ class NativeWatches:
         self._open: dict[int, NativeWatch] = {}
         self._opened_ns = node.clock()
         self._usage: Usage | None = None
+        """The counters that the watches count toward, or None if the client has no limits."""
         self._was_limited = False
+        """True if the client's grants restricted its reads when the latest watch began."""
         self._is_catching_up = False
+        """True while a call of ``catch_up`` is scheduled."""
 
     def poll_confirmations(self) -> bool:
         """Ask the client to confirm all updates that were sent. Return True if it has done so."""
@@ -286,6 +304,7 @@ class NativeWatches:
         for native in self._open.values():
             if native.grants is None:
                 _require_watching(reads, principal, native.watcher.service)
+            # The watch is filtered by the old grants, so it must restart if they no longer apply.
             elif native.grants != principal.identity.grants or not principal.is_limited:
                 raise Unavailable(
                     "The grants of this client have changed. Reconnect to continue watching."
@@ -299,13 +318,16 @@ class NativeWatches:
         service = watch.service if watch.service == ALL else validate_service(watch.service)
         limited = principal if principal is not None and principal.is_limited else None
         self._was_limited = limited is not None
+
+        # A partial watch gets those services that the client may see, instead of being denied.
         is_partial = service == ALL and (watch.partial or _sees_own_namespace(limited))
         if not is_partial:
             _require_watching(reads, principal, service)
 
         self._node.admit("watch")
         since = self._resume_at(watch)
-        # A resuming client without remote instances has nothing to lose.
+        # A missing site must not make a client start without its instances, or drop those that it
+        # has. Neither can happen to a client that resumes and has no remote instances.
         if service != ALL and (watch.holds_other_sites or not watch.since):
             _require_sites(reads.across_sites(), service, watch)
 
@@ -316,14 +338,14 @@ class NativeWatches:
         size = len(service.encode())
         self._connection.client_info.hold_watch(usage, size)
 
-        ruled = service if watch.rule else None
+        rule_service = service if watch.rule else None
         # A watch of all services has only local instances, so it needs the local rules.
         watched = reads if service == ALL else reads.across_sites()
         native = NativeWatch(
             self._connection,
             watch_id,
             watched,
-            ruled,
+            rule_service,
             self._catch_up_soon,
             is_resumed=watch.since > 0,
         )
@@ -349,7 +371,7 @@ class NativeWatches:
             if may_see_weights:
                 self._features.load_rounds.listen(service, native.send_weights)
 
-        if watch.consumer and service:
+        if watch.consumer and service != ALL:
             name = partial(self.consumer_name, principal, watch.consumer[:CONSUMER_CHARS_MAX])
             native.consumer = Consumer(identity_name(principal), name, native.request_sample)
             self._node.observers.consumers.add(service, native.consumer)
@@ -369,9 +391,9 @@ class NativeWatches:
     def _resume_at(self, watch: wire.Watch) -> int:
         """Return the revision after which a watch can resume, or 0 if it needs a snapshot.
 
-        A client may have seen a revision before this node started which the node did not have when
-        it started. If the data directory was replaced with an old copy, the log has since reused
-        that revision for other changes.
+        A watch cannot resume if the client saw its revision before this node started, but the node
+        started with an older revision. The data directory may have been replaced with an old copy.
+        In that case, the log has reused the client's revision for other changes.
         """
         startup = self._node.startup
         uptime_at_connect_ns = self._opened_ns - startup.started_ns
@@ -390,6 +412,7 @@ class NativeWatches:
         return identity_name(principal) or claimed[:CONSUMER_CHARS_MAX]
 
     def on_choice(self, watch_id: int, body: bytes) -> None:
+        """Pass on the client's response to ``NativeWatch.request_sample``."""
         native = self._open.get(watch_id)
         if native is not None and native.consumer is not None:
             native.consumer.on_sample(body)

@@ -109,7 +109,7 @@ class RestApi(HttpApi[Operation]):
         if service is None:
             return None
 
-        if query:
+        if query:  # The read is linearizable. If the wait failed, the handler reports the error.
             if request.awaited is None:
                 return self.reads.barrier()
             if request.awaited.exception() is not None:

@@ -138,6 +138,7 @@ class AuditResponse(msgspec.Struct, frozen=True):
 
 @cache
 def _files(folder: str) -> dict[str, bytes]:
+    """Return the contents of the HTML, CSS and JavaScript files in a folder, keyed by name."""
     from importlib import resources
 
     return {
@@ -186,16 +187,13 @@ async def overview(call: Call) -> Response:
     limit = call.query.number("limit", 50)
     name = call.query.one("name")
     order = call.query.choice("order", ORDERS, "health")
+    status = call.registry.status()
+    filters = None if query == Query(health="any") else query
+    offset = call.query.number("offset")
+
+    diagnostics = call.features.diagnostics
     return json_response(
-        await call.features.diagnostics.overview(
-            call.registry.status(),
-            limit,
-            name,
-            None if query == Query("any") else query,
-            call.query.number("offset"),
-            order,
-            _namespace(call),
-        )
+        await diagnostics.overview(status, limit, name, filters, offset, order, _namespace(call))
     )
 
 
@@ -298,6 +296,7 @@ async def undo_drain(call: Call) -> Response:
 
 
 async def _override(call: Call, values: OperatorValues, *reset: OverrideField) -> Response:
+    """Clear the ``reset`` fields of an instance's override, and set the given ``values``."""
     revision = await call.features.overrides.change(call.service, call.id, values, reset)
     return json_response(Done(revision))
 
@@ -395,7 +394,7 @@ async def audit(call: Call) -> Response:
             field="offset",
         )
 
-    if not call.registry.status().data_dir:
+    if not call.registry.status().data_dir:  # The audit log is only kept on disk.
         return json_response(AuditResponse([]))
 
     chunks = call.features.identities.audit(_AUDIT_PERIOD_MS)

@@ -247,9 +247,8 @@ async def resolve(call: Call) -> Response:
     site = query.one("site")
     reads = call.reads.at_site(site) if site else call.reads.across_sites()
     consistency: Consistency = query.choice("consistency", CONSISTENCIES, "default")
-    resolved = await reads.resolve(
-        Resolve(call.service, conditions, consistency, query.duration_ms("max_stale", -1))
-    )
+    max_stale_ms = query.duration_ms("max_stale", -1)  # -1 means that the client sets no limit.
+    resolved = await reads.resolve(Resolve(call.service, conditions, consistency, max_stale_ms))
 
     if not resolved.known or reads.catalog.service(call.service) is None:
         kind = call.registry.node.catalog.declarations.program_kind(call.service)
@@ -283,7 +282,8 @@ async def _encoded_instances(call: Call, rows: list[Row]) -> tuple[list[bytes], 
         encoded, _size = await build()
         return encoded
 
-    # The key is a hash of the rows, so the value is valid for any query, site and principal.
+    # The key is a hash of the rows, so the value is valid for any query, site and principal. It
+    # never becomes outdated, so its version is constant.
     key = call.service, len(rows), hash(tuple(rows))
     return await call.state.responses.get(key, lambda: Version(0), build, call.service)
 
@@ -348,7 +348,8 @@ async def watch(call: Call) -> EventStream:
     items = follow(call.reads.across_sites(), PRINCIPAL.get(), only_service, since, services)
     first = await anext(items)
     missed = since, call.reads.revision
-    return EventStream(streams, items, first, frozenset() if only_service else services, missed)
+    filter_by = frozenset[str]() if only_service else services  # An empty set filters nothing.
+    return EventStream(streams, items, first, filter_by, missed)
 
 
 # Node
@@ -424,7 +425,7 @@ async def put_check(call: Call, body: CheckBody) -> Response:
     (check,) = call.features.checks.checks_from(call.sender, (body.check(call.check),))
     known = call.reads.catalog.checks.own((call.service, call.id))
     exists = any(state.check.id == check.id for state in known)
-    status = "" if exists else body.status
+    status = "" if exists else body.status  # Only a new check takes the initial status.
     return json_response(
         Done(await call.features.checks.put(call.service, call.id, check, status=status))
     )
@@ -447,7 +448,7 @@ async def report_check(call: Call, body: CheckReport) -> Response:
 
 async def list_checks(call: Call) -> Response:
     """Return the health checks of an instance."""
-    call.reads.record(call.service, call.id)
+    call.reads.record(call.service, call.id)  # This raises an error if the instance is unknown.
     states = call.reads.catalog.checks.own((call.service, call.id))
     response = ChecksResponse(revision=call.reads.revision, checks=list(map(check_view, states)))
     return json_response(response)
@@ -455,7 +456,7 @@ async def list_checks(call: Call) -> Response:
 
 async def show_check(call: Call) -> Response:
     """Return one health check with its latest result."""
-    call.reads.record(call.service, call.id)
+    call.reads.record(call.service, call.id)  # This raises an error if the instance is unknown.
     for state in call.reads.catalog.checks.own((call.service, call.id)):
         if state.check.id == call.check:
             return json_response(check_view(state))

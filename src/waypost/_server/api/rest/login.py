@@ -150,6 +150,7 @@ def _view(
 
 
 def _login_refusal(features: Features, request: Request) -> str:
+    """Return the reason why this client cannot log in, or "" if it can."""
     if features.logins.mode == "open":
         return "This registry is not secured, so it has no login. Run 'waypost secure' first."
     if request.client.is_exposed or _is_from_plain_page(request):
@@ -158,6 +159,7 @@ def _login_refusal(features: Features, request: Request) -> str:
             "proxy provides HTTPS, let it set X-Forwarded-Proto, and start the node with "
             "--proxy-from."
         )
+    # The value "proxy" shows that the request came through 'waypost ui'.
     if request.headers.get(CONSOLE_HEADER) in (None, "proxy"):
         return (
             "Only the console on a node's own port can log in. For 'waypost ui', set $WAYPOST to "
@@ -176,6 +178,7 @@ def _is_from_plain_page(request: Request) -> bool:
 
 
 def _hash_of(body: LoginBody) -> bytes:
+    """Return the hash of the token in a pasted token, connection string or assignment."""
     # ``parse_connection_string`` would read a file on this machine if the text began with "@".
     text = body.token.strip().removeprefix("WAYPOST=")
     text = text.strip("'\"").removeprefix("waypost://")
@@ -204,6 +207,7 @@ def _cookie_of(logins: Logins, request: Request) -> str:
 
 
 def _set_cookie(logins: Logins, text: str) -> Header:
+    """Return the header that stores a session's text, or removes the cookie if ``text`` is ""."""
     attributes = f"Max-Age={SESSION_S if text else 0}; Path=/; Secure; HttpOnly; SameSite=Strict"
     return b"set-cookie", f"{_cookie_name(logins)}={text}; {attributes}".encode()
 

@@ -7,7 +7,8 @@ plus the kernel's buffers, and the kernel drops its connection after ``server.UN
 The last event of each revision has that revision as its ``id``. A client that reconnects with the
 id in ``Last-Event-ID``, as browsers do automatically, receives only the changes that it missed.
 
-The changes of a batch are followed by an event for each other instance whose role has changed.
+The changes of a batch are followed by an event for each other instance whose role has changed. An
+instance's *role* is its part in routing, which can depend on the other instances.
 """
 
 import asyncio
@@ -103,9 +104,14 @@ class EventStream:
         self._items = items
         self._first = first
         self._services = services
-        self._sent, self._resumed_at = missed
+        self._sent = missed[0]
+        """The revision up to which the client has all events."""
+        self._resumed_at = missed[1]
+        """The node's revision when the stream began."""
         self._chunk = bytearray()
+        """The output that waits for ``_flush``."""
         self._bookmark_at = 0.0
+        """The event loop time from which a bookmark is due."""
 
     async def send(self, request: Request) -> None:
         """Send events until the client disconnects or the server stops."""
@@ -138,7 +144,7 @@ class EventStream:
                 await self._write_snapshot(request, item)
             elif isinstance(item, ChangeBatch):
                 await self._write_batch(request, item)
-            else:
+            else:  # The item is only a revision.
                 await self._add(request, _bookmark(item))
 
             self._sent = item if isinstance(item, int) else item.revision
@@ -182,6 +188,7 @@ class EventStream:
         await self._add(request, b"]}\n\n")
 
     async def _write_batch(self, request: Request, batch: ChangeBatch) -> None:
+        """Send the changes to the watched services, and the changes of roles that they cause."""
         index = self._streams.roles
         services = self._services
         changes = batch.changes
@@ -191,7 +198,7 @@ class EventStream:
             changes = [change for change in changes if change.record.instance.service in services]
 
         roles = dict[ServiceName, ServiceRoles]()
-        rows = list[Row]()
+        rows = list[Row]()  # The other instances whose role has changed.
         for name in sorted(names):
             roles[name] = await index.current(name)
             rows += index.reassigned(name, roles[name], batch, self._sent, self._resumed_at)
@@ -202,7 +209,7 @@ class EventStream:
         elif services:
             for event in _changes(batch.revision, changes, roles):
                 await self._add(request, event)
-        elif changes:
+        elif changes:  # The changes are not filtered, so other streams can share their encoding.
             await self._flush(request, self._streams.encoded(batch.revision, changes, roles))
 
     async def _write_with_roles(
