@@ -33,6 +33,7 @@ from waypost._installation import Installation as _Installation
 
 __version__ = "1.0.0"
 
+# The module that defines each public name.
 _HOMES = {
     "BlockingCall": "waypost._client.blocking",
     "BlockingRegistration": "waypost._client.blocking",

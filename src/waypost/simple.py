@@ -223,7 +223,7 @@ class ServiceRegistry:
             Unavailable: The client is closed, or ``wait`` is set and the registry did not
                 acknowledge the instance in time.
         """
-        scheme, host, port, path = _taken_apart(url)
+        scheme, host, port, path = _split_url(url)
         with self._lock:
             if (name, url) in self._registered:
                 return
@@ -263,7 +263,7 @@ class ServiceRegistry:
             Denied: The token may not deregister instances of this service.
             Unavailable: The registry is unreachable, and this object did not register the URL.
         """
-        wanted = _taken_apart(url)
+        wanted = _split_url(url)
         with self._lock:
             registration = self._registered.pop((name, url), None)
         if registration is not None:
@@ -275,7 +275,7 @@ class ServiceRegistry:
         except MissingSites:  # Only local instances can be deregistered, and there are none.
             instances = ()
         for instance in instances:
-            if _taken_apart(url_of(instance)) == wanted:
+            if _split_url(url_of(instance)) == wanted:
                 with suppress(UnknownInstance, UnknownService):  # It may have been removed already.
                     self._client.deregister(name, instance.id)
 
@@ -331,7 +331,8 @@ class ServiceRegistry:
         with self._lock:
             view = self._views.get((name, policy))
             if view is None:
-                view = self._views[name, policy] = self._client.service(name, policy)
+                view = self._client.service(name, policy)
+                self._views[name, policy] = view
                 # A view keeps its watch open, so only cache it until the client's next sweep.
                 current_core(self._client).on_sweep.add(self._views.clear)
         return view
@@ -395,11 +396,12 @@ class ServiceProvider:
             Invalid: The service name or the URL is malformed.
         """
         validate_service(name)
-        _taken_apart(url)
+        _split_url(url)
         self.name = name
         self.url = url
         self._given = registry
         self._registry: ServiceRegistry | None = None
+        """The registry in which the provider is registered, or None while it is stopped."""
         self._details: dict[str, Any] = {
             "weight": weight,
             "zone": zone,
@@ -430,7 +432,7 @@ class ServiceProvider:
             try:
                 registry.register(self.name, self.url, **self._details, wait=wait)
             except BaseException:
-                self._let_go(registry)
+                self._close_if_own(registry)
                 raise
             self._registry = registry
             log.info("Providing %s at %s.", self.name, self.url)
@@ -444,7 +446,7 @@ class ServiceProvider:
             try:
                 registry.deregister(self.name, self.url)
             finally:
-                self._let_go(registry)
+                self._close_if_own(registry)
 
     def __enter__(self) -> Self:
         return self.start()
@@ -452,7 +454,7 @@ class ServiceProvider:
     def __exit__(self, *_: object) -> None:
         self.stop()
 
-    def _let_go(self, registry: ServiceRegistry) -> None:
+    def _close_if_own(self, registry: ServiceRegistry) -> None:
         if registry is not self._given:
             registry.close()
 
@@ -475,6 +477,7 @@ class _Http:
         self._clients: _Clients | None = None
         self._lock = threading.Lock()
         self._secured: dict[tuple[str, bool], tuple[MutualTls, httpx2.Client]] = {}
+        """The clients with mutual TLS and their contexts, by server name and use of keep-alive."""
 
     def secured_client(self, context: MutualTls, *, keep_alive: bool) -> "httpx2.Client":
         """Return a client for the providers of one service that have mutual TLS."""
@@ -495,7 +498,7 @@ class _Http:
                     )
                 return super().handle_request(request)
 
-        cookies = self._made().keep_alive.cookies.jar
+        cookies = self._ensure_clients().keep_alive.cookies.jar
         key = (context.server_name, keep_alive)
         with self._lock:
             if key in self._secured:
@@ -516,17 +519,18 @@ class _Http:
 
     def client(self, *, keep_alive: bool) -> "httpx2.Client":
         """Return a thread-safe client that connects to providers directly, without a proxy."""
-        clients = self._made()
+        clients = self._ensure_clients()
         return clients.keep_alive if keep_alive else clients.no_keep_alive
 
     def timeouts_of(self, options: RequestOptions) -> dict[str, float | None]:
         """Return the timeout of each phase of a request."""
-        default = self._made().keep_alive.timeout
+        default = self._ensure_clients().keep_alive.timeout
+        # The class is ``httpx2.Timeout``, which accepts every form of the option.
         return type(default)(options.get("timeout", default)).as_dict()
 
     def client_for_other_hosts(self) -> "httpx2.Client":
         """Return a thread-safe client that uses the proxy settings of the environment."""
-        return self._made().other_hosts
+        return self._ensure_clients().other_hosts
 
     def close(self) -> None:
         """Close all connections. Closing twice has no effect."""
@@ -541,7 +545,7 @@ class _Http:
         for _, client in secured_clients:
             client.close()
 
-    def _made(self) -> _Clients:
+    def _ensure_clients(self) -> _Clients:
         import httpx2
 
         with self._lock:
@@ -551,9 +555,9 @@ class _Http:
                 hooks = {"request": [_detach_redirect]}
                 no_reuse = httpx2.Limits(max_keepalive_connections=0)
                 self._clients = _Clients(
-                    make(trust_env=False, event_hooks=hooks),
-                    make(trust_env=False, event_hooks=hooks, limits=no_reuse),
-                    make(limits=no_reuse),
+                    keep_alive=make(trust_env=False, event_hooks=hooks),
+                    no_keep_alive=make(trust_env=False, event_hooks=hooks, limits=no_reuse),
+                    other_hosts=make(limits=no_reuse),
                 )
             return self._clients
 
@@ -574,7 +578,10 @@ class _Choice(NamedTuple):
     """Whether a provider of another service has the same scheme, host and port."""
     key: AffinityKey | None
     tls_name: str
-    """The name that the certificate must have. A provider chooses the host in its URL."""
+    """The name that the certificate must have.
+
+    The host in the URL cannot be that name, because the provider has chosen the host itself.
+    """
 
     @property
     def is_gone(self) -> bool:
@@ -613,16 +620,19 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
 
         base = url_of(choice.endpoint.instance).rstrip("/")
         self._suffix = url.removeprefix(base)
+        """The path and query that the caller has appended to the provider's base URL."""
         self.needs_tls = url.startswith("https:")
         self._tls_name = choice.tls_name
-        # An open connection may have been verified for the name of the other service.
+        # If two services share the address, an open connection may have been verified for the
+        # name of the other one.
         self._may_reuse = not (self.needs_tls and choice.is_ambiguous)
         # Fail over only if the URL definitely belongs to this service.
         self._may_fail_over = not choice.is_ambiguous and self._suffix[:1] in ("", "/", "?")
         self._chosen = choice.endpoint
 
         self._headers = httpx2.Headers(options.get("headers"))
-        self._timeouts = timeouts = http.timeouts_of(options)
+        timeouts = http.timeouts_of(options)
+        self._timeouts = timeouts
         self.read_timeout_s = timeouts["read"]
         timeout_s = timeout_of_call(timeouts["connect"], timeouts["read"])
 
@@ -653,7 +663,8 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
             client = self._http.client(keep_alive=keep_alive)
 
         self._has_sent = False
-        options["headers"] = headers = self._library.Headers(self._headers)
+        headers = self._library.Headers(self._headers)
+        options["headers"] = headers
         headers[TARGET_HEADER] = target_of(instance.service, instance.host, instance.port)
         if server_name := self.settings.server_name:
             headers.setdefault("host", server_name)
@@ -670,6 +681,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         return client.request(self.method, url, **options)
 
     def _trace(self, callers_trace: Any, event: str, details: Any) -> None:
+        """Follow an attempt through httpcore's trace events, and pass them on to the caller."""
         if event.endswith("receive_response_body.started"):
             # The attempt's time limit ends with the headers. httpcore reads this value next.
             details["request"].extensions["timeout"]["read"] = self.read_timeout_s
@@ -680,7 +692,8 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
 
     def classify(self, error: Exception) -> Outcome:
         outcome = classify_httpx_error(self._library, error)
-        # The connection error may belong to a redirect, or to a call that the request body made.
+        # A connection error after sending has begun is not the provider's. It belongs to a redirect
+        # or to a call that the request body made, so the provider may have seen the request.
         is_later = outcome == "failed_before_sending" and self._has_sent
         return "failed_after_sending" if is_later else outcome
 
@@ -754,7 +767,9 @@ class ServiceConsumer:
         self._registry = registry or ServiceRegistry()
         self._policy: PolicyName | PolicyFunction | None = policy
         self._chosen: dict[str, _Choice] = {}
-        # This class gets its keys as arguments, and not from the requests.
+        """The latest pick for each origin, oldest first. ``call_service`` looks its URL up here."""
+        # The keys for "affinity" are arguments of ``get_service_url``, so the balancer gets a key
+        # function that takes none from the requests.
         own = Balancer(key=lambda _: None) if policy == "affinity" else Balancer(policy=policy)
         self._router = router_of(own)
         self._http = _Http()
@@ -898,13 +913,14 @@ class ServiceConsumer:
 def url_of(instance: Instance) -> str:
     """Build the base URL of an instance. The scheme defaults to http, unless TLS is declared."""
     to = destination_of(instance, "")
+    # The scheme in the metadata describes only the instance's main port.
     declared = instance.meta.get(SCHEME) if to.port == instance.port else None
     scheme = declared or ("https" if to.uses_tls else "http")
     port = "" if PORTS.get(scheme) == to.port else f":{to.port}"
     return f"{scheme}://{url_host(instance.host)}{port}{instance.meta.get(PATH, '')}"
 
 
-def _taken_apart(url: str) -> tuple[str, str, int, str]:
+def _split_url(url: str) -> tuple[str, str, int, str]:
     """Split a URL into scheme, host, port and path, or raise ``Invalid``."""
     try:
         parts = urlsplit(url)

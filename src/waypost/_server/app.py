@@ -416,6 +416,7 @@ class Server:
         return port
 
     async def _serve(self, port: NativePort) -> None:
+        """Build the features and serve the native port. Open the other ports after catching up."""
         config = self.config
         advertised, _ = split_host_port(config.node.address or self.native_address)
         own_host = "" if is_loopback(config.host) else advertised
@@ -423,15 +424,17 @@ class Server:
 
         links = self._links
         sites = None if links is None else links.serve_at(self.node, config.datacenter.lower())
-        self.registry = registry = NodeRegistry(self.node, sites, self.addresses, config.limits)
+        registry = NodeRegistry(self.node, sites, self.addresses, config.limits)
+        self.registry = registry
 
         backups = None
         if config.backup_dir is not None:
             backups = ScheduledBackups(registry, config.backup_dir, config.backup_every_s)
         schedule = None if backups is None else backups.schedule
-        self.features = features = build_features(registry, dialer, schedule, config)
+        features = build_features(registry, dialer, schedule, config)
+        self.features = features
 
-        self._context = context = ListenerContext(
+        context = ListenerContext(
             config,
             self.node,
             registry,
@@ -441,6 +444,7 @@ class Server:
             self._extensions,
             self._listeners,
         )
+        self._context = context
         for extension in self._extensions.values():
             extension.attach(context)
 
@@ -467,10 +471,11 @@ class Server:
     async def _wait_for_peers(self) -> None:
         """Wait until the node has caught up, or has data and cannot catch up soon."""
         node = self.node
-        started_ns = waiting_since = self._clock()
+        started_ns = self._clock()
+        warned_ns = started_ns
         while node.is_blank or self._may_still_catch_up(started_ns):
-            if self._clock() - waiting_since > WARN_EVERY_NS:
-                waiting_since = self._clock()
+            if self._clock() - warned_ns > WARN_EVERY_NS:
+                warned_ns = self._clock()
                 log.warning("Waiting for the other nodes: %s", self.node.unready_reason)
             await asyncio.sleep(CHECK_EVERY_S)
 
@@ -500,8 +505,10 @@ class Server:
             has_changed.clear()
 
     async def _open_secured_ports(self) -> None:
+        """Open the operator socket and the TLS ports if they are needed and not open yet."""
         config = self.config
         node = self.node
+        # A node has a fingerprint once its cluster has a secret.
         needs_admins = node.fingerprint or node.catalog.identities.revision
         needs_socket = needs_admins or config.check_scripts or not is_loopback(config.host)
         can_have_socket = HAS_OPERATOR_SOCKET and config.node.data_dir

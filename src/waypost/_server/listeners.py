@@ -284,6 +284,7 @@ def client_listeners(context: ListenerContext) -> list[Listener]:
     if _serves_dns(config):
         listeners.append(DnsListener(context, config.dns_port or 0))
 
+    # ``http_listeners`` has covered the extensions that have a path on the HTTP port.
     others = (
         listener
         for name, listener in context.extensions.items()

@@ -67,6 +67,8 @@ def describe(party: str, article: str = "the") -> str:
 
 def fair_room(free: int, held: int) -> int:
     """Return how many of the ``free`` units a party may take if it already has ``held`` units."""
+    # A party may take another unit while it holds fewer than are free. Each unit that it takes
+    # narrows that difference by two.
     return max(0, (free - held + 1) // 2)
 
 
@@ -89,6 +91,7 @@ def in_turns(
 
         return sorted(queue, key=finish_of)
 
+    # The second sort keeps the order within each tenant that the first one has produced.
     fair_to_accounts = interleaved(items, account_of)
     return interleaved(fair_to_accounts, lambda item: tenant_of(account_of(item)))
 
@@ -120,6 +123,7 @@ class SharedLimit:
         """Return the number of further units that an account may take."""
         tenant = tenant_of(account)
         room = self.room_of_tenant(tenant)
+        # An account that is its own tenant has no other subjects to leave room for.
         return room if tenant == account else fair_room(room, self.held(account))
 
     def has_room(self, account: str) -> bool:
@@ -178,6 +182,7 @@ class FairQueue(Generic[_T]):
 
     def __init__(self) -> None:
         self._tenants = OrderedDict[str, OrderedDict[str, OrderedDict[_T, None]]]()
+        """The items by tenant and account. The first key is next, and no level is ever empty."""
 
     def __bool__(self) -> bool:
         return bool(self._tenants)

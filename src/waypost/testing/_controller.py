@@ -85,7 +85,12 @@ class RegistryController:
         self._node = server.node
         self._clock = clock
         self._cuts: dict[NativeConnection, tuple[Cut, list[Record]]] = {}
+        """The connections of silenced and killed providers, with the records that they held.
+
+        ``revive`` finds a provider by these records, because the catalog may have evicted them.
+        """
         self._pings = 0
+        """The number of the latest ping, which clients echo."""
         self._hung: set[NativeConnection] = set()
         """The connections that did not respond to a ping.
 
@@ -133,7 +138,10 @@ class RegistryController:
         await self._all_applied()
 
     async def _end_expired_sessions(self) -> None:
-        """Treat silence as death, so that a removal does not depend on other providers."""
+        """End each silent session whose lease has elapsed.
+
+        The node's own decision depends on the other providers, which a test should not notice.
+        """
         for session in list(self._node.sessions):
             if (
                 session.silent is not None
@@ -198,6 +206,7 @@ class RegistryController:
                 yield connection
 
     async def _committed(self) -> None:
+        """Wait until no write is pending."""
         while self._node.replica.waiting_commands:  # noqa: ASYNC110 - in memory, a turn or two
             await asyncio.sleep(0)
 
@@ -256,6 +265,7 @@ class RegistryController:
         raise UnknownInstance(f"The provider {_shown(provider)} was neither silenced nor killed.")
 
     def _cut(self, provider: Provider) -> Cut:
+        """Start to drop the traffic of a provider's connection, unless it is already cut."""
         connection = self._connection_of(provider)
         if connection in self._cuts:
             cut, _ = self._cuts[connection]
@@ -382,13 +392,14 @@ async def _turn(turns: int) -> int:
 
 
 def _is_meant(record: Record, provider: Provider) -> bool:
+    """Return True if ``provider``, in any of its forms, refers to the record's instance."""
     instance = record.instance
     if isinstance(provider, str):
         where = urlsplit(provider).netloc if "://" in provider else provider
         return where in (
             instance.id,
             f"{instance.service}/{instance.id}",
-            f"{instance.service.partition('/')[2]}/{instance.id}",
+            f"{instance.service.partition('/')[2]}/{instance.id}",  # Without the namespace
             join_host_port(instance.host, instance.port),
         )
 

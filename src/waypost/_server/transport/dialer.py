@@ -9,6 +9,11 @@ The number of connections per address is limited, so that many checks with the s
 flood it. Loopback is exempt, because local programs could only flood their own machine. Tenants
 share that limit, the threads for name lookups and their cache, so that none can block the checks of
 another.
+
+``AllowedAddresses.judge`` gives each address a *verdict*. An address with the verdict "registrant"
+is allowed only if it belongs to the host that sent the registration, ``registered_from``. The value
+``ANYWHERE`` in place of that host allows all such addresses, except for a loopback address behind a
+name that is not this machine's. The *account* in ``ACCOUNT`` says on whose behalf the node works.
 """
 
 import asyncio
@@ -109,7 +114,11 @@ class _TenantShares(LookupPolicy):
             self._threads.add(account, -1)
 
     def use(self, host: str) -> None:
-        # While the name server is down, a check fails if its last known address is lost.
+        """Record a name as one to keep when the cache is cleared.
+
+        A check needs its last known address while the name server is down. If there are too many
+        names, those of the tenants with the fewest names are kept.
+        """
         self._uses.add((tenant_of(ACCOUNT.get()), host))
         if len(self._uses) > RETAINED_MAX:
             counts = Counter(tenant for tenant, _ in self._uses)
@@ -250,6 +259,7 @@ class Dialer:
         return addresses
 
     async def _counting(self, address: str, talk: Callable[[str], Awaitable[_T]]) -> _T:
+        """Call ``talk``, and count its connection toward the limit for the address."""
         if is_loopback(address):
             return await talk(address)
 

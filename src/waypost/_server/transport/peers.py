@@ -153,7 +153,21 @@ class PeerListener(Protocol):
 
 
 class Peers:
-    """All connections between this node and its peers."""
+    """All connections between this node and its peers.
+
+    Peers are identified by their node id (``nid``). A *plain* peer connects without TLS, so its
+    credentials have no key. A *fingerprint* identifies the cluster secret that a connection uses.
+
+    Attributes:
+        _wanted: The addresses of the expected peers, as set by ``want``.
+        _links: The current outgoing connection to each peer.
+        _successors: The links with a new secret that will replace those in ``_links``. That happens
+            when the successor is up, or after ``REPLACE_S``.
+        _inbound: The current incoming connection from each peer.
+        _replaced: Earlier incoming connections, which stay open for up to ``REPLACE_S`` after their
+            peer has connected with other credentials.
+        _refused: The recent reasons for rejecting a peer, which are not logged again.
+    """
 
     def __init__(
         self,
@@ -206,6 +220,7 @@ class Peers:
         self._update_links()
 
     def _update_links(self) -> None:
+        """Keep exactly one link to each peer that is expected or connected to this node."""
         # Prefer the address that a peer sent in its handshake, because it is more recent than the
         # address in the cluster configuration.
         announced = {hello.nid: hello.address for hello in self.present if hello.address}
@@ -250,10 +265,12 @@ class Peers:
         return self._is_trusted(nid, inbound.credentials)
 
     def _is_outdated(self, credentials: PeerCredentials) -> bool:
+        """Return True if a peer lacks the current secret and is not an accepted plain peer."""
         is_excused = self._listener.takes_plain and not credentials.key
         return credentials.fingerprint != self.keys.fingerprint and not is_excused
 
     def _is_trusted(self, nid: int, credentials: PeerCredentials) -> bool:
+        """Return False if a peer has presented a key that is not accepted for its node id."""
         try:
             if credentials.key:
                 self._listener.validate_peer(nid, credentials.key)
@@ -262,6 +279,7 @@ class Peers:
         return True
 
     def _replace_link(self, successor: "PeerLink") -> None:
+        """Make a successor its peer's current link. Do nothing for any other link."""
         if self._successors.get(successor.nid) is not successor:
             return
 
@@ -338,6 +356,7 @@ class Peers:
             )
             return
         except WaypostError as error:
+            # It is normal for a peer to look for the node that had this address before.
             is_usual = getattr(error, "field", "") == WANTS
             if not is_usual and error.message not in self._refused:
                 self._refused.append(error.message)
@@ -391,6 +410,7 @@ class Peers:
             log.error("%s Stop this node and erase its data directory.", self.removal)
 
     def _check(self, hello: PeerHello) -> None:
+        """Reject a peer of another cluster, a misdirected connection, or a duplicate node id."""
         who = f"Peer {hello.name!r} at {hello.address or 'an unknown address'}"
         if hello.cluster != self.me.cluster or hello.lineage != self.me.lineage:
             raise Invalid(
@@ -400,7 +420,7 @@ class Peers:
                 field="cluster",
             )
 
-        if hello.wants not in (0, self.me.nid):
+        if hello.wants not in (0, self.me.nid):  # 0 means that the peer names no node.
             # The peer meant to connect to a different node. Reject the connection, because
             # accepting it would replace the peer's existing connection to this node.
             raise Invalid(
@@ -410,6 +430,8 @@ class Peers:
             )
 
         previous = self._inbound.get(hello.nid)
+        # Another nonce means another process. The previous one counts as alive if it has sent a
+        # frame within two ping intervals. Otherwise, the peer has merely restarted.
         is_other_process_alive = (
             previous is not None
             and previous.hello.nonce != hello.nonce
@@ -454,6 +476,7 @@ class Peers:
         self._replaced.discard(inbound)
         if self._inbound.get(nid) is inbound:
             del self._inbound[nid]
+            # Reinsert the name at the end, so that the first entry is always the oldest.
             self.departed_ns.pop(inbound.hello.name, None)
             self.departed_ns[inbound.hello.name] = self._last_contact_ns[nid]
             if len(self.departed_ns) > DEPARTED_MAX:
@@ -485,6 +508,7 @@ class Peers:
         return self._random()
 
     def _on_timer(self) -> None:
+        """Ping the idle links, and reset the connections of peers that have been silent."""
         now = self._clock()
         for link in self._links.values():
             link.ping()
@@ -514,7 +538,16 @@ class Peers:
 
 
 class PeerLink(asyncio.Protocol):
-    """An outgoing, send-only connection to one peer that reconnects automatically."""
+    """An outgoing, send-only connection to one peer that reconnects automatically.
+
+    Attributes:
+        is_up: Whether the handshake has succeeded and the connection is still open.
+        _outbox: The frames for the next ``flush``.
+        _has_sent: Whether a frame has been written since the last call of ``ping``.
+        _welcomed: The peer's response to the handshake of the current connection attempt.
+        _lost: Set when the current connection closes.
+        _why: The reason for the latest failure to connect, which is not logged again.
+    """
 
     def __init__(self, peers: Peers, nid: int, address: str) -> None:
         self.nid = nid
@@ -571,6 +604,7 @@ class PeerLink(asyncio.Protocol):
                     await self._connect_now.wait()
 
     async def _dial(self) -> None:
+        """Connect, exchange the handshake messages, and mark the link as up."""
         host, port = split_host_port(self.address)
         self._welcomed = self._loop.create_future()
         self._lost.clear()

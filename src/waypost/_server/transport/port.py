@@ -110,6 +110,7 @@ class NativePort:
         ]
 
     def _rank(self, client_hello: bytes) -> Rank:
+        """Classify a client by the name in its ClientHello, which is searched without parsing."""
         for secret in self.keys.trusted:
             if secret.peer_name.encode() in client_hello:
                 return "node"

@@ -87,10 +87,16 @@ The type is not verified, so it is only used to select a queue for the handshake
 
 
 class HandshakeQueue:
-    """Schedules TLS handshakes fairly and limits the CPU time that they use."""
+    """Schedules TLS handshakes fairly and limits the CPU time that they use.
+
+    Handshakes start in batches of ``_HANDSHAKES_AT_ONCE``. After each batch, the queue pauses until
+    the batch's CPU time is at most ``_CPU_SHARE`` of the elapsed time. Meanwhile, connections wait
+    in *lanes*, which take turns. ``TlsListener`` uses one lane for each source network and rank.
+    """
 
     def __init__(self) -> None:
         self._lanes: dict[Hashable, deque[tuple[asyncio.Future[None], Callable[[], bool]]]] = {}
+        """The turn and the ``has_left`` of each waiter, oldest first. The first lane is next."""
         self._room = _HANDSHAKES_AT_ONCE
         """The number of handshakes that may still start before the next pause."""
         self._began_s = time.monotonic()
@@ -110,7 +116,7 @@ class HandshakeQueue:
         """An ``SSLObject`` subclass that adds the CPU time of its handshakes to ``spent_s``."""
 
     def admit(self) -> bool:
-        """Return True if a handshake may start now. Otherwise, it must ``wait``."""
+        """Take a place in the current batch. Return False if the handshake must ``wait``."""
         if not self._room:
             return False
         self._room -= 1
@@ -151,6 +157,7 @@ class HandshakeQueue:
         self._next()
 
     def _next(self) -> None:
+        """Fill the batch with the newest waiter of each lane in turn."""
         while self._lanes and self._room:
             lane = next(iter(self._lanes))
             waiting = self._lanes.pop(lane)
@@ -163,7 +170,7 @@ class HandshakeQueue:
             elif self.admit():
                 turn.set_result(None)
             if waiting:
-                self._lanes[lane] = waiting
+                self._lanes[lane] = waiting  # The lane moves to the end of the order.
 
 
 class TlsListener:
@@ -226,8 +233,10 @@ class TlsListener:
             self._start(client, network_of(address[0]))
 
     def _start(self, client: socket.socket, network: str) -> None:
+        """Begin to set up a connection, and drop older ones if too many are being set up."""
         # Let a whole backlog wait while descriptors are plentiful, because every client that is
-        # dropped comes back at once. A new descriptor is the lowest free one (see fd_limits).
+        # dropped comes back at once. A new descriptor is the lowest free one, so a high number
+        # shows that few are left (see fd_limits).
         reserve = self._files_max // RESERVE_SHARE
         is_scarce = client.fileno() >= self._files_max - 2 * reserve
         limit = min(BACKLOG, reserve // 4) if is_scarce else BACKLOG
@@ -253,6 +262,7 @@ class TlsListener:
             add_count(self._by_network, network, -1)
 
     async def _begin(self, client: socket.socket, network: str) -> None:
+        """Detect TLS, wait for a turn if it is used, and pass the socket to a new protocol."""
         try:
             client.setblocking(False)
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -317,6 +327,7 @@ async def _peek_later(client: socket.socket, size: int) -> bytes:
 
     loop = asyncio.get_running_loop()
     is_readable = asyncio.Event()
+    # With this option, the socket becomes readable only when it has ``size`` bytes or is closed.
     client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
     loop.add_reader(client, is_readable.set)
     try:

@@ -75,6 +75,7 @@ class _Application:
 
 
 def _take_app(factory: str, wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
+    """Call one of granian's factories with the observed application instead of the original."""
     app, *more = args
     with _lock:  # The lifespan and the requests need one hook, and so do workers that are threads.
         if id(app) not in _applications:
@@ -89,6 +90,7 @@ def _take_app(factory: str, wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any
 
 
 def _take_socket(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
+    """Create a worker, and report its address as soon as its socket listens."""
     if (current := _current.get()) is not None:
         # The TLS settings are a flag, followed by the path of the certificate.
         is_tls = any(flag is True and isinstance(path, str) for flag, path in pairwise(args))
@@ -118,3 +120,4 @@ def _name_of(argument: Any) -> Any:
 _lock: Final = threading.Lock()
 _applications: Final[dict[int, _Application]] = {}
 _current: Final = ContextVar[_Application | None]("granian", default=None)
+"""The application that ``_take_app`` saw last, to which the worker's socket belongs."""

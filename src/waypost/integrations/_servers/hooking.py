@@ -1,4 +1,10 @@
-"""The steps that the patches of all servers share."""
+"""The steps that the patches of all servers share.
+
+A *hook* holds the settings with which an application is registered. It is either written in the
+application's code (see ``declared``), or added to any server for a name in ``automatic``. An
+``Observer`` follows one run of a server for one hook. The *owner* of an instance is the process
+that registers it. For the services in ``parent_owners``, that is a parent such as ``waypost run``.
+"""
 
 import _socket
 import inspect
@@ -82,6 +88,7 @@ class Observed:
         self.observers = list[Observer]()
 
         own_hooks = hooks_in(app) if declared or automatic else []
+        # The order is reversed so that the first of several hooks with one name wins.
         by_name = {hook_key(own_hook.name): own_hook for own_hook in reversed(own_hooks)}
         for name in automatic:
             if hook_key(name) in by_name:

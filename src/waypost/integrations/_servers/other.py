@@ -46,7 +46,15 @@ def declare(name: str, options: HookOptions) -> "AppHook":
 
 
 class AppHook(Hook):
-    """A hook in code. A copy of it that is unpickled applies to its new process."""
+    """A hook in code. A copy of it that is unpickled applies to its new process.
+
+    Attributes:
+        arguments: The name, options and environment variables, by which ``declare`` finds the hook.
+        _observer: The hook's own observer, which it has only while no patched server observes it.
+        _has_server: Set once a server is known to run the application. That ends the thread that
+            looks at the process's sockets.
+        _is_patched: Whether a patched server has taken over the application.
+    """
 
     def __init__(self, name: str, options: dict[str, Any]) -> None:
         super().__init__(name, options)
@@ -94,7 +102,8 @@ class AppHook(Hook):
         self._close()
 
     def _serve(self, listening: Listening) -> None:
-        self._observer = observer = Observer(self, "")
+        observer = Observer(self, "")
+        self._observer = observer
         observer.serve([listening], running_loop())
 
     def _close(self) -> None:
@@ -109,7 +118,8 @@ class AppHook(Hook):
         previous = None
         while not self._has_server.wait(pause_s):
             listening = own_listener(self.settings.get("port"))
-            # By the second look, a patched server has started, or has passed its socket to workers.
+            # Act only on a socket that two looks in a row have found. By then, a patched server
+            # would have started, or would have passed its socket to workers.
             is_new = listening is not None and listening == previous and not self._observer
             is_left_to_workers = is_new and not _is_unshared(listening)
             if is_left_to_workers or self._has_server.is_set:

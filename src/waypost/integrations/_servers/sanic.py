@@ -40,6 +40,7 @@ _MANAGER_S: Final = 0.2
 
 _observers: Final[dict[Hook, Observer]] = {}
 _running: Final[dict[tuple[Hook, int], MeasuredRequest]] = {}
+"""The requests in progress, by hook and by the id of Sanic's request object."""
 
 
 def add_listeners(app: Any, hook: Hook) -> None:
@@ -60,12 +61,13 @@ async def _managing(hook: Hook, _app: Any) -> None:
 async def _starting(hook: Hook, app: Any) -> None:
     hook.on_served()
     if not (app.asgi or is_called_by_test_client()):
-        observer = _observers[hook] = Observer(hook, "Sanic")
-        observer.hold_signal = lambda: None
+        observer = Observer(hook, "Sanic")
+        _observers[hook] = observer
+        observer.hold_signal = lambda: None  # ``_stopping`` drains, so no signal is delayed.
 
 
 async def _started(hook: Hook, app: Any) -> None:
-    pending_s = monotonic()
+    pending_s = monotonic()  # The latest time at which a worker was still starting
 
     def has_started() -> bool:
         # Sanic 25.12 can only stop cleanly once its manager has seen every worker start.

@@ -65,14 +65,14 @@ def observe_uwsgi(uwsgi: Any, hook: Hook) -> None:
         observer.hold_signal = _signals.hold
         observer.serve_when(_signals.hold, partial(observer.serve, _addresses(uwsgi)))
 
-    if uwsgi.worker_id() == 0:
+    if uwsgi.worker_id() == 0:  # This process has yet to fork the workers.
         after_uwsgi_fork(start)
     else:  # With lazy-apps, each worker imports the application after the fork.
         start()
 
 
 def _values(uwsgi: Any, *options: str) -> list[str]:
-    """Return the values of uWSGI options. An option that was repeated has several values."""
+    """Return all values of uWSGI options, which may be repeated. Omit values such as "off"."""
     values: list[Any] = []
     for option in options:
         value = uwsgi.opt.get(option, [])
@@ -91,6 +91,7 @@ def _check_configuration(uwsgi: Any, hook: Hook) -> None:
             "Replace --cheap and --idle with --cheaper."
         )
 
+    # The server registers the instance itself, unless a parent such as ``waypost run`` does.
     is_owner = hook_key(hook.name) not in parent_owners
     if is_owner and _values(uwsgi, *_HTTP_ROUTERS) and not _stops_gracefully(uwsgi):
         raise SystemExit(
@@ -155,11 +156,23 @@ def _addresses(uwsgi: Any) -> list[Listening]:
 
 
 class _StopSignals:
-    """Delays the signals that stop a worker until its instances are drained."""
+    """Delays the signals that stop a worker until its instances are drained.
+
+    ``listen`` installs Python's handlers while the application loads. uWSGI then replaces them, and
+    ``hold`` puts them back. After a signal and the drain, the worker gets uWSGI's handler for
+    SIGHUP again, and sends that signal to itself.
+
+    Attributes:
+        _own_handler: The address of Python's C handler, which writes to the wakeup descriptor.
+        _graceful_handler: The address of uWSGI's C handler for SIGHUP, or 0 until ``hold`` has
+            found it. While it is 0, the worker is still loading.
+    """
 
     def __init__(self) -> None:
         self._numbers: tuple[int, ...] = ()
-        self._own_handler = self._graceful_handler = self._main_thread = 0
+        self._own_handler = 0
+        self._graceful_handler = 0
+        self._main_thread = 0
         self._is_drained = False
         self._lock = OsLock()
 
@@ -201,7 +214,7 @@ class _StopSignals:
         while (number := os.read(reader, 1)[0]) not in self._numbers:
             pass
         if not self._graceful_handler:
-            return
+            return  # The worker is still loading, so ``_exit_if_loading`` ends it.
 
         drain = number != signal.SIGHUP or not _hangup_means_reload(running_uwsgi())
         leave_all(observers.copy(), drain=drain)

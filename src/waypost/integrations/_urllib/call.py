@@ -164,6 +164,7 @@ class _UrllibCall(SyncCall[Any]):
     def no_instance(self, why: str | OSError) -> Exception:
         error = URLError(why)
         # urllib raises the same type if sending fails, and a body can raise another call's error.
+        # ``classify`` therefore recognizes an unsent request by this mark.
         vars(error)["waypost_unsent_by"] = id(self)
         return error
 

@@ -86,6 +86,7 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
         if (failed := _failed.get()) is not None:
             _failed.set(None)
             earlier, earlier_error = failed
+            # A new request object for the same call is aiohttp's repetition. See ``_failed``.
             if request is not earlier and call_identity(request) is call_identity(earlier):
                 raise earlier_error
 
@@ -94,7 +95,9 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
             return await call.run()
         except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
             if request.method in IDEMPOTENT_METHODS and call.tried:
-                if call_identity(request) is None:  # aiohttp never repeats after the base class.
+                if call_identity(request) is None:
+                    # A repetition could not be recognized. Prevent it by raising the base class of
+                    # these errors, after which aiohttp does not repeat a request.
                     raise aiohttp.ClientConnectionError(str(error)) from error
                 _failed.set((request, error))
             raise
@@ -125,9 +128,8 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         self._tls_name = request.server_hostname
         self.needs_tls = url.scheme in TLS_SCHEMES
         # Only the connector learns the caller's timeout. Until then, aiohttp enforces it alone.
-        super().__init__(
-            router, route, request.method, isinstance(request.body, _WHOLE_BODIES), inf
-        )
+        can_resend = isinstance(request.body, _WHOLE_BODIES)
+        super().__init__(router, route, request.method, can_resend, inf)
 
     def headers(self) -> HeaderItems:
         return self._request.headers.items()
@@ -155,7 +157,8 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         )
         to = pool.destination
 
-        # An earlier attempt may still be closing, and a middleware may send the original again.
+        # A retry needs a copy of the request, because an earlier attempt may still be closing. So
+        # does a change of ``Host``, because a middleware may send the original again.
         if len(self.tried) > 1 or to.is_renamed:
             request = copy.copy(request)
             request.url = url
@@ -165,7 +168,8 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
                 request.headers["Host"] = to.authority
         request.headers[TARGET_HEADER] = pool.target
 
-        request.waypost_attempt = attempt = Attempt(self, endpoint, url, pool)
+        attempt = Attempt(self, endpoint, url, pool)
+        request.waypost_attempt = attempt
         try:
             sending = self._handler(request)
             if self.limit_s != inf:
@@ -203,8 +207,14 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
     async def _limited(
         self, sending: Awaitable[ClientResponse], attempt: Attempt
     ) -> ClientResponse:
-        # The attempt timeout begins with the connection, because the connector has a queue.
-        attempt.timer = limit = asyncio.timeout(shorter(None, self.ends_s - monotonic()))
+        """Await a response within the attempt's time limit.
+
+        A request may wait in the connector's queue, which must not count as a slow instance. The
+        timer therefore starts with the call's deadline, and ``Connector.connect`` sets it to the
+        attempt's limit once there is a connection.
+        """
+        limit = asyncio.timeout(shorter(None, self.ends_s - monotonic()))
+        attempt.timer = limit
         try:
             async with limit:
                 return await sending

@@ -4,6 +4,12 @@ A middleware can see neither a request's timeouts nor its connection. This modul
 ``connect`` of the session's connector. The wrapper does not affect requests to other hosts.
 
 A request has the instance's address only while it connects, so tracers and middlewares see its URL.
+
+aiohttp keeps the connections to all hosts in one pool. It has two objects for a connection: a
+*protocol*, which lasts as long as the socket, and a ``Connection``, which lends the protocol to one
+request. This module stores a ``LatestUse`` on each protocol and lists the protocol in an
+``InstancePool``. It can then close the connections of one instance, and apply the rules in
+``_calls.reuse``.
 """
 
 import asyncio
@@ -30,7 +36,13 @@ from waypost.model import Instance
 
 
 class InstancePool:
-    """The connections in aiohttp's pool whose latest request went to one instance."""
+    """The connections in aiohttp's pool whose latest request went to one instance.
+
+    Attributes:
+        origin: The URL with the instance's address, to which aiohttp connects.
+        target: The value of the ``TARGET_HEADER`` for the instance.
+        reuse: What is known about the server's handling of idle connections.
+    """
 
     def __init__(self, instance: Instance, to: Destination) -> None:
         self.destination = to
@@ -40,13 +52,18 @@ class InstancePool:
         self.reuse = reuse_of(to.host, to.port)
         self.is_closed = False
         self.connections: dict[Any, Connection] = {}
-        """The latest use of each protocol. A ``Connection`` loses its protocol on release."""
+        """The latest ``Connection`` of each protocol."""
 
     def is_busy(self) -> bool:
+        # aiohttp sets ``Connection.protocol`` to None when a request releases its connection.
         return any(connection.protocol is not None for connection in self.connections.values())
 
     def forget_closed(self) -> None:
-        self.connections = {key: use for key, use in self.connections.items() if key.is_connected()}
+        self.connections = {
+            protocol: connection
+            for protocol, connection in self.connections.items()
+            if protocol.is_connected()
+        }
 
     def close(self) -> None:
         self.is_closed = True
@@ -61,8 +78,10 @@ class LatestUse(msgspec.Struct):
 
     pool: InstancePool
     instances: ServicePool
+    """The service's instances, in which ``endpoint`` is found for as long as it is tracked."""
     endpoint: TrackedEndpoint
     responded_s: float = inf
+    """The time of the latest response, or infinity if there has been none."""
     chunked_type: str | None = None
     """The content type of the latest response, if that response was chunked."""
 
@@ -93,22 +112,29 @@ class Connector:
         self._close = connector.close
         connector.connect = self.connect
         connector.close = self.close
-        # Calls in flight include those that wait for the connector's limit, without a connection.
+        # By default, a pool is busy while its instance has a call in flight. Such a call may only
+        # be waiting for the connector's limit, so look at the pool's connections instead.
         self.pools = InstancePools(InstancePool, InstancePool.is_busy)
         self._cached: tuple[object, float, object] = None, inf, None
-        """The latest timeout and connect limit, and the timeout that combines them."""
+        """The two arguments and the result of the latest call of ``_limited``."""
 
     def close(self, **options: Any) -> Any:
         self.pools.take_all()  # They must no longer count toward the process's limit.
         return self._close(**options)
 
     async def connect(self, req: Any, traces: Any, timeout: ClientTimeout) -> Any:
+        """Return a connection to the instance of the request's attempt, or else to its own host.
+
+        aiohttp may offer an idle connection that is not safe to reuse. This method closes such a
+        connection and asks for another one.
+        """
         attempt: Attempt | None = getattr(req, "waypost_attempt", None)
         url = req.url
         tls_name = req.server_hostname
         # A later middleware may have sent the request to another host.
         if attempt is None or (url is not attempt.url and url.raw_host != attempt.url.raw_host):
             connection = await self._connect(req, traces=traces, timeout=timeout)
+            # If the connection last served an instance, closing that pool must no longer abort it.
             if latest := getattr(connection.protocol, "waypost_use", None):
                 latest.pool.connections.pop(connection.protocol, None)
             return connection
@@ -116,13 +142,15 @@ class Connector:
         call = attempt.call
         to = attempt.pool.destination
         attempt.has_dialed = True
+
+        # The middleware cannot see the request's timeouts, so the call learns them here.
         call.read_timeout_s = timeout.sock_read
         if timeout.total:
             call.ends_s = min(call.ends_s, call.began_s + timeout.total)
 
-        original, cached_s, limited = self._cached
+        cached_timeout, cached_connect_s, limited = self._cached
         connect_s = min(call.connect_s, call.settings.attempt_timeout_s)
-        if original is not timeout or cached_s != connect_s:
+        if cached_timeout is not timeout or cached_connect_s != connect_s:
             limited = _limited(timeout, connect_s)
             self._cached = timeout, connect_s, limited
 
@@ -135,12 +163,15 @@ class Connector:
             while True:
                 connection = await self._connect(req, traces=traces, timeout=limited)
                 protocol = connection.protocol
+
+                # ``use`` is None for a connection that has not served an instance yet.
                 use: LatestUse | None = getattr(protocol, "waypost_use", None)
                 if use is None or use.pool is not attempt.pool or use.pool.is_closed:
                     use = self._claim(protocol, use, attempt)
-                if use is None:
+                if use is None:  # ``_claim`` has rejected the connection.
                     connection.close()
                     continue
+
                 if call.checks_age and is_too_old(
                     attempt.endpoint, use.responded_s, partial(_is_open, protocol)
                 ):
@@ -151,26 +182,31 @@ class Connector:
                 for unused in self.pools.take_unused():
                     unused.close()
 
-                if use.chunked_type is None or await _may_follow_chunks(connection, use):
-                    attempt.use = use
-                    timer = attempt.timer
-                    if timer is not None and not timer.expired():
-                        # The attempt's time limit counts from the moment that it has a connection.
-                        call.limit_to_time_left()
-                        timer.reschedule(asyncio.get_running_loop().time() + call.limit_s)
-                    return connection
+                if use.chunked_type is not None and not await _may_follow_chunks(connection, use):
+                    continue  # ``_may_follow_chunks`` has closed the connection.
+
+                attempt.use = use
+                timer = attempt.timer
+                if timer is not None and not timer.expired():
+                    # The attempt's time limit counts from the moment that it has a connection.
+                    call.limit_to_time_left()
+                    timer.reschedule(asyncio.get_running_loop().time() + call.limit_s)
+                return connection
         finally:
             req.url = url
             req.server_hostname = tls_name
             req._ssl = own_tls  # noqa: SLF001
 
     def _claim(self, protocol: Any, latest: LatestUse | None, attempt: Attempt) -> LatestUse | None:
-        """Move a connection to the attempt's pool. Return None if the attempt must not use it."""
+        """Move a connection to the attempt's pool. Return None if the attempt must not use it.
+
+        ``latest`` is the connection's previous use, if it has served an instance before.
+        """
         call = attempt.call
         endpoint = attempt.endpoint
         url = attempt.url
         service = call.route.service
-        # The attempt's pool may have been closed while the attempt had no connection.
+        # Look the pool up again, because it may have been closed while the attempt was waiting.
         pool = self.pools.of(
             service,
             endpoint,
@@ -183,12 +219,15 @@ class Connector:
 
         if latest is not None:
             latest.pool.connections.pop(protocol, None)
-            # aiohttp pools connections by address. If the previous instance stopped while this
-            # process was frozen, its connection may still look open. The previous pool may
-            # also have been closed while aiohttp was running a trace callback.
+            # aiohttp pools connections by address, so this one may lead to an instance that has
+            # left. If this process was frozen at that time, the connection still looks open.
             has_left = latest.instances.find(latest.endpoint.id) is not latest.endpoint
-            if has_left or not protocol.is_connected():
+            if has_left:
                 return None
+            # The previous pool may have been closed while aiohttp was running a trace callback.
+            if not protocol.is_connected():
+                return None
+
             use.responded_s = latest.responded_s
             use.chunked_type = latest.chunked_type
 
@@ -207,7 +246,7 @@ def _is_open(protocol: Any) -> bool:
 
     with selectors.DefaultSelector() as selector:
         selector.register(sock, selectors.EVENT_READ)
-        return not selector.select(0)
+        return not selector.select(timeout=0)  # A socket that the server has closed is readable.
 
 
 async def _may_follow_chunks(connection: Any, use: LatestUse) -> bool:
@@ -225,6 +264,7 @@ async def _may_follow_chunks(connection: Any, use: LatestUse) -> bool:
 
 
 def _limited(timeout: ClientTimeout, connect_s: float) -> ClientTimeout:
+    """Return a copy of ``timeout`` that allows at most ``connect_s`` to open a socket."""
     # ``sock_connect`` excludes the name lookup and the wait for a free slot in the pool.
     return ClientTimeout(
         total=timeout.total,

@@ -65,6 +65,7 @@ class CallMeter(LoadMeter):
         super().__init__()
         self._adds_orca = adds_orca
         self._before = _Totals(monotonic(), process_time(), completed=0, failed=0)
+        """The totals at the time when ``_trailers`` was last computed."""
         self._trailers: tuple[tuple[str, str | bytes], ...] = ()
 
     def measured(self, name: str, handler: Any) -> Any:
@@ -123,7 +124,9 @@ class CallMeter(LoadMeter):
         elif (left_s := context.time_remaining()) is not None and left_s < _DEADLINE_S_MAX:
             request.long_poll_until_ns = request.began_ns + int(LONG_POLL_SHARE * left_s * 1e9)
 
-        status: str | None = None  # An asyncio server cancels the method when its caller leaves.
+        # The status is "" for a success, and None if the caller has left. An asyncio server cancels
+        # the method in that case, which skips both assignments below.
+        status: str | None = None
         try:
             yield
             status = ""
@@ -190,6 +193,7 @@ def measure_servicers(server: Any) -> CallMeter | None:
 
 
 def _readable(context: Any) -> Any:
+    """Return a context from which the status code and the trailers can be read."""
     return context if hasattr(context, "code") else _ThreadContext(context)
 
 

@@ -1,4 +1,11 @@
-"""Subchannel management and status handling, shared by the blocking and asyncio channels."""
+"""Subchannel management and status handling, shared by the blocking and asyncio channels.
+
+A ``NamedChannel`` is the channel that the user holds. It opens one *subchannel*, which is an
+ordinary gRPC channel, for each instance that it calls. A stub gets a ``NamedMethod`` for each RPC
+method, and each invocation of that method is a ``GrpcCall``.
+
+The *kind* of a method is gRPC's name for its request and response, such as "unary_stream".
+"""
 
 import re
 import sys
@@ -35,9 +42,13 @@ STATE_POLL_S: Final = 0.05
 Each poll only reads local memory, so frequent polling is cheap.
 """
 _REFUSAL_S: Final = 0.25
-"""The time in which a refusal arrives. The start of a stream should not block for longer."""
+"""How long a stream waits for its connection if there is no other instance to try.
+
+The wait is long enough to notice a refused connection, and does not block the caller for long.
+"""
 Options = Sequence[tuple[str, Any]]
 _PORT: Final = GrpcPort()
+"""Asks ``destination_of`` for the port on which an instance serves gRPC."""
 _USER_AGENT: Final = "grpc.secondary_user_agent"
 _NOT_CONNECTED: Final = ("failed to connect", "errors resolving")
 """The beginnings of the details with which gRPC reports that it could not connect."""
@@ -59,13 +70,25 @@ def method_classes(base: type, api: Any) -> dict[str, Callable[..., Any]]:
 
 
 class SubChannel:
+    """The gRPC channel to one instance."""
+
     def __init__(self, channel: Any) -> None:
-        self.channel = layers_of(channel)[-1]  # Tracers wrap the service's channel instead.
+        # Remove the wrappers that tracers have added. They wrap the service's channel instead.
+        self.channel = layers_of(channel)[-1]
         self.methods: dict[object, Any] = {}
+        """For each method path, the latest ``NamedMethod`` and gRPC's callable for it."""
 
 
 class NamedChannel:
-    """A channel to a service. ``api`` is either the ``grpc`` or the ``grpc.aio`` module."""
+    """A channel to a service. ``api`` is either the ``grpc`` or the ``grpc.aio`` module.
+
+    Attributes:
+        name: The name of the service, without a domain such as ".waypost".
+        host: The key under which the router finds the service. Its suffix tells the router that it
+            cannot be an ordinary host.
+        subs: The subchannels of the instances.
+        method_classes: The class of the callable for each kind of method. A subclass sets it.
+    """
 
     def __init__(
         self,
@@ -82,7 +105,7 @@ class NamedChannel:
         self.name = candidates[0].service if candidates else name
         if self.name == name:
             self.host = name + LITERAL
-        else:
+        else:  # The name is a DNS name. Replace its domain with ".waypost".
             self.host = name.rpartition(".")[0] + SUFFIX
 
         self.router = router_of(balancer)
@@ -99,10 +122,12 @@ class NamedChannel:
         self.needs_tls = credentials is not None
 
         def connect(instance: Instance, to: Destination) -> SubChannel:
+            """Open a subchannel. The user's options replace ``defaults``, but not ``overrides``."""
             target = join_host_port(to.host, to.port)
             key = "grpc.ssl_target_name_override" if to.uses_tls else "grpc.default_authority"
             defaults: dict[str, Any] = {key: to.authority}
 
+            # The user agent tells the server which service and address the call is meant for.
             agent = dict(options).get(_USER_AGENT, "")
             called = target_of(instance.service, instance.host, instance.port)
             overrides = {_USER_AGENT: f"{agent} {TARGET_HEADER}/{called}".lstrip()}
@@ -166,7 +191,11 @@ class NamedChannel:
 
 
 class NamedMethod:
-    """The callable for one RPC method of a stub."""
+    """The callable for one RPC method of a stub.
+
+    ``codecs`` and ``more`` are the further positional and keyword arguments from the stub, such as
+    its serializers. They are passed on to each subchannel.
+    """
 
     def __init__(
         self,
@@ -208,6 +237,7 @@ def _declared_idempotency(path: str) -> int:
 
 
 def _pushback_in(trailers: Any) -> object:
+    """Return the trailer in which a server says whether and when to retry, or None."""
     for key, value in trailers or ():
         if key == PUSHBACK:
             return value
@@ -215,9 +245,17 @@ def _pushback_in(trailers: Any) -> object:
 
 
 class GrpcCall(BalancedCall[Any]):
+    """One invocation of an RPC method.
+
+    A plain unary call runs in the retry loop of ``_calls.loops``. A stream or a future is returned
+    to the caller before its outcome is known, so it uses ``candidates``, ``open`` and ``closed``.
+    """
+
     is_grpc = True
     _unsent_error: Exception | None = None
+    """The latest error whose request is known not to have reached a servicer."""
     _has_given_up = False
+    """Whether every candidate failed to connect, so the call is opened only to get gRPC's error."""
     _opened: StartedCall | None = None
     """The current attempt of a stream or a future."""
 
@@ -233,13 +271,16 @@ class GrpcCall(BalancedCall[Any]):
         self.request = request
         self.options = options
         self.needs_tls = method.channel.needs_tls
-        self.is_timed = is_unary = method.kind == "unary_unary"
+        is_unary = method.kind == "unary_unary"
+        self.is_timed = is_unary
 
         timeout_s = inf if timeout_s is None else timeout_s
         super().__init__(method.channel.router, route, "POST", is_unary, timeout_s)
         self.limit_s = min(self.limit_s, max(timeout_s, SHORTEST_S))
         self.note_deadline(timeout_s)
-        if not is_unary:  # A deadline in gRPC would end a stream that is still flowing.
+        if not is_unary:
+            # Ignore the setting ``deadline``, with which gRPC would end a stream that is still
+            # flowing. Only the caller's own timeout applies.
             self.ends_s = self.began_s + timeout_s
 
     def headers(self) -> HeaderItems:
@@ -257,11 +298,16 @@ class GrpcCall(BalancedCall[Any]):
 
     @property
     def left_s(self) -> float | None:
+        """The time until the call's deadline, or None if it has no deadline."""
         return None if self.ends_s == inf else max(0, self.ends_s - monotonic())
 
     @property
     def waits_for_instance(self) -> bool:
-        """Whether the call has ``wait_for_ready``, and time to wait for a missing instance."""
+        """Whether the call has ``wait_for_ready``, and time to wait for a missing instance.
+
+        For such a call, reading this property also marks the service as used, so that the client
+        does not release the service during a long wait.
+        """
         if not self.options.get("wait_for_ready") or self.rpc.channel.is_closed:
             return False
         self.route.service.idle_s = 0.0
@@ -277,10 +323,12 @@ class GrpcCall(BalancedCall[Any]):
         return self.options | {"wait_for_ready": False} if self.has_others else self.options
 
     def channel_to_connect(self, endpoint: TrackedEndpoint) -> Any:
-        """Return the channel if the attempt must wait for it and then call ``require_connected``.
+        """Return the instance's channel if the attempt must wait for it to connect, or else None.
 
         A short deadline would expire before the channel's own connect timeout, and gRPC's error
-        would not say that the request was never sent.
+        would not say that the request was never sent. An attempt with a short deadline therefore
+        waits for the connection by itself if other instances exist, and then calls
+        ``require_connected``.
         """
         if self.limit_s > 2 * CONNECT_S or not self.has_others or self.rpc.channel.is_closed:
             return None
@@ -288,6 +336,7 @@ class GrpcCall(BalancedCall[Any]):
         return channel if is_connecting(channel) else None
 
     def require_connected(self, channel: Any) -> None:
+        """Fail the attempt as unsent if the channel is still connecting, or update its limit."""
         if is_connecting(channel):
             self._unsent_error = self.no_instance("The connection to the instance timed out.")
             raise self._unsent_error
@@ -296,9 +345,10 @@ class GrpcCall(BalancedCall[Any]):
     def note_error(self, error: Any, endpoint: TrackedEndpoint) -> None:
         """Record whether a gRPC error means that no servicer has seen the request.
 
-        The status code does not indicate this, so the error message is checked for a connection
-        failure. A server could return the same message if one of its downstream calls failed, so
-        the message is trusted only if the subchannel is disconnected.
+        The status code does not indicate this, but there are two other signs. The server of another
+        service adds a trailer when it rejects the call. A failed connection has a known message.
+        A server could return the same message if one of its downstream calls failed, so the message
+        is trusted only if the subchannel is disconnected.
         """
         instance = endpoint.record.instance
         rejection = REJECTED_HEADER, target_of(instance.service, instance.host, instance.port)
@@ -346,8 +396,10 @@ class GrpcCall(BalancedCall[Any]):
     def candidates(self) -> Iterator[Any]:
         """Choose the instance for a stream or a future, which cannot be retried once it is open.
 
-        The caller carries out each ``Wait``, and connects each channel until one succeeds. It then
-        calls ``open``. ``closed`` must follow in any case.
+        This generator yields a ``Wait`` for which the caller must pause, or a channel that the
+        caller must try to connect. The caller stops iterating at the first channel that does not
+        fail, so resuming after a channel means that its connection has failed. The caller then
+        calls ``open``. It must call ``closed`` in any case.
         """
         step = self.first()
         started = None
@@ -359,7 +411,7 @@ class GrpcCall(BalancedCall[Any]):
 
             self._opened = started = self.begin(step)
             if self.rpc.channel.is_closed or self.attempt_options().get("wait_for_ready"):
-                return
+                return  # ``open`` reports the closed channel, or gRPC waits for the connection.
             yield self.rpc.channel.sub_channel(self, step).channel
 
             # The state of a channel does not distinguish a refusal from other failures.
@@ -368,7 +420,7 @@ class GrpcCall(BalancedCall[Any]):
             step = self.after_failure(started, error, "failed_before_sending", "refused")
 
         if started is None:
-            self.result()
+            self.result()  # No instance was found, and this raises the error that says so.
         else:  # Open the call anyway, because only gRPC's own error has the cause.
             self._opened = self.begin(started.endpoint)
             self._has_given_up = True
@@ -384,27 +436,32 @@ class GrpcCall(BalancedCall[Any]):
         start = getattr(self.rpc.at(self, self._opened.endpoint), method)
         call = start(self.request, timeout=self.left_s, **self.options)
         if not (self.is_timed or self._has_given_up):
-            self.route.first_wait_s = inf  # The stream may never end with a success.
+            # Forget earlier waits for an instance. That normally happens when a call succeeds, but
+            # a stream may never end with a success.
+            self.route.first_wait_s = inf
             self._opened.service.open_stream(self._opened, None)
         return call
 
     def closed(self, code: StatusCode | None = None, details: str = "", trailers: Any = ()) -> None:
         """Record the end of a stream or a future. ``code`` is None if the caller ended it."""
         if (started := self._opened) is None:
-            pass
+            pass  # No attempt is in flight.
         elif self._has_given_up and code is StatusCode.UNAVAILABLE:
-            self.forget(started)
+            self.forget(started)  # ``candidates`` has already recorded the failed connection.
         elif code is None:
             self.release(started, "abandoned")
             self.is_unharmed = True
         elif code is StatusCode.DEADLINE_EXCEEDED and self.rpc.kind != "unary_unary":
             # A deadline is also the usual way to limit a stream that has no end.
-            self.end(started, None, error=code.name)
+            self.end(started, outcome=None, error=code.name)
             self.is_unharmed = True
         else:
             outcome = self._outcome_of_status(code, details, trailers)
             status = "" if outcome == "success" else code.name
-            self.end(started, outcome, status, "" if outcome in FINAL_OUTCOMES else code.name)
+            error = "" if outcome in FINAL_OUTCOMES else code.name
+            self.end(started, outcome, status, error)
+
+            # A stream that breaks counts as a failed call only if it breaks soon after its start.
             is_old_stream = not self.is_timed and not is_early((monotonic() - self.began_s) * 1e9)
             self.is_unharmed = outcome in FINAL_OUTCOMES or is_old_stream
         self.finish()

@@ -80,6 +80,7 @@ def channel(
 
 class _AioGrpcCall(GrpcCall, AsyncCall[Any]):
     async def send(self, endpoint: TrackedEndpoint) -> Any:
+        """Make one attempt of a unary call. Return gRPC's call object and the response."""
         if channel := self.channel_to_connect(endpoint):
             await _connects(channel, min(self.connect_s, self.limit_s))
             self.require_connected(channel)
@@ -115,7 +116,8 @@ async def _run(
         await sub.channel.close()
 
     timeout_s = None if ends_s is None else max(0, ends_s - monotonic())
-    if route.service.must_catch_up():  # A silent registry must not use up the timeout.
+    # Catch up after computing the timeout, so that waiting for the registry does not shorten it.
+    if route.service.must_catch_up():
         await route.catch_up()
 
     call = _AioGrpcCall(method, route, request, timeout_s, options)
@@ -128,7 +130,7 @@ async def _run(
 async def _stream(opened: "asyncio.Future[Any]", call: _AioGrpcCall) -> None:
     """Open a stream, pass it to ``opened``, and wait until the stream ends."""
     grpc_call = None
-    status: tuple[Any, ...] = ()
+    status: tuple[Any, ...] = ()  # The arguments of ``closed``. It has none if the caller gave up.
     try:
         for step in call.candidates():
             if isinstance(step, Wait):
@@ -187,6 +189,13 @@ class _DeferredCall:
 
     If the caller awaits the object right away, the RPC runs in the caller's task. Otherwise, the
     RPC runs in a new task, which is about 10% slower.
+
+    Attributes:
+        _work: The coroutine that carries out the RPC.
+        _start: The scheduled call of ``_run_in_new_task``, which an immediate ``await`` cancels.
+        _runner: The task that runs ``_work``, or None if it has not started.
+        _outcome: The result of ``_work``. For a unary call, that is gRPC's call object and the
+            response.
     """
 
     def __init__(
@@ -200,10 +209,12 @@ class _DeferredCall:
         self._start = loop.call_soon(self._run_in_new_task)
 
     def _maker(self) -> Callable[[_AioGrpcCall], Awaitable[Any]]:
+        """Return the ``make`` argument of ``_run``."""
         return _AioGrpcCall.run
 
     def _run_in_new_task(self) -> None:
-        # Neither the handle nor the task may refer to this object, or it could not be dropped.
+        # A call that the caller drops must be freed, so neither the handle nor the task may refer
+        # to this object. Canceling the handle, which has already fired, clears its reference.
         self._start.cancel()
         self._runner = asyncio.create_task(self._work)
         self._runner.add_done_callback(partial(_pass_on, self._outcome))
@@ -214,6 +225,7 @@ class _DeferredCall:
         return grpc_call
 
     async def _get_metadata(self, what: str) -> Any:
+        """Call the getter named ``what`` on gRPC's call object, or on the RPC's error."""
         try:
             grpc_call = await self._grpc_call()
             return await getattr(grpc_call, what)()
@@ -226,15 +238,17 @@ class _DeferredCall:
             return getattr(cancelled, what)()
 
     def __await__(self) -> Generator[Any, None, Any]:
-        if self._runner is not None or self._outcome.done():
+        if self._runner is not None or self._outcome.done():  # The RPC has started or ended.
             try:
                 _, response = yield from asyncio.shield(self._outcome)
                 return response
             finally:
-                self.cancel()
+                self.cancel()  # This has an effect only if the wait was interrupted.
 
+        # Run the RPC in the caller's task.
         self._start.cancel()
-        self._runner = task = asyncio.current_task()
+        task = asyncio.current_task()
+        self._runner = task
         try:
             outcome = yield from self._work.__await__()
         except BaseException as error:
@@ -296,6 +310,7 @@ class _DeferredStream(_DeferredCall):
 
     def __init__(self, method: NamedMethod, request: Any, *arguments: Any) -> None:
         self._opened: asyncio.Future[Any] = asyncio.Future()
+        """gRPC's own call object, once an instance has been picked."""
         # gRPC lets a dropped call continue while it consumes an iterator of requests.
         self._ends_if_dropped = method.kind == "unary_stream" or request is None
         super().__init__(method, request, *arguments)

@@ -25,6 +25,7 @@ from waypost.integrations._patches import automatic
 from waypost.integrations._servers.hooking import Observed, addresses_of, announced, wrap
 
 _announcement: Final = ExitStack()
+"""Holds the current announcement of the server's addresses to ``waypost run``."""
 _versions: Final[dict[str, str]] = {}
 """The version of each name when the application was last loaded."""
 
@@ -104,6 +105,7 @@ def _own(arbiter: Any, settings: list[InstanceSettings]) -> None:
 
 
 def _init_worker(configured: Any, worker: Any) -> None:
+    """Run the user's ``post_worker_init``, which is ``configured``, and observe the worker."""
     configured(worker)
     stop_signal.is_stopping = lambda: not worker.alive
     # Gunicorn's workers cancel their requests on SIGINT. Other servers treat it like SIGTERM.

@@ -32,11 +32,13 @@ _checked: Final = ContextVar[TrackedEndpoint | None]("checked", default=None)
 _FOLLOWS_S: Final = 1.0
 """How soon after a chunked response a lost request is blamed on the reuse of its connection.
 
-httpx does not report which connection failed. After this time, it would have noticed the close.
+httpx does not report which connection failed, so the time is the only evidence. After this time,
+httpx would have noticed that the connection was closed, and would not have reused it.
 """
 _WITHOUT_BACKEND: Final = (
     "a slow name lookup counts as a connect timeout, and mocks see the instance's address"
 )
+"""The consequence that a warning names if the library's network backend cannot be replaced."""
 
 
 @cache
@@ -53,6 +55,9 @@ class InstanceTransport:
         url_parts: The attributes of a URL to replace, if the backend cannot be replaced.
         target: The value of the ``TARGET_HEADER`` for the instance.
         needs_lookup: Whether the instance's host is a name.
+        reuse: What is known about the server's handling of idle connections.
+        chunks_ended_s: The time at which the latest chunked response ended. The initial value is
+            too early for any request to count as following it.
     """
 
     def __init__(
@@ -82,6 +87,7 @@ class InstanceTransport:
             self.url_parts = {"raw_host": host.encode(), "port": port}
 
     def handle_request(self, request: Any, checked: TrackedEndpoint | None) -> Any:
+        """Send a request. ``checked`` is the instance if the call avoids old connections."""
         if self.reuse.is_distrusted and "upgrade" not in request.headers:
             # The pool can hand a connection to another thread without noticing that its socket was
             # just closed. With this header, the connection never returns to the pool.
@@ -121,6 +127,7 @@ class InstanceTransport:
             response.stream = self._chunked_class(self, response)
 
     def _note_lost(self, began_s: float) -> None:
+        """Distrust the server if a request was lost just after a chunked response."""
         if began_s - self.chunks_ended_s < _FOLLOWS_S:
             self.reuse.note_closed()
 
@@ -141,7 +148,9 @@ def _note_response(response: Any) -> Any:
 class _ExtraInfo:
     """A stream's ``get_extra_info``, which reports a connection as closed if it is too old.
 
-    httpcore has no expiry per request, but it replaces an idle connection that is readable.
+    A request cannot tell httpcore to avoid old connections. However, httpcore takes an idle
+    connection that is readable for closed, and replaces it. This class therefore answers True to
+    "is_readable" for an old connection.
     """
 
     responded_s = inf
@@ -154,7 +163,7 @@ class _ExtraInfo:
     def __call__(self, info: str) -> Any:
         value = self._function(self._stream(), info)
         if info == "is_readable" and not value and (endpoint := _checked.get()):
-            return is_too_old(endpoint, self.responded_s, lambda: True)
+            return is_too_old(endpoint, self.responded_s, is_open=lambda: True)
         return value
 
 

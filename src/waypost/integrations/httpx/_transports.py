@@ -3,6 +3,10 @@
 The client only sees the URL with the service name, so cookies, redirects and the ``Host`` header
 use that name. Small responses to idempotent requests are read eagerly, so that a truncated body can
 be retried.
+
+A transport has the library's own transport for each instance, which is called the instance's
+*pool*. A *twin* is a second transport with the same settings. It handles the requests of a client
+from the other library, or of an async client if the transport is blocking, and vice versa.
 """
 
 import ssl
@@ -89,9 +93,10 @@ class TransportOptions(TypedDict, total=False):
 
 
 class _InstanceUrl:
-    """A copy of a URL in which these attributes, which are properties of a URL, can be replaced.
+    """A mixin for the library's ``URL`` that turns three read-only properties into attributes.
 
-    Copying avoids parsing a new URL, which would make each call about 20% slower.
+    A copy of a URL can then be given another host, port or scheme. Parsing a new URL instead would
+    make each call about 20% slower.
     """
 
     raw_host = b""
@@ -156,6 +161,14 @@ class _TransportState(msgspec.Struct, frozen=True):
 
 
 class _AnyTransport:
+    """The part that the blocking and the async transport share.
+
+    Attributes:
+        _options: The options for the library's transports, with one shared SSL context.
+        _direct: The transport for hosts that are not services and need no proxy.
+        _twins: The twins that requests have needed so far, by class.
+    """
+
     _library: ClassVar[HttpxLibrary]
     _prefix: ClassVar[str]
     """The prefix of the library's class names, either "" or "Async"."""
@@ -193,6 +206,7 @@ class _AnyTransport:
         create = partial(module.create_ssl_context, **tls)
         is_default = options.get("verify", True) is True and not options.get("cert")
         context = DeferredContext(create) if is_default else create()
+        # The context already contains the client certificate.
         self._options: dict[str, Any] = {**options, "verify": context, "cert": None}
 
         make = self._make or getattr(module, f"{self._prefix}HTTPTransport")
@@ -208,6 +222,7 @@ class _AnyTransport:
 
     @cached_property
     def _plain_client(self) -> Any:
+        """A regular client, which is used only to choose the proxy for another host."""
         options = {name: self._options[name] for name in _CLIENT_OPTIONS if name in self._options}
         return getattr(self._library.module, f"{self._prefix}Client")(**options)
 
@@ -226,6 +241,7 @@ class _AnyTransport:
         transport therefore also serves the other library, and both blocking and async clients.
         """
         for library in map(sys.modules.get, ("httpx2", "httpx")):
+            # A library that is not imported is None, and no object is an instance of ``()``.
             if isinstance(request, getattr(library, "Request", ())):
                 twin_class = _bound_to(kind, library)
                 if twin := self._twins.get(twin_class):
@@ -243,10 +259,12 @@ class _AnyTransport:
 
     def _take_all(self) -> list[Any]:
         """Return everything that closing this transport must close, and forget the pools."""
+        # Remove the cached property's value. Reading the property would create a client.
         plain_client = vars(self).pop("_plain_client", None)
         to_close = [*self._pools.take_all(), self._direct]
         if plain_client:
             to_close.append(plain_client)
+        # The twins must be closed in the same way as this transport, either blocking or async.
         to_close += [twin for twin in self._twins.values() if twin._prefix == self._prefix]  # noqa: SLF001
         return to_close
 
@@ -260,9 +278,9 @@ def _bound_to(kind: Any, library: Any) -> Any:
 def transport_over(
     library: Any, make: Callable[..., Any], balancer: Balancer, *, is_async: bool, **options: Any
 ) -> Any:
-    """Return a transport that calls ``make(**options)`` to create that of each instance."""
+    """Return a transport that creates each instance's transport with ``make(**options)``."""
     kind = _bound_to(AsyncHttpxTransport if is_async else SyncHttpxTransport, library)
-    transport = kind.__new__(kind)
+    transport = kind.__new__(kind)  # ``__init__`` reads ``_make``, so that must be set first.
     transport._make = make
     transport.__init__(balancer, **options)
     return transport
@@ -316,7 +334,8 @@ class _HttpxCall(BalancedCall[Any]):
 
     def classify(self, error: Exception) -> Outcome:
         with suppress(AttributeError, RuntimeError):  # A transport's own errors have no request.
-            if cast("Any", error).request is not self.request:  # The body made another call.
+            # An error for another request comes from a call that this request's body has made.
+            if cast("Any", error).request is not self.request:
                 return "client_error"
         return classify_httpx_error(self.library, error)
 
@@ -350,6 +369,9 @@ class _HttpxCall(BalancedCall[Any]):
         # Copy the attributes, because the constructors would parse the URL and the headers again.
         sent: Any = object.__new__(self.library.Request)
         sent.__dict__.update(request.__dict__)
+
+        # The URL changes only if the instance needs another scheme, or if the pool cannot redirect
+        # the connection and needs the instance's address in the URL.
         to = pool.destination
         if to.uses_tls != self.needs_tls or pool.url_parts:
             scheme = b"https" if to.uses_tls else url.raw_scheme
@@ -360,7 +382,8 @@ class _HttpxCall(BalancedCall[Any]):
         if self.method in SAFE_METHODS and self.can_resend and not any(request.stream):
             sent.stream = self.transport.library.no_body
 
-        sent.headers = headers = self.library.Headers(request.headers)
+        headers = self.library.Headers(request.headers)
+        sent.headers = headers
         headers[TARGET_HEADER] = pool.target
         if to.is_renamed and headers.get("host") == url.netloc.decode():
             headers["host"] = to.authority
@@ -368,6 +391,7 @@ class _HttpxCall(BalancedCall[Any]):
         return pool, sent
 
     def restore_name(self, pool: InstanceTransport, response: Any) -> None:
+        """Make a ``Location`` header use the name that the caller has used."""
         if location := response.headers.get("location"):
             url = str(self.request.url)
             response.headers["location"] = as_called(location, pool.destination, url)
@@ -386,7 +410,8 @@ class _SyncHttpxCall(_HttpxCall, SyncCall[Any]):
     def send(self, endpoint: TrackedEndpoint) -> Any:
         pool, sent = self.addressed(endpoint)
         response = pool.handle_request(sent, endpoint if self.checks_age else None)
-        sent.extensions["timeout"]["read"] = self.read_timeout_s  # For the body
+        # The attempt's limit ends with the headers. The body has the caller's own read timeout.
+        sent.extensions["timeout"]["read"] = self.read_timeout_s
 
         if pool.destination.is_renamed:
             self.restore_name(pool, response)
@@ -412,7 +437,8 @@ class _AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
         if pool.needs_lookup:
             lookup_limit_s.set(shorter(self.timeouts.get("connect"), self.limit_s))
         response = await pool.handle_async_request(sent, endpoint if self.checks_age else None)
-        sent.extensions["timeout"]["read"] = self.read_timeout_s  # For the body
+        # The attempt's limit ends with the headers. The body has the caller's own read timeout.
+        sent.extensions["timeout"]["read"] = self.read_timeout_s
 
         if pool.destination.is_renamed:
             self.restore_name(pool, response)

@@ -66,7 +66,8 @@ class InstanceAdapter(HTTPAdapter):
         super().__init__()
         self._like = like
         defaults = like.poolmanager.connection_pool_kw
-        self.poolmanager = self.manager = InstanceManager(destination, defaults)
+        self.manager = InstanceManager(destination, defaults)
+        self.poolmanager = self.manager
         self.destination = destination
 
     def cert_verify(self, conn: Any, url: str, verify: Any, cert: Any) -> None:

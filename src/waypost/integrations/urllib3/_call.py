@@ -125,6 +125,7 @@ def _parts_of(timeout: Any) -> tuple[float | None, float | None, float | None]:
         timeout = Timeout(connect=connect, read=read)
 
     resolve = Timeout.resolve_default_timeout
+    # urllib3 limits each phase to the total, so read the phases from a copy without one.
     phases = timeout.clone()
     phases.total = None
     return resolve(timeout.total), resolve(phases.connect_timeout), phases.read_timeout

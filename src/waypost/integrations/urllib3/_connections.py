@@ -30,11 +30,13 @@ class Attempt(msgspec.Struct, frozen=True):
     """The settings of an attempt, which urllib3 cannot pass to a connection."""
 
     call_id: int = 0
+    """Identifies the call in ``mark_unsent`` and ``is_unsent``."""
     connect_s: float = inf
     """The time limit for the connection. urllib3's own also applies while the body is sent."""
     target: str = ""
+    """The value of the ``TARGET_HEADER`` for the instance."""
     checked: TrackedEndpoint | None = None
-    """The instance, if the call has ``checks_age``."""
+    """The instance if the call avoids old connections (``checks_age``), or else None."""
     is_limited: bool = False
     """Whether the read timeout may be shorter than ``body_timeout_s``, which is the caller's."""
     body_timeout_s: float | None = None
@@ -90,7 +92,7 @@ class InstanceConnection(_Base):
         self.sock.settimeout(timeout_s)
 
     def endheaders(self, *arguments: Any, **options: Any) -> None:
-        # The caller's headers must not change, and copying them would take longer.
+        # Add the header here, because the caller's headers must not change and copying is slower.
         http.client.HTTPConnection.putheader(self, TARGET_HEADER, attempt.get().target)
         super().endheaders(*arguments, **options)
 
@@ -177,6 +179,8 @@ class InstanceManager(urllib3.PoolManager):
             https=partial(HTTPSConnectionPool, address),
         )
 
+        # ``_keeps_host`` is False if the pools could not be replaced. They then get the instance's
+        # address as their host, from which urllib3 would derive the wrong header.
         is_derived = self._keeps_host and not destination.is_renamed
         self.host_header = "" if is_derived else destination.authority
         self._latest: tuple[object, Any] = None, None

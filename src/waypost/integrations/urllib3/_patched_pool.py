@@ -61,6 +61,7 @@ def open_by_name(
         options["timeout"] = pool.timeout
     options["body_pos"] = set_file_position(options.get("body"), options.get("body_pos"))
 
+    # This function has checked the host and positioned the body, and it follows redirects itself.
     sent = options.copy()
     sent.update(redirect=False, assert_same_host=False, body_pos=None)
     if text_of(sent["headers"].get("Authorization")).startswith("AWS4-"):
@@ -135,7 +136,10 @@ def _redirected(pool_class: Any, connection_class: Any, urlopen: Any) -> Any:
 
 
 class _Copy:
-    """A copy of a pool for one instance, with the interface of ``InstanceManager``."""
+    """A copy of a pool for one instance, with the interface of ``InstanceManager``.
+
+    ``like`` is the program's pool, and ``urlopen`` is its method without the patch.
+    """
 
     def __init__(self, like: Any, to: Destination, urlopen: Any) -> None:
         self.destination = to
@@ -144,6 +148,7 @@ class _Copy:
         size = like.pool.maxsize
         block = like.block
         if to.uses_tls and like.scheme == "http":
+            # The instance requires TLS, so copy a new HTTPS pool instead.
             secure = getattr(like, "waypost_secure_pool", urllib3.HTTPSConnectionPool)
             like = secure(like.host, None if like.port == 80 else like.port)
 
@@ -153,7 +158,8 @@ class _Copy:
         if to.uses_tls:
             options["server_hostname"] = options.get("server_hostname") or to.name
 
-        # The constructor of a subclass may take other arguments.
+        # The constructor of a subclass may take other arguments. Copy the attributes instead, and
+        # run only urllib3's own constructor, which gives the copy its own queue of connections.
         pool: Any = object.__new__(_redirected(like.__class__, like.ConnectionCls, urlopen))
         pool.__dict__.update(vars(like), address=(to.host, to.port))
         for name in (POOLS, "ConnectionCls", "urlopen"):
@@ -164,12 +170,14 @@ class _Copy:
 
         if to.mutual_tls:
             pool.conn_kw["ssl_context"] = to.mutual_tls
-            pool.assert_hostname = pool.assert_fingerprint = None
+            pool.assert_hostname = None
+            pool.assert_fingerprint = None
 
         self._like = like
         self._pool = pool
 
     def connection_from_host(self, *_: object) -> Any:
+        """Return the copy, with the TLS settings that the original has now."""
         if self.destination.uses_tls:
             for name in _CHANGING:
                 setattr(self._pool, name, getattr(self._like, name))
