@@ -2,6 +2,13 @@
 
 Entries belong to the hash of the token that read them, so the file contains no tokens. The file is
 a checksum followed by MessagePack. The agent can work without it, so a damaged file is ignored.
+
+An entry's key consists of its *owner*, which stands for the token, and its *subject*, which says
+what was read. A *lookup* is a read that finds services or their instances.
+
+Each report from the node includes *change counters*, which advance when services change. An entry's
+*stamp* holds the values that its counters had when it was requested. The entry is outdated once the
+current values differ from its stamp.
 """
 
 import asyncio
@@ -79,10 +86,11 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
     is_disposable: bool = False
     """True if any made-up name yields such a response. These entries are evicted first."""
     is_saved: bool = True
+    """True if the entry is written to the file, and False if it stays in memory."""
     counters: tuple[int, ...] = ()
     """The change counters of the services that the response depends on."""
     stamp: bytes = b""
-    """The values of those counters before the request was sent."""
+    """The values of those counters before the request was sent, or b"" to force a refresh."""
     fetched_s: float = msgspec.field(default_factory=time.monotonic)
     used_s: float = msgspec.field(default_factory=time.monotonic)
     attempted_s: float = 0.0
@@ -107,6 +115,7 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
 
     @property
     def checked_s(self) -> float:
+        """The time at which the entry was last fetched, or a refresh was attempted."""
         return self.attempted_s or self.fetched_s
 
     @property
@@ -134,8 +143,8 @@ class Cache:
 
     A full cache first drops the abandoned entries, and the disposable ones of clients without a
     token. It then drops the least recently used entry of the lowest rank in the largest tenant, so
-    a tenant that reads many names displaces only its own entries. The others could not fetch theirs
-    again during an outage.
+    a tenant that reads many names displaces only its own entries. This protects the other tenants,
+    which could not fetch their entries again during an outage.
     """
 
     def __init__(self, data_dir: Path | None) -> None:
@@ -150,12 +159,16 @@ class Cache:
         self._sizes = Counter[str]()
         """The bytes of each tenant."""
         self._owners = Counter[bytes]()
+        """The number of entries of each owner."""
 
         self._next_save_s = 0.0
         self._saving: asyncio.Future[None] | None = None
         self._has_failed = False
+        """Whether the latest write failed, so that another failure is not logged."""
         self._has_changed = False
+        """Whether the file lacks a change."""
         self._has_revoked = False
+        """Whether the file has revoked entries, so that the next write ignores the rate limit."""
 
         saved = None if self._file is None else _load(self._file)
         self.origin = None if saved is None else saved.origin
@@ -300,8 +313,10 @@ class Cache:
         except OSError as error:
             if not self._has_failed:
                 log.warning("The agent cannot save its cache (%s). Repair its --data-dir.", error)
-            self._has_failed = self._has_changed = True
-            if has_revoked:  # Otherwise, the old file is better than none.
+            self._has_failed = True
+            self._has_changed = True
+            # An outdated file is better than none, unless it still has revoked entries.
+            if has_revoked:
                 with contextlib.suppress(OSError):
                     file.unlink()
         else:
@@ -312,12 +327,14 @@ def _needs_saving(entry: Entry, before: Entry | None) -> bool:
     """Return True if an entry differs enough from the one that it replaces to cause a write."""
     if before is None or not before.is_saved or before.cluster != entry.cluster:
         return True
-    # Replies from upstream DNS servers differ every time, so they alone cause no write.
+    # An entry without a request may be a reply from an upstream DNS server. Such replies differ
+    # every time, so a new body is no reason to write the file.
     return bool(entry.request) and before.body != entry.body
 
 
 def _load(file: Path) -> _Saved | None:
     """Read the saved entries, and convert their times to this process's clock."""
+    # An interrupted write leaves a temporary file whose suffix has eight hexadecimal digits.
     with contextlib.suppress(OSError):
         for unfinished in file.parent.glob(f"{FILE}.{'[0-9a-f]' * 8}"):
             unfinished.unlink()
@@ -341,7 +358,9 @@ def _load(file: Path) -> _Saved | None:
     shift_s = now_s - saved.monotonic_s
     for entry in saved.entries:
         entry.fetched_s += shift_s - max(0, time.time() - saved.wall_s)
-        entry.used_s += shift_s  # A wrong clock must not make an entry look unused.
+        # Only ``fetched_s`` counts the time since the save. That time comes from the wall clock,
+        # which may be wrong and must not make an entry look unused.
+        entry.used_s += shift_s
         entry.stamp = b""
         entry.attempted_s = 0.0
     return saved

@@ -5,6 +5,8 @@ are those of a node (see ``features.checks``). Probes continue during an outage,
 reports each result until the catalog has the same status.
 
 Each tenant has a share of the probes and of each batch of results.
+
+A *listing* is the registry's list of this machine's checks, in which outputs are ``abbreviated``.
 """
 
 import asyncio
@@ -115,7 +117,10 @@ class LocalChecks:
         return [check_hash(running.stored) for running in chosen]
 
     def results(self) -> list[ReportCheck]:
-        """Return one batch of the results that the catalog may lack, for the caller to send."""
+        """Return one batch of the results that the catalog may lack, for the caller to send.
+
+        The checks in the batch are marked as ``is_unsure`` until the caller calls ``confirm``.
+        """
         unsent = list[ReportCheck]()
         for key, running in self._running.items():
             if running.result is None:
@@ -171,7 +176,11 @@ def _size_of(result: ReportCheck) -> int:
 
 
 class _RunningCheck:
-    """The task that probes one check."""
+    """The task that probes one check.
+
+    ``stored`` is the state that the catalog is known to have, from a listing or a confirmed batch.
+    ``result`` is the state that the probes have produced. It is sent while the two may differ.
+    """
 
     def __init__(
         self,
@@ -188,7 +197,10 @@ class _RunningCheck:
         self.listed: tuple[CheckStatus, str] | None = None
         """The result as a listing would show it."""
         self.has_timed_out = stored.has_timed_out
-        """See ``CheckState``. The catalog may miss a failure between a success and a timeout."""
+        """Whether the check is critical only because its probes time out (see ``CheckState``).
+
+        The agent tracks this itself, because the catalog may not receive every result.
+        """
         self.is_answered = False
         self.is_unsure = False
         """True if a result was sent, and it is unknown whether the registry has stored it."""
@@ -222,9 +234,9 @@ class _RunningCheck:
         clock = asyncio.get_running_loop().time
         # A program often registers shortly before it listens, so a new check gets a grace period.
         appears_by_s = clock() + (0 if self.stored.output else check.interval_ms / 1000)
-        is_first = True
-        streak = 0
-        skipped_since_s = math.inf
+        is_first = True  # True if the next result is published even if the status is the same.
+        streak = 0  # The results in a row that differ from the status, as counted by ``judge``.
+        skipped_since_s = math.inf  # This is infinite unless the latest probe was skipped.
 
         await asyncio.sleep(random() * SOON_S)
         while True:
@@ -278,6 +290,7 @@ class _RunningCheck:
             await pause()  # Hundreds of probes in one iteration would delay all requests.
             return await self._probes.probe(check)
         finally:
+            # Keep the slot for at least ``COUNTED_S``, so that the slots also limit the rate.
             loop.call_at(until_s, self._slots.release, self.account)
 
     def _has_new_cause(self, result: ProbeResult) -> bool:
@@ -289,6 +302,7 @@ class _RunningCheck:
         return is_other_failure(self.stored.check, last_output, _output_of(result))
 
     def _publish(self, result: ProbeResult) -> None:
+        """Make a probe's result the one to report."""
         had_other_failure = self.status == "critical" and not self.has_timed_out
         self.has_timed_out = result.is_slow and not had_other_failure
         self.is_answered = result.is_answered

@@ -66,7 +66,10 @@ REQUESTS_MAX: Final = 2_048
 ACCOUNT_S: Final = 0.25
 """How long a request with a new token waits for its account, which leaves time to use the cache."""
 CROWDED: Final = IDLE_MAX
-"""The number of requests of one address from which another one may have to wait for a handshake."""
+"""The number of requests in progress at which an account counts as crowded.
+
+That many requests can use up the idle tunnels, so the next one may have to wait for a handshake.
+"""
 _FILES_SHARE: Final = 4
 """The divisor of the open-file limit that caps the blocking queries. Each needs two files."""
 _FORWARDED_HEADERS: Final[tuple[str, ...]] = (
@@ -186,7 +189,11 @@ class ConsulProxy:
             http.client.info.count_toward_account(account)
 
     async def _identified(self, path: str, request: Request, limit: SharedLimit) -> Request:
-        """Find the identity of a new token or a JWT, if other clients keep its address busy."""
+        """Return the request, after waiting for its identity if its account is crowded.
+
+        A request with a new token or a JWT counts toward its client's address, which other clients
+        may keep busy. Once a node has named its identity, it counts toward that identity instead.
+        """
         session = self._session
         account = session.accounts.of(request)
         is_crowded = limit.held(account) >= CROWDED or not limit.room(account)
@@ -235,9 +242,10 @@ class ConsulProxy:
         self._read_tasks.discard(task)
         gone.cancel()
 
-        if task.cancel():
+        was_still_running = task.cancel()
+        if was_still_running:
             raise ClientGone
-        if task.cancelled():
+        if task.cancelled():  # ``close`` has canceled it.
             raise unreachable("The agent is stopping. Try again.")
         return task.result()
 
@@ -246,9 +254,10 @@ class ConsulProxy:
         await pause(Priority.INPUT)  # Many bodies can end together, and each takes time to decode.
         session = self._session
         began_s = time.monotonic()
-        entry = entry_of(path, request)
+        entry = entry_of(path, request)  # This is None for a write that the journal does not keep.
         if entry is not None:
             entry.account = session.accounts.of(request)
+            # A full journal must not prevent a removal that can be sent now.
             is_sendable_removal = entry.is_removal and session.is_current_for(request)
             if not is_sendable_removal:
                 self._journal.require_room(entry)
@@ -271,7 +280,7 @@ class ConsulProxy:
                     if entry is not None and response.status_code == 200:
                         await self._record(entry, is_applied=True)
                     elif entry is not None and self._has_overtaken(entry, response):
-                        break
+                        break  # The journal repeats the removal after the registration.
 
                     must_repeat = is_idempotent and is_outage(response)
                     if not must_repeat:
@@ -299,7 +308,8 @@ class ConsulProxy:
         session = self._session
         if "consul" in session.missing_apis or session.is_leaving:
             return False
-        # A refusal that is no revocation may come from a node that lags or from an old backup.
+        # Only these refusals are final. Any other one may come from a node that lags, or from a
+        # registry that was restored from an old backup.
         if session.is_revoked or isinstance(session.refusal, Invalid | Rejected):
             return False
         return not session.replay.would_drop(entry)
@@ -319,6 +329,7 @@ class ConsulProxy:
             raise unreachable("The agent will leave as soon as the registry responds.") from None
 
     async def _record(self, entry: Entry, *, is_applied: bool) -> None:
+        """Add a write to the journal, as confirmed if ``is_applied`` and otherwise as pending."""
         self._journal.add(entry)
         if is_applied:
             self._journal.confirm(entry)

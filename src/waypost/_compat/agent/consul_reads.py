@@ -4,6 +4,8 @@ While no node can serve a read in time, it gets the latest response for the same
 stale. Reads of keys, sessions and events must allow stale data, because a lock holder relies on
 errors to learn of an outage. A token that is refused, but not known to be revoked, still gets its
 cached responses.
+
+The ``cache`` module defines an entry's owner, subject and stamp.
 """
 
 import asyncio
@@ -102,7 +104,8 @@ class ConsulReads:
                 failure = error.message
                 was_sent = not isinstance(error, NotSent)
                 if was_sent and time.monotonic() - sent_s > forwarding.RETRY_S:
-                    failing_since_s = time.monotonic()  # The node served this query until now.
+                    # The node held this query until now, so the outage has only just begun.
+                    failing_since_s = time.monotonic()
 
             # Fall back on the cache.
             left_s = deadline_s - time.monotonic()
@@ -155,7 +158,7 @@ class ConsulReads:
         path = path_of(entry.subject)
         response, is_usable = await self._fetch(path, request, BACKGROUND, allows_stale=True)
         if _is_refusal(response):
-            entry.stamp = stamp  # Another attempt would fail too.
+            entry.stamp = stamp  # Mark the entry as current, as another attempt would fail too.
         elif is_usable and key != entry.key:
             stored.drop(entry.key)  # The default token was added or removed.
 
@@ -177,6 +180,7 @@ class ConsulReads:
     ) -> tuple[BufferedResponse, bool]:
         """Send a read to the node, and cache the response.
 
+        ``account`` is the account that the request counts toward, or None for that of its token.
         Return the response and whether it is usable. It is unusable if the client should rather
         get a cached response.
         """
@@ -185,7 +189,7 @@ class ConsulReads:
         key = self._key_of(request)
         owner, subject = key
 
-        # The session may change while the request is in flight.
+        # Read the session's state first, because it may change while the request is in flight.
         changes = session.changes
         cluster = session.cluster
         is_node_current = session.has_current_node
@@ -195,7 +199,7 @@ class ConsulReads:
 
         if _is_refusal(response):
             if has_expired_token(response):
-                lookups.cache.tokens.pop(owner, None)
+                lookups.cache.tokens.pop(owner, None)  # Keep the entries, but end their refreshes.
             elif is_node_current:  # A node that lags may lack a new token or grant.
                 self._honor_refusal(key, response, cluster)
             return response, False
@@ -226,7 +230,8 @@ class ConsulReads:
             stamp=stamp_of(changes, counters),
         )
 
-        is_stored = lookups.store(entry, None if entry.is_minor else _has_no_instance)
+        # With ``is_empty``, an empty lookup cannot replace a cached one just after an outage.
+        is_stored = lookups.store(entry, is_empty=None if entry.is_minor else _has_no_instance)
         if request.token and lookups.cache.get(key) is not None:
             lookups.cache.tokens[owner] = request.token
         return response, is_stored

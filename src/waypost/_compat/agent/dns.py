@@ -7,6 +7,10 @@ name, it repeats the latest reply to the same query.
 A query can wait for an upstream server if its name is external, or if a tenant has registered a
 host name. The node first only reports that, and the agent repeats the query in another queue. The
 queue for host names is divided among their owners, because all tenants send from one address.
+
+The cache has two kinds of DNS entries. A *copy* is the complete answer to a question, from which
+the agent can build a reply of any size. Its *digest* lets the node omit a copy that the agent
+already has. If the node provides no copy, the entry is the *reply* itself.
 """
 
 import asyncio
@@ -92,7 +96,7 @@ class _Queue:
         def end(_: object) -> None:
             self._slots.release(account)
             if not task.cancelled():
-                task.exception()  # No client may be waiting for the error.
+                task.exception()  # Retrieve the error, in case the client has stopped waiting.
 
         await self._slots.take(account)
         task = asyncio.create_task(self._link.request(wire.AGENT_DNS, wire.encode(query)))
@@ -139,8 +143,11 @@ class DnsProxy:
     ) -> None:
         self._session = session
         self._internal = _Queue(session.new_link(), Priority.INPUT)
+        """The queue in which every query starts. Its queries never wait for an upstream server."""
         self._external = _Queue(session.new_link(), Priority.BULK)
+        """The queue for the queries that are repeated because their name is external."""
         self._host_names = _Queue(session.new_link(), Priority.BULK, has_tenants=True)
+        """The queue for the queries that are repeated to resolve a registered host name."""
         self._connection_tracker = connection_tracker
         self._counts = DnsMetrics()
         self._lookups = lookups
@@ -223,6 +230,7 @@ class DnsProxy:
     async def _reply(
         self, data: bytes, question: Question, account: str, place: _Place, over_tcp: bool
     ) -> bytes:
+        """Return the node's reply if it arrives in time, and otherwise one from the cache."""
         cached = self._find(question, over_tcp)
         fetch = partial(self._fetch, data, question, account, place, over_tcp, cached)
         reply = None
@@ -233,10 +241,10 @@ class DnsProxy:
                 async with asyncio.timeout(TIMEOUT_S):
                     if self._session.connection is None:
                         await self._session.wait_for_change(STALE_AFTER_S)
-                    first = self._session.connection
+                    first_connection = self._session.connection
                     with contextlib.suppress(Unavailable):
                         reply = await fetch()
-                    if reply is None and self._session.connection is not first:
+                    if reply is None and self._session.connection is not first_connection:
                         reply = await fetch()  # A failover has closed the query's connection.
 
         if reply:
@@ -267,7 +275,7 @@ class DnsProxy:
         if connection is None:
             return None
 
-        # The session may change while the query is in flight.
+        # Read the session's state first, because it may change while the query is in flight.
         changes = session.changes
         cluster = connection.welcome.cluster
         is_node_current = session.has_current_node
@@ -282,12 +290,13 @@ class DnsProxy:
 
         copy_key, reply_key = _keys(question, over_tcp)
         if code == REFUSED and (old := lookups.cache.get(copy_key)) is not None:
-            # A node that lags, or a restored backup, may lack the grant for the service.
+            # A node that lags, or a restored backup, may lack the grant for the service. Keep
+            # the copy in that case, and mark it as current so that it is not refreshed at once.
             if not is_node_current or old.cluster != cluster:
                 old.stamp = stamp_of(changes, old.counters)
                 return None
             lookups.cache.revoke([old])
-        if not response.digest:
+        if not response.digest:  # The reply is an error, or comes from an upstream server.
             lookups.cache.drop(copy_key)
 
         _, reply_subject = reply_key
@@ -311,10 +320,12 @@ class DnsProxy:
                 lookups.cache.drop(reply_key)
             return response.reply
 
+        # Turn the entry into a copy. Unlike a reply, a copy is refreshed in the background.
         _set_copy(entry, response, cached)
         _, entry.subject = copy_key
         entry.request = data
         entry.stamp = stamp_of(changes, entry.counters)
+        # ``_set_copy`` marks a copy as minor if the answer has no records.
         is_stored = lookups.store(entry, is_empty=lambda stored: stored.is_minor)
         return response.reply if is_stored else None
 
@@ -372,7 +383,8 @@ def _set_copy(entry: Entry, response: agent_wire.AgentReply, cached: Entry | Non
     entry.body = response.copy
     entry.is_minor = not answer.items
     entry.counters = tuple({counter_of(service) for service in answer.services})
-    # Tenants share an address, so only the service tells whose names fill the cache.
+    # All tenants send their queries from one address, so that address says nothing about who fills
+    # the cache. Count the entry toward the service's owner instead.
     if response.owner and not (entry.is_minor or entry.is_disposable):
         entry.account = response.owner
 
@@ -403,6 +415,7 @@ def _keys(question: Question, over_tcp: bool) -> tuple[Key, Key]:
 def _is_disposable(question: Question, reply: bytes) -> bool:
     """Return True if a client could get any number of such replies by making up questions."""
     is_usual = question.kind in (A, AAAA, SRV) and question.rr_class == IN
+    # A name whose second label is "addr" has an IP address as its first label.
     is_encoded_address = b"addr" in question.labels[1:2]
     return _code_of(reply) == NXDOMAIN or not is_usual or is_encoded_address
 

@@ -9,6 +9,11 @@ removals are kept, because a restored backup brings back what they removed.
 Each request is repeated with the token that it arrived with, so the agent's token needs no grant
 for any service. The accounts share the space, and take turns when requests are repeated. A request
 can therefore overtake an earlier one with another token, and is then repeated once more after it.
+
+The *subject* of a request is the service, check or flag that it changes. A *listing* is the
+catalog's list of the instances and checks on this machine. A counter orders the journal's events:
+each arrival and each confirmation takes the next *position*. A *mark* is a position that is taken
+before a listing is requested, so the listing may lack whatever was confirmed after the mark.
 """
 
 import asyncio
@@ -87,7 +92,7 @@ class Entry(msgspec.Struct):
     position: int = 0
     """The position of the request's arrival in the journal's sequence of events."""
     confirmed: int = 0
-    """The position of the registry's confirmation in the journal's sequence of events."""
+    """The position of the registry's confirmation, or 0 if this process has received none."""
 
     @property
     def key(self) -> tuple[Kind, str, str]:
@@ -181,6 +186,7 @@ class Journal:
         self._name = name
         self._file = None if data_dir is None else data_dir / FILE
         self._session: str = ""
+        """The id of the session at the latest ``reconcile``. It begins with the registry's id."""
         self._namespace: str | None = None
         """The agent's namespace when the entries arrived, or None if it is not known yet."""
         self._loaded = 0
@@ -264,6 +270,7 @@ class Journal:
         if (before := self._entries.get(entry.key)) is not None:
             self.drop(before)
         if entry.kind == "check" and entry.is_removal:
+            # A check that had no entry of its own must have been registered with its service.
             entry.is_inline = before is None or before.is_inline
 
         if has_room:
@@ -271,6 +278,7 @@ class Journal:
             if entry.kind != "status":
                 self._is_saved = False
         else:
+            # The entry is not stored, but ``confirm`` still compares its position with others.
             entry.position = self.mark()
 
     def _insert(self, entry: Entry) -> None:
@@ -284,7 +292,7 @@ class Journal:
         entry.is_pending = is_pending
         token = entry.request.token
         if self._entries.get(entry.key) is not entry:
-            return
+            return  # The entry was replaced or dropped, or had no room.
         if is_pending:
             self._pending.setdefault(token, {})[entry.key] = entry
         else:
@@ -298,7 +306,10 @@ class Journal:
         self._sizes.add(entry.account, entry.size)
 
     def confirm(self, entry: Entry, *, has_effect: bool = True) -> None:
-        """Record that the registry has applied an entry, and drop the entries that it replaces."""
+        """Record that the registry has applied an entry, and drop the entries that it replaces.
+
+        ``has_effect`` is false for a removal whose subject was already gone.
+        """
         self._set_pending(entry, False)
         if entry.kind == "logout":
             self.drop(entry)
@@ -313,7 +324,8 @@ class Journal:
         content = entry.request.target, entry.request.body
         for other in self._about(entry.kind, entry.id):
             if other.position > entry.position:
-                # The later request may have overtaken this one, so it must be sent again.
+                # ``other`` arrived later, but may have been applied first. This entry has then
+                # overwritten it, so ``other`` must be sent again.
                 self._set_pending(other, other.is_pending or has_effect)
                 continue
             # A client whose token is rotated sends the same request with each token.
@@ -322,6 +334,7 @@ class Journal:
             if is_repeated and is_earlier and tenant_of(other.account) == tenant:
                 self.drop(other)
 
+        # Registering a check makes the tenant's earlier removals of that check obsolete.
         for check_id, _ in _checks_of(entry):
             for other in self._about("check", check_id):
                 is_undone = other.is_removal and other.position < entry.position
@@ -372,6 +385,7 @@ class Journal:
         return any(any(self._sendable(pending_token, default_hash)) for pending_token in tokens)
 
     def _sendable(self, token: str, default_hash: bytes) -> Iterable[Entry]:
+        """Return a token's pending entries, except those that wait for a new default token."""
         entries = self._pending.get(token, {}).values()
         return (entry for entry in entries if entry.expired_hash != default_hash)
 
@@ -381,7 +395,8 @@ class Journal:
         """Return the pending entries in the order in which they should be sent.
 
         Skip the ``held`` tokens, and the entries that wait for a successor of the default token
-        with this hash.
+        with this hash. If a node has confirmed a token meanwhile, also move the token's entries to
+        the confirmed account.
         """
         entries = list[Entry]()
         accounts = dict[str, str]()
@@ -424,6 +439,7 @@ class Journal:
             ids = entry.id, qualified_id(entry.id, self._name)
             return not instances.isdisjoint(map(abbreviated, ids))
 
+        # The listing includes the confirmations up to ``mark``, so keep only the later ones.
         self._changed = {
             tenant: position for tenant, position in self._changed.items() if position > mark
         }
@@ -434,7 +450,18 @@ class Journal:
             self._repeat_all(entries, is_listed)
             return True
 
-        owners = {
+        self._drop_obsolete(entries, listed, mark, is_listed)
+        return False
+
+    def _drop_obsolete(
+        self,
+        entries: list[Entry],
+        listed: AgentEntries,
+        mark: int,
+        is_listed: Callable[[Entry], bool],
+    ) -> None:
+        """Drop the confirmed entries that no longer agree with the listing."""
+        tokens_with_services = {
             entry.request.token
             for entry in entries
             if entry.kind == "service" and not entry.is_removal
@@ -442,7 +469,7 @@ class Journal:
         removals: list[Entry] = []
         for entry in reversed(entries):
             if entry.is_pending or entry.confirmed > mark:
-                continue
+                continue  # The listing may not show this entry's effect yet.
 
             if entry.kind == "status":
                 is_needed = not entry.has_expired(listed)
@@ -450,8 +477,9 @@ class Journal:
                 is_needed = is_listed(entry)
             else:
                 is_needed = not is_listed(entry)
-                # Repeating an earlier registration would bring back a check that came with it.
-                must_stay = entry.is_inline and entry.request.token in owners
+                # Repeating a service's registration would bring back its inline checks. The removal
+                # of such a check is therefore exempt from the limit while its token has a service.
+                must_stay = entry.is_inline and entry.request.token in tokens_with_services
                 if is_needed and not must_stay:
                     removals.append(entry)
 
@@ -459,7 +487,6 @@ class Journal:
                 self.drop(entry)
 
         self._limit_removals(removals)
-        return False
 
     def _repeat_all(self, entries: list[Entry], is_listed: Callable[[Entry], bool]) -> None:
         """Make the entries pending, except for removals whose subject is gone for good."""

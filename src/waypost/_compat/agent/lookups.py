@@ -5,6 +5,8 @@
 - An entry is refreshed in the background when its service has changed, so that a name which was
   looked up long before an outage does not resolve to the instances of an earlier deployment.
 - Only a confirmed revocation empties the cache. Any other failed login is an outage.
+
+The ``cache`` module defines an entry's owner and its stamp.
 """
 
 import asyncio
@@ -121,6 +123,7 @@ class Lookups:
         return task.result()
 
     def _leave_running(self, key: Key, task: "asyncio.Task[Any]") -> None:
+        """Let a late request continue for ``LATE_S``, or cancel it if the entry has one already."""
         is_first = self._late.setdefault(key, task) is task
         timeout_s = LATE_S if is_first else 0
         timer = asyncio.get_running_loop().call_later(timeout_s, task.cancel)
@@ -152,6 +155,7 @@ class Lookups:
     async def keep_current(self, refresh: Refresh) -> None:
         """Pass each outdated entry to ``refresh`` until the task is canceled."""
         session = self._session
+        # The next three variables describe the latest scan for outdated entries.
         scanned_changes = b""
         scanned_token = ""
         scanned_s = 0.0
@@ -174,6 +178,7 @@ class Lookups:
                 scanned_token = token
                 scanned_s = now_s
 
+            # Skip the entries whose refresh was attempted in the last few ticks.
             retry_s = now_s - RETRY_TICKS * TICK_S
             due = [entry for entry in outdated if entry.attempted_s <= retry_s]
             for entry in due[:REFRESHES_PER_TICK]:
@@ -187,6 +192,7 @@ class Lookups:
         for entry in self.cache:
             if entry.uses_default_token:
                 entry.stamp = b""
+                # An entry without a request is never refreshed, so it must not outlive its token.
                 if is_replaced and not entry.request:
                     self.cache.drop(entry.key)
 

@@ -54,10 +54,16 @@ class Replay:
         self._default_token = default_token
         self._on_progress = on_progress
         self._is_due = asyncio.Event()
-        self._listed = AgentEntries([], {}, {})
+        self._listed = AgentEntries(instances=[], ttls_ms={}, probed={})
+        """The latest listing of this machine's instances and checks in the catalog."""
         self._listed_mark = 0
+        """The journal's position before that listing was read, or 0 before the first listing."""
         self._held: dict[str, tuple[float, int]] = {}
-        """The tokens that wait until a time, and for a listing from after a journal position."""
+        """The tokens whose requests wait for a retry, each with a time and a journal position.
+
+        ``resume`` releases a token once the time has passed and the listing is from after the
+        position.
+        """
         self._rejections = LogLimit(LOGGED_MAX, 60)
 
     def resume(self, listed: AgentEntries, mark: int) -> None:
@@ -122,7 +128,10 @@ class Replay:
                 self._held[token] = time.monotonic() + wait_s, self._journal.mark()
 
     async def _repeat(self, entry: Entry) -> float | None:
-        """Send a request. Return the delay before the next attempt, or None if it has ended."""
+        """Send a request. Return the delay before the next attempt, or None if it has ended.
+
+        Every further attempt also waits for the next call of ``resume``, even with a delay of 0.
+        """
         journal = self._journal
         if entry.kind == "status" and entry.has_expired(self._listed):
             if journal.has_changed_since(self._listed_mark, entry.account):

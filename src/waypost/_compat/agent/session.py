@@ -8,6 +8,15 @@ states:
 - *In sync*: the session is open, and the registry has all registrations or ``CATCH_UP_S`` has
   passed. A client's writes wait only for the pending registrations with its own token.
 
+This module uses the following terms:
+
+- A *report* opens or renews the session. Its response has a version of the machine's listing.
+- A *listing* is the catalog's list of the instances and checks on this machine.
+- A *result* is the outcome of a check that the agent runs. It is *unsent* until a node confirms it.
+- The *journal* holds the clients' registrations. To *reconcile* is to compare it with a listing.
+- A *mark* is a position in the journal's sequence of events (see ``journal``).
+- *Tunnels* are HTTP connections to the current node, and a *link* is a further native connection.
+
 The channel's connection carries only the reports, which are always small. All work for clients has
 other tasks and other connections to the same node, so no client can make the session expire.
 """
@@ -60,16 +69,19 @@ REPORT_TIMEOUT_S: Final = 2.0
 BATCH_S: Final = 0.02
 """The minimum time between reports or batches of results, so that changes can share one."""
 RETURN_S: Final = 2.0
-"""How long unsent results may keep a session expired. Sending a few batches takes less time."""
+"""How long an expired session may stay expired while the agent sends its unsent failures.
+
+Reopening the session at once would make instances look healthy whose checks failed during the
+outage. Sending a few batches of results takes less than this time.
+"""
 LISTED_BYTES_PER_S: Final = 4 << 20
 """The maximum rate of listings, which bounds a node's work if checks change constantly."""
 API_SEARCH_S: Final = 5.0
 """The time between two moves away from nodes that lack an API. Each costs a TLS handshake."""
 LOST_CHECKS_S: Final = 30.0
-"""How long results or listings may fail before the reports name the failed checks.
-
-The agent tries another node after a third of this time.
-"""
+"""How long results or listings may fail before the reports name the failed checks."""
+_OTHER_NODE_S: Final = LOST_CHECKS_S / 3
+"""How long results or listings may fail before the agent tries another node."""
 CATCH_UP_S: Final = 2.0
 """How long pending registrations keep the agent out of sync. Hundreds are sent in this time."""
 RECONCILED_PER_S: Final = 50_000
@@ -86,7 +98,18 @@ def _unless_expired(error: WaypostError | None) -> WaypostError | None:
 
 
 class AgentSession:
-    """The connection and session of one agent."""
+    """The connection and session of one agent.
+
+    After each new connection, the agent takes these steps:
+
+    1. ``connected`` opens ``tunnels``, so that requests can be forwarded.
+    2. ``_report`` receives a response, stores it in ``_state`` and sets ``_is_open``.
+    3. ``_keep_reconciling`` compares the journal with a listing, sets ``_reconciled_s``, and lets
+       ``replay`` send the pending registrations.
+    4. ``_update_sync`` sets ``is_in_sync`` when none is pending, or after ``CATCH_UP_S``.
+
+    A failed report or a lost connection resets ``_is_open``, ``_reconciled_s`` and ``is_in_sync``.
+    """
 
     def __init__(
         self,
@@ -106,10 +129,13 @@ class AgentSession:
         self._why_missing = ""
         self._logged_missing = set[str]()
         self._next_search_s = 0.0
+        """The earliest time at which the agent may again leave a node that lacks an API."""
 
         self.namespace = namespace
         self.name = name
-        self.address = self._advertise = advertise
+        self._advertise = advertise
+        """The configured address of this machine, or "" to derive it from each connection."""
+        self.address = advertise
         self.tunnels: Tunnels | None = None
         """The HTTP connections to the current node, or None while disconnected."""
         self.is_in_sync = False
@@ -124,13 +150,19 @@ class AgentSession:
         self.has_left = asyncio.Event()
 
         self._key = key
+        """The secret from which the registry derives the agent's id."""
         self._run = secrets.token_hex(8)
+        """A random value by which the registry tells the agent's processes apart."""
         self._accepted_by = ""
+        """The id of the latest registry that has accepted a report from this process."""
         self._leaves_s = math.inf
+        """The time at which a leaving agent stops waiting for its writes in progress."""
         self._writes = 0
         """The number of forwarded writes in progress."""
         self._why = "The agent has not reached the registry yet."
+        """The latest reason why the agent is not in sync."""
         self._lost_s = time.monotonic()
+        """The time at which the agent started or was last in sync."""
 
         self._registry = registry
         self._journal = journal
@@ -147,10 +179,11 @@ class AgentSession:
         self._is_open = False
         """Whether the latest report has succeeded."""
         self._returns_s = 0.0
-        """The time until which unsent failures keep the session expired."""
+        """The time until which reports ask to keep the session expired. See ``RETURN_S``."""
         self._failing_s: dict[int, float] = {}
-        """The time since which each kind of request about checks has been failing."""
+        """The time since which each kind of request, for results or listings, has been failing."""
         self._has_listing = False
+        """Whether this process has ever received a listing, which names the checks to run."""
 
         self._is_report_due = asyncio.Event()
         self._changed = asyncio.Event()
@@ -178,14 +211,23 @@ class AgentSession:
 
         A refusal by another registry proves nothing, because a backup can predate the agent.
         """
-        cluster = self.cluster if isinstance(self.refusal, Denied) else ""
-        if isinstance(refusal := self._channel.refusal, Unauthenticated):
-            cluster = refusal.cluster
-        return bool(cluster) and self._journal.cluster in ("", cluster)
+        login_refusal = self._channel.refusal
+        if isinstance(login_refusal, Unauthenticated):
+            refused_by = login_refusal.cluster
+        elif isinstance(self.refusal, Denied):
+            refused_by = self.cluster
+        else:
+            return False
+
+        # If no registry has accepted the agent yet, a refusal by any registry counts.
+        return bool(refused_by) and self._journal.cluster in ("", refused_by)
 
     @property
     def has_current_node(self) -> bool:
-        """Whether the node has all earlier writes, as its response to the first report shows."""
+        """Whether the node is known to have all writes from before the agent connected to it.
+
+        That is known once the node has responded to the first report, even with a refusal.
+        """
         return bool(self._state or self.refusal)
 
     @property
@@ -240,7 +282,7 @@ class AgentSession:
     async def report_stop(self) -> None:
         """Notify the registry that the agent stops on purpose, if a node responds promptly."""
         if self._is_open and (connection := self.connection) is not None:
-            report = structs.replace(self._sender(), is_stopping=True)
+            report = structs.replace(self._base_report(), is_stopping=True)
             with contextlib.suppress(TimeoutError, WaypostError):
                 async with asyncio.timeout(REPORT_S):  # A restart must fit into the session's TTL.
                     await connection.request(wire.AGENT_REPORT, wire.encode(report))
@@ -251,6 +293,7 @@ class AgentSession:
         return is_open and not self._has_pending(request.token)
 
     def _has_pending(self, token: str | None = None) -> bool:
+        """Return True if a request with this token, or by default with any token, is pending."""
         return self._journal.has_pending(sha256_of(self.default_token()), token)
 
     async def _account_of(self, token_hash: bytes, jwt: str = "") -> str:
@@ -261,7 +304,7 @@ class AgentSession:
         """Return the identity that a JWT would log in as, or else the account of its sender."""
         with contextlib.suppress(TimeoutError, WaypostError):
             async with asyncio.timeout(timeout_s), self.accounts.slots.hold(sender):
-                return await self._account_of(b"", jwt) or sender
+                return await self._account_of(token_hash=b"", jwt=jwt) or sender
         return sender
 
     def new_link(self) -> Link:
@@ -293,6 +336,8 @@ class AgentSession:
 
         connection.lease_ms = SESSION_TTL_MS
         self.address = self._advertise or connection.local_host
+        # A loopback address is useless to other machines. It means that the node runs on this
+        # machine, so the node's public host is also the agent's.
         if is_loopback(self.address) and not self._advertise:
             self.address = connection.welcome.public_host or self.address
 
@@ -313,10 +358,16 @@ class AgentSession:
         self._notify()
 
     def _hello(self) -> agent_wire.AgentTunnel:
+        """Build the first frame of a tunnel, which identifies the agent to the node."""
         token = self._registry.token or self._channel.identity.login.token
         default_hash = sha256_of(self.default_token())
         return agent_wire.AgentTunnel(
-            self.name, self.address, token, "consul", self.namespace.name, default_hash
+            name=self.name,
+            address=self.address,
+            token=token,
+            api="consul",
+            namespace=self.namespace.name,
+            default_hash=default_hash,
         )
 
     def _close_tunnels(self) -> None:
@@ -327,6 +378,7 @@ class AgentSession:
             link.close()
 
     def _notify(self) -> None:
+        """Wake the tasks that are now in ``wait_for_change``. Later calls wait again."""
         self._changed.set()
         self._changed.clear()
 
@@ -349,14 +401,16 @@ class AgentSession:
         finally:
             for task in tasks:
                 task.cancel()
-            self._checks.update({})
+            self._checks.update({})  # Stop all probes.
             self._close_tunnels()
             await self._channel.close()
             await asyncio.wait(tasks)
             await self.accounts.stop()
 
     async def _keep_reporting(self) -> None:
-        logged = self._why  # It is normal that the first connection takes a moment.
+        # Each problem is logged when it first appears. The initial one counts as logged, because it
+        # is normal that the first connection takes a moment.
+        logged = self._why
         while not self.has_left.is_set():
             self._is_report_due.clear()
             next_s = time.monotonic() + REPORT_S
@@ -399,14 +453,16 @@ class AgentSession:
             why = error.message
 
         if connection is self._channel.connection:
-            # Requests must not wait for a node that hangs, even before the channel has left it.
+            # The channel may stay with a node that hangs for a while. Close the tunnels now, so
+            # that no request waits for that node, and open them again if the node recovers.
             if why and connection.is_silent:
                 self._close_tunnels()
             elif self.tunnels is None:
                 self._open_tunnels(connection)
         return why
 
-    def _sender(self) -> agent_wire.AgentReport:
+    def _base_report(self) -> agent_wire.AgentReport:
+        """Build a report that only identifies the agent."""
         return agent_wire.AgentReport(
             self.name, self.address, key=self._key, run=self._run, accepted_by=self._accepted_by
         )
@@ -415,18 +471,21 @@ class AgentSession:
         """Build a report. If requests about checks keep failing, also move to another node."""
         now_s = time.monotonic()
         failing_s = now_s - min(self._failing_s.values(), default=now_s)
-        if failing_s > LOST_CHECKS_S / 3:
+        if failing_s > _OTHER_NODE_S:
             self._channel.leave()
 
+        # A leaving agent first waits for its writes in progress. A registration that arrived after
+        # the machine's removal would stay in the catalog, because no session could expire.
+        may_leave = not self._writes or now_s >= self._leaves_s
         report = structs.replace(
-            self._sender(),
+            self._base_report(),
             is_first=self._state is None,
             has_unsent_failures=now_s < self._returns_s and self._checks.has_unsent_failures,
-            # A registration that followed the removal would stay, with no session to expire.
-            is_leaving=self.is_leaving and (not self._writes or now_s >= self._leaves_s),
+            is_leaving=self.is_leaving and may_leave,
         )
         if failing_s > LOST_CHECKS_S:
-            # An agent that has never received a listing probes nothing.
+            # An agent that has never received a listing probes nothing. It sends None, which
+            # reports all of its checks as failed.
             failed = self._checks.unsent_failures() if self._has_listing else None
             report = structs.replace(report, has_lost_checks=True, failed_checks=failed)
 
@@ -441,7 +500,9 @@ class AgentSession:
             self.has_left.set()
             return
         if connection is not self._channel.connection:
-            return  # The old node may not have the writes that were sent to the new one.
+            # The agent has moved to another node meanwhile. Ignore the old node's response, which
+            # may lack the writes that were sent to the new one.
+            return
 
         self._state = agent_wire.decode_agent_state(body)
         self._state_mark = mark
@@ -458,6 +519,7 @@ class AgentSession:
         self._is_state_new.set()
 
     def _check_apis(self, connection: NodeConnection, apis: tuple[str, ...]) -> None:
+        """Record which needed APIs the node lacks. If it lacks any, try another node."""
         message = ""
         missing = tuple(api for api in self._needed_apis if api not in apis)
         if missing:
@@ -479,16 +541,17 @@ class AgentSession:
 
     # Checks
 
-    async def _about_checks(self, link: Link, kind: int, request: object) -> bytes | None:
+    async def _request_about_checks(self, link: Link, kind: int, request: object) -> bytes | None:
         """Send a request about the checks. Return the response, or None after a failure."""
         began_s = time.monotonic()
-        is_failing = kind in self._failing_s
+        was_failing = kind in self._failing_s
+        # The request counts as failing until it succeeds, so that one that hangs counts too.
         self._failing_s.setdefault(kind, began_s)
 
         try:
             body = await link.request(kind, wire.encode(request))
         except WaypostError as error:
-            if self._is_open and not is_failing:
+            if self._is_open and not was_failing:
                 self._why = f"The agent cannot update its checks. {error.message}"
                 log.warning("%s", self._why)
             return None
@@ -501,8 +564,8 @@ class AgentSession:
             await self._are_results_due.wait()
             self._are_results_due.clear()
             while self.tunnels is not None and (results := self._checks.results()):
-                batch = agent_wire.AgentResults(self._sender(), results)
-                if await self._about_checks(self._link, wire.AGENT_RESULTS, batch) is None:
+                batch = agent_wire.AgentResults(self._base_report(), results)
+                if await self._request_about_checks(self._link, wire.AGENT_RESULTS, batch) is None:
                     await asyncio.sleep(REPORT_S)
                     continue
                 self._checks.confirm(results)
@@ -514,8 +577,8 @@ class AgentSession:
     async def _keep_reconciling(self) -> None:
         """After each report, list the machine's entries if they have changed, and compare them."""
         link = self.new_link()
-        listed = agent_wire.AgentEntries([], {}, {})
-        version = b""
+        listed = agent_wire.AgentEntries(instances=[], ttls_ms={}, probed={})
+        listed_version = b""
         while True:
             await self._is_state_new.wait()
             self._is_state_new.clear()
@@ -527,15 +590,17 @@ class AgentSession:
             if state is None:
                 continue
 
-            if state.version != version:
-                body = await self._about_checks(link, wire.AGENT_ENTRIES, self.name)
+            if state.version != listed_version:
+                body = await self._request_about_checks(link, wire.AGENT_ENTRIES, self.name)
                 if body is None or connection is not self.connection:
                     continue
                 latest = agent_wire.decode_agent_entries(body)
                 if latest.session != state.session:
-                    continue  # The machine was removed meanwhile, which must not empty the journal.
+                    # The machine was removed after the report. The listing lacks its services, so
+                    # a comparison under the old session would drop them from the journal.
+                    continue
                 listed = latest
-                version = state.version
+                listed_version = state.version
                 self._checks.update(listed.probed)
                 self._has_listing = True
                 self._are_results_due.set()  # A restored registry can have outdated results.
@@ -550,14 +615,17 @@ class AgentSession:
             self.replay.resume(listed, mark)
             self._update_sync()
 
+            # Pause in proportion to this round's work, to stay within both rate limits.
             listing_s = len(body or b"") / LISTED_BYTES_PER_S
-            await asyncio.sleep(listing_s + len(self._journal) / RECONCILED_PER_S)
+            comparing_s = len(self._journal) / RECONCILED_PER_S
+            await asyncio.sleep(listing_s + comparing_s)
 
     def _replayed(self) -> None:
         self.report_soon()
         self._update_sync()
 
     def _update_sync(self) -> None:
+        """Enter the in-sync state if the journal was reconciled and catching up has ended."""
         if self.is_in_sync or self._reconciled_s is None or self.tunnels is None:
             return
         now_s = time.monotonic()

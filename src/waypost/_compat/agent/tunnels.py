@@ -2,7 +2,8 @@
 
 The native port is the only one that a connection string names, and its fingerprint verifies the
 node without a certificate authority. No HTTP library can open such a connection, so this module
-uses the HTTP/1.1 codec itself. Each request in progress and each stream has its own connection.
+uses the HTTP/1.1 codec itself. Each request in progress and each stream has its own connection,
+which is called a *tunnel*.
 """
 
 import asyncio
@@ -75,7 +76,10 @@ class Request(msgspec.Struct, frozen=True):
     body: bytes = b""
     headers: Headers = []
     sender: str = ""
-    """The account unless a node has confirmed the token: that of a valid JWT, or of the address."""
+    """The account to use until a node has confirmed the token.
+
+    It is the account of the client's address, or that of a valid JWT in a login request.
+    """
 
     __repr__ = repr_without("token", "body")
 
@@ -128,6 +132,7 @@ class Tunnels:
             await pause(Priority.INPUT)  # One commit can end thousands of requests.
         except Overloaded as error:
             if request.method != "GET":
+                # The response was dropped, so the outcome of the write is unknown.
                 raise TimedOut(error.message) from None
             return error_response(error)  # A retry would only displace another response.
         except BaseException:
@@ -206,11 +211,15 @@ class _Tunnel(asyncio.Protocol):
     def __init__(self, received: SharedLimit) -> None:
         self.account = ""
         self._received = received
+        """The bytes of the responses in transit on all tunnels, by account."""
         self._counted = 0
+        """The bytes that this tunnel's current response has added to ``_received``."""
         self.hello: agent_wire.AgentTunnel | None = None
+        """The first frame. The tunnel is reused only while the agent would send the same one."""
         self.used_s = 0.0
         self._transport: asyncio.Transport | None = None
         self._frames: FrameReader | None = FrameReader(HANDSHAKE_BYTES_MAX)
+        """The parser for the response to the first frame, or None once HTTP has begun."""
         self._reader = ResponseReader()
         self._response: asyncio.Future[BufferedResponse] | None = None
         self._head: Http1Response | None = None
@@ -295,7 +304,7 @@ class _Tunnel(asyncio.Protocol):
             return
         for kind, _, body in self._frames.feed(data):
             self._frames = None
-            if kind == wire.PIECE:
+            if kind == wire.PIECE:  # The node has accepted the tunnel.
                 self._finish(BufferedResponse.of())
             elif kind == wire.FAULT:
                 self._finish(error_of(wire.decode_fault(body)))
@@ -318,7 +327,7 @@ class _Tunnel(asyncio.Protocol):
         if self._response is None or self._response.done():
             return
 
-        # One response may have any size, as it may on a node.
+        # The limit does not apply to a tenant's only response, which may have any size on a node.
         is_alone = received.held_by_tenant(tenant_of(account)) == self._counted
         if is_alone or len(body) <= received.room(account):
             self._body.append(body)

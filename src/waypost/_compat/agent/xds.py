@@ -152,7 +152,13 @@ def _has_left(error: BaseException) -> bool:
 
 
 class _Relay:
-    """One stream of a client."""
+    """One stream of a client.
+
+    ``run`` tries to open the stream on the current node, and then copies messages in both
+    directions. If no node accepts the stream in time and the cache has the requested resources, the
+    cache serves the stream instead. Such a stream is never moved to a node. It ends with a status
+    that makes the client open a new one.
+    """
 
     def __init__(
         self,
@@ -173,8 +179,10 @@ class _Relay:
         """The first request, if it was read before a node accepted the stream."""
         self._selected: str | None = None
         """The namespace that the first request selects, or None before that request."""
-        self._default = session.namespace.name
+        self._agent_namespace = session.namespace.name
+        """The agent's namespace when the stream was opened on the node."""
         self._followed: set[Key] = set()
+        """The cache entries that this stream's responses keep current."""
 
     def _current_token(self) -> str:
         return sent_token(self._session, self._request.token)
@@ -191,25 +199,28 @@ class _Relay:
             try:
                 return await self._attempt(is_cut_off)
             except NotSent:
+                # ``may_hold`` is true while the outage may still be a short one.
                 may_hold = forwarding.may_hold(session, "xds", began_s)
                 is_late = not may_hold or time.monotonic() - began_s >= lookups.STALE_AFTER_S
                 if is_late and await self._has_cached_response():
                     return await self._serve_cached(self._wait_for_node)
                 if not may_hold:
                     if session.is_in_sync or session.refusal is not None:
-                        raise
+                        raise  # This is no outage, so waiting would not help.
                     if not self._method.startswith(SERVICE):
-                        # The client's buffered reports are outdated by then, so let it drop them.
+                        # This stream carries reports, which will be outdated when a node responds.
+                        # End the stream at that time, so that the client drops them.
                         return await self._wait_for_node()
 
             await session.wait_for_change(forwarding.RETRY_S if may_hold else POLL_S)
             await pause(Priority.INPUT)  # A failover wakes all streams together.
 
     async def _attempt(self, is_cut_off: Callable[[], bool]) -> Status:
+        """Relay the stream to the current node, or raise ``NotSent`` if it cannot be opened."""
         if self._session.tunnels is None:
             raise NotSent(self._session.problem)
         self._token = self._current_token()
-        self._default = self._session.namespace.name
+        self._agent_namespace = self._session.namespace.name
         async with self._session.tunnels.xds_stream(ACCOUNT.get()) as stream:
             tunnel = Tunnel(stream)
             may_be_cached = self._is_cacheable and self._first is None
@@ -231,14 +242,18 @@ class _Relay:
 
         self._cache.honor_refusal(self._request.token, refusal)
         if refusal.code == "UNAUTHENTICATED" and await self._has_cached_response():
-            return await self._serve_cached(lambda: asyncio.sleep(forwarding.HOLD_S, refusal))
+            # The token is refused but still has entries, so it is not known to be revoked. Serve
+            # those for ``HOLD_S``, and then end the stream with the refusal.
+            return await self._serve_cached(
+                lambda: asyncio.sleep(forwarding.HOLD_S, result=refusal)
+            )
         return refusal
 
     async def _wait_for_node(self) -> Status:
         """Wait until another attempt may succeed, and return a status that causes one."""
         session = self._session
-        failed = self._session.tunnels
-        while session.tunnels in (None, failed) and not session.is_revoked:
+        failed_tunnels = self._session.tunnels
+        while session.tunnels in (None, failed_tunnels) and not session.is_revoked:
             await session.wait_for_change(forwarding.HOLD_S)
             if session.is_in_sync:
                 break
@@ -249,6 +264,7 @@ class _Relay:
         data = self._first
         self._first = None
         if data is None:
+            # The client is charged for the memory of one request, until the next one is read.
             self._client_info.hold(UNFINISHED, 0)
             received = cast("object", await self._context.read())
             if not isinstance(received, bytes):
@@ -271,7 +287,8 @@ class _Relay:
         self._first = await self._read()
 
         request, _ = decode_sotw(self._first or b"")
-        # A client that has resources keeps them, and they may be newer.
+        # A request with a version comes from a client that already has resources. Those may be
+        # newer than the cached ones, so look for nothing.
         names = () if request.version else request.names
         response, _ = await self._find(request.kind, names)
         return bool(response.resources)
@@ -280,6 +297,7 @@ class _Relay:
         return await self._cache.find(self._request.token, self._selected or "", kind, names)
 
     async def _serve_cached(self, ending: Callable[[], Awaitable[Status]]) -> Status:
+        """Respond from the cache until ``ending`` returns the stream's final status."""
         async with asyncio.TaskGroup() as group:
             responding = group.create_task(self._respond_from_cache())
             status = await ending()
@@ -287,15 +305,16 @@ class _Relay:
         return status
 
     async def _respond_from_cache(self) -> None:
-        sent: dict[Kind, set[str]] = {}
+        sent: dict[Kind, set[str]] = {}  # The names that the client has received and still wants.
         while (data := await self._read()) is not None:
             request, _ = decode_sotw(data)
             if request.version and request.kind not in sent:
-                continue
+                continue  # The client has these resources from an earlier stream.
 
             response, version = await self._find(request.kind, request.names)
             names = {resource.name for resource in response.resources}
-            # A response that lacked an earlier listener or cluster would delete it.
+            # Respond only with a strict superset of the earlier resources. An equal set has nothing
+            # new, and the client would delete a listener or cluster that a response lacks.
             still_wanted = sent.get(request.kind, set()).intersection(request.names)
             if names > still_wanted:
                 sent[request.kind] = names
@@ -333,12 +352,13 @@ class _Relay:
                 await tunnel.write(frames.HALF_CLOSE)
 
     async def _keep_alive(self, tunnel: Tunnel) -> None:
+        """Ping the node, and end the stream if the agent's default token or namespace changes."""
         while True:
             for _ in range(round(frames.PING_S / TOKEN_S)):
                 await asyncio.sleep(TOKEN_S)
                 if self._current_token() != self._token:
                     raise Unavailable("The agent's default token has changed. Reconnect.")
-                if self._session.namespace.name != self._default:
+                if self._session.namespace.name != self._agent_namespace:
                     raise Unavailable("The agent's namespace has changed. Reconnect.")
             with contextlib.suppress(Unavailable):
                 await tunnel.write(frames.PING)
@@ -352,7 +372,10 @@ class _Relay:
                 data = await tunnel.read_body(size)
                 await pause(Priority.INPUT)
                 # Record first, because a client that exits after this response cancels the task.
-                if self._selected is not None and self._default == self._session.namespace.name:
+                if (
+                    self._selected is not None
+                    and self._agent_namespace == self._session.namespace.name
+                ):
                     await self._cache.record(data, self._selected, self._request, self._followed)
                 await self._context.write(data)
             del data

@@ -4,6 +4,9 @@ An entry has the resources of one service that were sent for one token, and for 
 the client has selected, if any. A running client keeps the entry current, and otherwise the agent
 refreshes it like any other lookup. Envoy's wildcard subscription is not cached, because it would
 fill the cache with every service.
+
+A stream *follows* an entry if it has received the entry's resources and is still open. The
+``cache`` module defines an entry's owner, subject and stamp.
 """
 
 import time
@@ -33,7 +36,7 @@ from waypost._server.runtime.chunking import cooperatively
 RESOURCES_MAX: Final = 64
 """The number of resources in an entry. A service has four, and more for other spellings."""
 FOLLOWED_MAX: Final = 256
-"""The number of entries for which a stream saves refreshes. Few programs call more services."""
+"""The number of entries that one stream can follow. Few programs call more services."""
 PUSHED_S: Final = 3.0
 """How long after a response its change may reach the agent's counters, which takes one report."""
 
@@ -69,8 +72,11 @@ class XdsCache:
             key = _key_of(owner, namespace, name)
             resources = self._resources_of(key)
             if not resources and kind != LDS:
-                continue  # Only a gRPC client requests a listener, and it does so first.
+                # Only a listener starts an entry. A gRPC client requests the listener first, so
+                # this skips the resources of other kinds of clients.
+                continue
 
+            # Move the resource to the end, because ``_store`` keeps the most recent ones.
             resources.pop((kind, name), None)
             resources[kind, name] = body
             self._store(key, resources, version, account, is_default=is_default)
@@ -128,7 +134,9 @@ class XdsCache:
         token = "" if is_default else stored.tokens.get(entry.owner)
 
         if entry.key in self._followed and time.monotonic() - entry.fetched_s < PUSHED_S:
-            entry.stamp = stamp  # Otherwise, each change would cost every agent a handshake.
+            # An open stream has just delivered the change, so only mark the entry as current. A
+            # refresh would cost every agent a handshake for each change.
+            entry.stamp = stamp
             return
         if token is None or session.tunnels is None:
             return
@@ -139,12 +147,13 @@ class XdsCache:
             status = await tunnel.open(Opening(method, sent_token(session, token)))
             namespace, _ = _parts_of(entry.subject)
             node = _node_of(session.name, namespace)
+            # ``status`` is None unless the node has refused the stream.
             result = status or await _fetch(tunnel, _decode(entry.body), node)
 
         if isinstance(result, Status):
             self.honor_refusal(token, result)
             if result.code == "UNAUTHENTICATED":
-                entry.stamp = stamp  # Another attempt would fail too.
+                entry.stamp = stamp  # Mark the entry as current, as another attempt would fail too.
         elif stored.get(entry.key) is entry:
             key = self._lookups.owner_of(token), entry.subject
             resources, version = result
@@ -237,7 +246,9 @@ async def _fetch(
     pending = set(cached)
     version = ""
     while True:
-        if not pending:  # Otherwise, a running drain would count this client as unconfirmed.
+        if not pending:
+            # Close the stream properly. If it were just cut off, a running drain would count this
+            # client as unconfirmed.
             await tunnel.write(frames.HALF_CLOSE)
         frame, size = await tunnel.read_header()
         if frame == frames.STATUS:

@@ -15,6 +15,10 @@ a single log entry together with its node and its checks.
 
 Clients with different tokens share a node, so an id is unique only among the services that one
 client may change. A lookup prefers those services, and a registration ignores all others.
+
+A Nomad client with the ``nomad`` grant is a special case in several handlers. It may remove and
+restore the services of the jobs on its machine, and it sees only one service or check for each id.
+That one is the *original*, and the others with its id are *copies*. See the ``nomad`` module.
 """
 
 import hashlib
@@ -117,6 +121,7 @@ _MEMBER_FAILED: Final = 4
 """The values of a member's ``Status`` in Serf, Consul's gossip library."""
 _EPOCH: Final = "1970-01-01T00:00:00Z"
 _CODES: Final = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}
+"""The HTTP status for each health status. ``_worst`` relies on the order, from best to worst."""
 _EMPTY: Final = BufferedResponse.of()
 NODE_MAINTENANCE = "_node_maintenance"
 _NO_REASON = (
@@ -135,6 +140,7 @@ class Agent:
         self.node = _named_node(call) or guessed_node
         self.namespace = call.namespace
         self.is_nomad = is_nomad_of(self.node)
+        """True if the client has the ``nomad`` grant for this node."""
         self._servers = call.state.servers()
         self._server_hosts = hosts_of(tuple(self._servers))
         self.is_server = self.node in self._server_hosts
@@ -148,7 +154,8 @@ class Agent:
     @property
     def is_registered(self) -> bool:
         """True if the node has an explicit entry, with an address, in the catalog."""
-        # An agent writes its own entry, which the client may be unable to see.
+        # If a Waypost agent forwarded the request, that agent writes the node's entry itself. A
+        # lookup could miss the entry, because the client may be unable to see it.
         return self._call.agent is not None or self.node in self._call.reads.catalog.nodes.entries
 
     @property
@@ -170,6 +177,7 @@ class Agent:
         return await sorted_cooperatively(records, self._precedence)
 
     def _precedence(self, record: Record) -> tuple[int, ...]:
+        """Return the sort key of ``precedence``, except that Nomad's originals come first."""
         catalog = self._call.reads.catalog
         for_nomad = originality(self._call.features, catalog, record) if self.is_nomad else ()
         return *for_nomad, *precedence(catalog, record)
@@ -194,15 +202,21 @@ class Agent:
     def find_own_check(self, check_id: str) -> CheckState | None:
         """Return the check with this id on the node if the client may change it, or None."""
         catalog = self._call.reads.catalog
-        # An agent's token may change the checks of its own node, but not those of all nodes.
-        if is_allowed(DropNode(self.node)):
+        # ``own_check`` finds a node's checks only for a client that may change all nodes. An
+        # agent's token may change just its own node, so test the permission for this node.
+        may_change_node = is_allowed(DropNode(self.node))
+        if may_change_node:
+            # The service name "" stands for the node's own checks.
             return catalog.check_on(
-                self.node, check_id, lambda name: not name or catalog.shows_checks(name)
+                self.node, check_id, lambda service: not service or catalog.shows_checks(service)
             )
         return own_check(catalog, self.node, check_id)
 
     def changing(self, state: CheckState) -> AbstractContextManager[None]:
-        """Return the context in which to change a check on the node. See ``cleaning_up``."""
+        """Return a context in which Nomad may change this check if it belongs to a job's service.
+
+        Other clients keep their usual permissions. See ``cleaning_up``.
+        """
         catalog = self._call.reads.catalog
         records = catalog.service(state.service) if state.service else None
         return cleaning_up(catalog, self.node, (records or {}).get(state.id))
@@ -219,8 +233,11 @@ class Agent:
             return []
         records = catalog.service(service) or {}
 
+        # Each key is a (service, instance id) pair. Taking one more key than the service has
+        # instances shows which set is smaller, without counting all instances on the node.
         keys = list(islice(catalog.nodes.each_on(self.node), len(records) + 1))
-        if len(keys) > len(records):  # The service is the smaller set.
+        is_service_smaller = len(keys) > len(records)
+        if is_service_smaller:
             keys.clear()
             for instance_id in records:
                 keys += catalog.nodes.with_id(self.node, instance_id)
@@ -283,9 +300,15 @@ def _named_node(call: Call) -> str:
 def _require_own_node(call: Call) -> None:
     """Refuse to list a node that the clients of a proxy share.
 
-    Programs such as Nomad deregister the listed services that they do not run.
+    If such clients name no node, they all get the one that is guessed from the proxy's address.
+    Programs such as Nomad deregister the listed services that they do not run, so they would remove
+    the services of other machines.
     """
-    if not _named_node(call) and not _PROXY_HEADERS.isdisjoint(call.query.headers):
+    if _named_node(call):
+        return
+
+    came_through_proxy = not _PROXY_HEADERS.isdisjoint(call.query.headers)
+    if came_through_proxy:
         raise ConsulError(
             400,
             "The request came through a proxy, so the client's machine is unknown. "
@@ -327,6 +350,7 @@ async def self_(call: Call) -> BufferedResponse:
             "Config": config,
             # Nomad reads these to detect a service mesh. A port of -1 is disabled.
             "DebugConfig": {"ConnectEnabled": False, "GRPCPort": -1, "GRPCTLSPort": -1},
+            # Waypost has no network coordinates, so these values are placeholders.
             "Coord": {"Vec": [0.0] * 8, "Error": 1.5, "Adjustment": 0.0, "Height": 1e-05},
             "Member": _member(
                 agent.node,
@@ -382,22 +406,26 @@ async def checks(call: Call) -> Response:
     catalog = call.reads.catalog
     originals: dict[str, CheckState | None] = {}
 
-    def for_nomad(record: Record) -> list[dict[str, Any]]:
+    def without_copies(record: Record) -> list[dict[str, Any]]:
+        """Render an instance's checks, except those whose original belongs to another instance."""
         copied = set[str]()
         for state in view.stored(record):
-            if (check_id := state.check.id) not in originals:
+            check_id = state.check.id
+            if check_id not in originals:
                 originals[check_id] = original_check(call, agent.node, check_id)
             original = originals[check_id]
             if original is not None and (original.service, original.id) != key_of(record):
                 copied.add(check_id)
         return [check for check in view.own_checks(record) if check["CheckID"] not in copied]
 
-    render = for_nomad if agent.is_nomad else view.own_checks
+    render = without_copies if agent.is_nomad else view.own_checks
     of_services = map(render, await agent.records())
     of_node = [check for check in view.stored_node_checks(agent.node) if check["CheckID"] != ALIVE]
 
-    # If two checks have the same id, the first one keeps it as its key.
-    is_node_first = catalog.shows_checks("") and not agent.is_nomad
+    # If two checks have the same id, the first one keeps it as its key. The node's checks come
+    # first only for a client that may change them, and never for Nomad.
+    may_change_node_checks = catalog.shows_checks("")
+    is_node_first = may_change_node_checks and not agent.is_nomad
     groups = chain([of_node], of_services) if is_node_first else chain(of_services, [of_node])
     return await _keyed_by(call, "CheckID", groups, test)
 
@@ -416,11 +444,11 @@ async def service(call: Call) -> BufferedResponse:
         return found
 
     record = find()
-    known = call.query.one("hash")
+    known_hash = call.query.one("hash")
     left_s = remaining(call.query.wait_s)
     shown = _hashed(call, record)
 
-    while known == shown["ContentHash"] and (seconds := left_s()) > 0:
+    while known_hash == shown["ContentHash"] and (seconds := left_s()) > 0:
         name = record.instance.service
         await call.hold(call.state.topic(name), call.reads.revision, seconds)
         if call.state.waits.is_closing or call.request.is_repeated:
@@ -463,9 +491,13 @@ def _worst(statuses: Iterable[str]) -> str:
 async def _keyed_by(
     call: Call, field: str, groups: Iterable[list[dict[str, Any]]], test: Test
 ) -> Response:
-    """Respond with the entries that pass the test, as an object that is sorted by ``field``."""
+    """Respond with the entries that pass the test, as an object that is sorted by ``field``.
+
+    The entries arrive in groups, and other tasks may run between two groups.
+    """
     keyed: dict[str, msgspec.Raw] = {}
-    # Nomad would try to remove a numbered key, and fail on every synchronization.
+    # If an id is taken, ``put_by_id`` adds the entry under a numbered key such as "web#3". Nomad
+    # would try to remove that id and fail on every synchronization, so omit the entry for Nomad.
     put = keyed.setdefault if Agent(call).is_nomad else partial(put_by_id, keyed)
     async for group in cooperatively(groups):
         for entry in filter(test, group):
@@ -492,12 +524,14 @@ def _member(name: str, address: str, datacenter: str, role: str = "consul") -> d
 
 
 def _hashed(call: Call, record: Record) -> dict[str, Any]:
+    """Render a service together with the ``ContentHash`` that blocking queries compare."""
     shown = call.view().agent_service(record)
     digest = hashlib.blake2b(encode_json(shown), digest_size=8).hexdigest()
     return {**shown, "ContentHash": digest}
 
 
 def _aggregated(call: Call, record: Record) -> dict[str, Any]:
+    """Render a service with its checks and with the status that they add up to."""
     view = call.view()
     shown_checks = view.checks(record)
     if any(check["CheckID"].startswith(MAINTENANCES) for check in shown_checks):
@@ -549,10 +583,10 @@ async def _register_service(call: Call, agent: Agent, want: WantedService) -> No
     instance = want.instance(instance_id, agent.node, address)
     forms = inline_checks(want.service_id, want.form)
 
-    own = catalog.checks.own((want.service, instance_id))
-    known = {state.check.id: state for state in own}
+    states = catalog.checks.own((want.service, instance_id))
+    stored_checks = {state.check.id: state for state in states}
 
-    has_address_or_check = bool(want.form.address or forms or known)
+    has_address_or_check = bool(want.form.address or forms or stored_checks)
     if call.is_remote and not _named_node(call) and not has_address_or_check:
         raise ConsulError(
             400,
@@ -562,22 +596,22 @@ async def _register_service(call: Call, agent: Agent, want: WantedService) -> No
 
     register = Register(instance)
     commands = [*_node_commands(agent, address), register]
+    owner = (want.service, instance_id, "")  # The checks of an instance name no node.
     sent_ids: set[str] = set()
     for check_id, form in forms:
         name = form.name or f"Service '{want.form.service_name}' check"
         check = _probed_check(call, agent, form, check_id, name)
-        existing = known.get(check.id)
+        existing = stored_checks.get(check.id)
         # A check id that the client chose may already belong to another service on the node, so
         # search the whole node for an existing check.
         if existing is None and (form.checkid or form.id):
             existing = agent.find_own_check(check.id)
-        commands += put_check(existing, (want.service, instance_id, ""), check, form)
+        commands += put_check(existing, owner, check, form)
         sent_ids.add(check.id)
 
     if call.query.is_set("replace-existing-checks"):
         commands += [
-            DropCheck(want.service, instance_id, "", check_id)
-            for check_id in sorted(known.keys() - sent_ids)
+            DropCheck(*owner, check_id) for check_id in sorted(stored_checks.keys() - sent_ids)
         ]
     commands += displaced(catalog, agent.node, want)
 
@@ -585,8 +619,12 @@ async def _register_service(call: Call, agent: Agent, want: WantedService) -> No
         await call.write(commands, may_be_gone=True, validated=register)
         return
 
-    if not catalog.shows_checks(want.service):
-        await call.make_certain()  # Another node may have accepted the removal.
+    # When a task restarts, Nomad removes a job's service and registers it again with its own token.
+    # It then writes as the service's former owner. Another server may have accepted the removal, so
+    # this server must catch up before it looks for that owner.
+    may_change_service = catalog.shows_checks(want.service)
+    if not may_change_service:
+        await call.make_certain()
     with restoring(call, agent.node, instance):
         await call.write(commands, may_be_gone=True)
 
@@ -597,21 +635,27 @@ async def deregister_service(call: Call) -> BufferedResponse:
     record = await _require_record(call)
     records = [record]
     if is_of_job(record) and agent.is_nomad:
-        # Another job may have copied the id, and must not be removed in place of the original.
+        # Another job may have copied the id, and ``record`` may be that copy. Remove all services
+        # with the id, so that the original cannot stay behind.
         records = services_on(call.reads.catalog, agent.node, call.rest)
 
     for removed in records:
         commands: list[Command] = [Deregister(removed.instance.service, removed.instance.id)]
         with cleaning_up(call.reads.catalog, agent.node, removed):
-            if is_last(call.reads.catalog, agent.node, 1) and is_allowed(DropNode(agent.node)):
+            empties_node = is_last(call.reads.catalog, agent.node, removed=1)
+            if empties_node and is_allowed(DropNode(agent.node)):
                 commands.append(DropNode(agent.node))
             await call.write(commands, may_be_gone=True)
     return _EMPTY
 
 
 async def service_maintenance(call: Call) -> BufferedResponse:
-    """Enable or disable maintenance mode for a service."""
-    is_on, reason = _enable(call, "service")
+    """Enable or disable maintenance mode for a service.
+
+    Maintenance that an operator begins is stored as an override. Maintenance that the service's
+    provider begins is a critical check, as in Consul. Disabling the mode removes both.
+    """
+    is_on, reason = _read_maintenance(call, "service")
     call.require_rest("service ID")
     record = await _require_record(call)
     instance = record.instance
@@ -619,7 +663,8 @@ async def service_maintenance(call: Call) -> BufferedResponse:
     key = (instance.service, instance.id)
     overrides = call.features.overrides
 
-    # A provider can only call the agent of its own machine.
+    # A provider can only call the agent of its own machine. A client that names the node and sends
+    # from another address therefore looks like an operator.
     own_addresses = instance.host, call.view().nodes.known_address(node_of(instance))
     is_own_machine = "node" not in call.query or call.client_address in own_addresses
     if is_on and overrides.is_from_operator(key, looks_like_provider=is_own_machine):
@@ -648,7 +693,7 @@ async def service_maintenance(call: Call) -> BufferedResponse:
 
 async def node_maintenance(call: Call) -> BufferedResponse:
     """Enable or disable maintenance mode for the node and all of its services."""
-    is_on, reason = _enable(call, "node")
+    is_on, reason = _read_maintenance(call, "node")
     agent = Agent(call)
 
     if is_on:
@@ -723,17 +768,20 @@ def put_check(
     status = read_status(form.status, "critical") if form.status else ""
     # The registry never probes a manual check, so the status in the request must replace the
     # previous status.
-    is_known = held is not None and check.kind != "manual"
+    keeps_status = held is not None and check.kind != "manual"
 
     if held is None or (held.service, held.id, held.node) == owner:
-        return [PutCheck(*owner, check, "" if is_known else status, form.output)]
+        # With the status "", an existing check keeps its status and a new one starts as critical.
+        return [PutCheck(*owner, check, "" if keeps_status else status, form.output)]
+
+    # The check moves to another owner, so its status and output must be copied.
     return [
         DropCheck(held.service, held.id, held.node, check.id),
         PutCheck(
             *owner,
             check,
-            held.status if is_known else status,
-            held.output if is_known else form.output,
+            status=held.status if keeps_status else status,
+            output=held.output if keeps_status else form.output,
         ),
     ]
 
@@ -750,7 +798,12 @@ def _node_commands(agent: Agent, address: str) -> list[Command]:
 
 
 def _probed_check(call: Call, agent: Agent, form: CheckForm, check_id: str, name: str) -> Check:
-    """Build a check for the registry or the client's agent to run."""
+    """Build a check for the registry or the client's agent to run.
+
+    If a Waypost agent forwarded the request, that agent runs the checks that open a connection.
+    Such a check records the agent's name and the *origin* that the agent reports, which is the
+    client's address, or ``ANYWHERE`` if the check may target any address.
+    """
     if call.agent is not None and form.scriptargs:
         raise ConsulError(
             400,
@@ -763,14 +816,15 @@ def _probed_check(call: Call, agent: Agent, form: CheckForm, check_id: str, name
         call.agent.require_grant()
         origin = call.query.headers.get(ORIGIN_HEADER, "")
         if origin != ANYWHERE:
-            origin = str(read_address(origin) or "")
+            origin = str(read_address(origin) or "")  # An invalid address counts as unknown.
         return msgspec.structs.replace(check, registered_from=by_agent(call.agent.name, origin))
 
     (check,) = call.features.checks.checks_from(call.sender, (check,))
     return check
 
 
-def _enable(call: Call, what: str) -> tuple[bool, str]:
+def _read_maintenance(call: Call, what: str) -> tuple[bool, str]:
+    """Return whether to enable maintenance, and the reason. ``what`` is "service" or "node"."""
     if not call.query.one("enable"):
         raise ConsulError(400, "Missing value for enable")
     return call.query.is_set("enable"), call.query.one("reason") or _NO_REASON.format(what)
@@ -793,6 +847,7 @@ async def register_check(call: Call) -> BufferedResponse:
         raise ConsulError(400, "Missing check name")
     agent = Agent(call)
 
+    # A check's owner is either a service and an instance id, or a node. The other fields are "".
     service = ""
     instance_id = ""
     node = agent.node
@@ -848,7 +903,8 @@ async def update_check(call: Call) -> BufferedResponse:
 async def _require_check(call: Call, agent: Agent) -> CheckState:
     """Return the client's check with the requested id, or raise a 404 error.
 
-    Clients register again after a 404, so another client's check must not turn it into a 403.
+    If only another client has a check with this id, the error is still a 404 and not a 403. Clients
+    rely on the 404 to register their own check again.
     """
 
     def find() -> CheckState | None:

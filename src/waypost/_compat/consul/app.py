@@ -42,6 +42,7 @@ DATACENTER: Final = "dc1"
 PREFIX: Final = "/v1/"
 _HEALTH_PREFIX: Final = PREFIX + "health/service/"
 _BLOCKS: Final = re.compile(rb"(^|&)index=[1-9]")
+"""Matches the query string of a blocking query."""
 _PLAIN: Final = {
     b"": False,
     b"passing": True,
@@ -49,6 +50,7 @@ _PLAIN: Final = {
     b"passing=1": True,
     b"passing=true": True,
 }
+"""The query strings that ``at_once`` serves, and whether each selects only passing instances."""
 
 
 class ConsulApi(HttpApi[Route[Handler]]):
@@ -96,6 +98,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
         name = path[len(_HEALTH_PREFIX) :]
         if request.namespace:
             name = service_of(name, request.namespace)
+        # Leave the name to the regular handler if other sites may affect its response.
         if self.state.sites and (name in self.state.timed_indexes or not reads.is_local(name)):
             return None
         if reads.catalog.service(name) is None or reads.restore.is_recent:
@@ -172,10 +175,11 @@ class ConsulApi(HttpApi[Route[Handler]]):
             leader = dict(self.state.servers()).get(self.reads.leader, "")
             return BufferedResponse.of(encode_json(leader), 200, JSON)
 
-        # A watcher keeps its routes after an error, but would delete them after an empty list.
+        # The list of services is empty for a client without a token. A blocking query gets the
+        # error instead, because a watcher would delete its routes after an empty list.
         if request.path != f"{PREFIX}catalog/services" or _BLOCKS.search(request.query_string):
             return None
-        headers = dict([*read_headers(self.reads, 1), DENY_HEADER])
+        headers = dict([*read_headers(self.reads, index=1), DENY_HEADER])
         return BufferedResponse.of(b"{}", 200, JSON, list(headers.items()))
 
     def call(
@@ -194,8 +198,8 @@ class ConsulApi(HttpApi[Route[Handler]]):
         For a remote datacenter, only reads of the catalog and health endpoints are allowed. Agent
         endpoints ignore the requested datacenter, as in Consul.
         """
-        is_ours = route.path.startswith(("agent/", "status/", "catalog/datacenters"))
-        if is_ours or datacenter not in self.state.sites:
+        ignores_datacenter = route.path.startswith(("agent/", "status/", "catalog/datacenters"))
+        if ignores_datacenter or datacenter not in self.state.sites:
             return self.state
 
         if route.method != "GET" or not route.path.startswith(("catalog/", "health/")):

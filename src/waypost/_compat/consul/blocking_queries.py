@@ -76,12 +76,14 @@ The additional clients effectively fall back to polling once per second.
 """
 
 Wake = Callable[[], None]
+"""A callback that makes one waiting query check its topic again."""
 COALESCE_S: Final = 0.01
 """The delay between a catalog change and the refresh of a ``Table`` topic.
 
 The delay allows a burst of changes to be handled by a single refresh.
 """
 Digest = Callable[[CatalogReader, ServiceName], Awaitable[Hashable]]
+"""A function that reduces a service to the property that a ``DigestTable`` follows."""
 
 
 class Topic(Protocol):
@@ -132,13 +134,16 @@ class Waits:
         if not is_known_revision:
             wait_s = min(wait_s, AHEAD_S)
 
-        if since > 0 and not (request.is_repeated or self._is_over(topic, since)):
+        is_blocking = since > 0 and not request.is_repeated
+        if is_blocking and not self._is_over(topic, since):
             await self._wait(topic, since, wait_s, request)
 
+        # The index never decreases, unless the client sent a revision that does not exist.
         lowest = since if is_known_revision else 1
         return max(topic.index(), lowest, 1)
 
     def _is_over(self, topic: Topic, since: Revision) -> bool:
+        """Return True if a query should stop waiting, for a change or because the server stops."""
         has_reached = self._reads.revision >= since or _is_timed(topic, since)
         return self.is_closing or (has_reached and topic.has_changed(since))
 
@@ -147,7 +152,7 @@ class Waits:
         account = current_account()
         is_crowded = len(self._wakes) >= WAITING_MAX
         if is_crowded or (account and not self._shares.room(account)):
-            account = ""
+            account = ""  # A short wait counts toward no account's share.
             wait_s = min(wait_s, CROWDED_WAIT_S)
         else:
             wait_s += random() * wait_s / JITTER
@@ -192,6 +197,7 @@ class Waits:
 
 
 def _is_timed(topic: Topic, since: Revision) -> bool:
+    """Return True if the client's index and the topic's are both time-based. See ``TIMED``."""
     return since >= TIMED and topic.index() >= TIMED
 
 
@@ -258,7 +264,8 @@ class ServiceTopic:
         """Call ``wake`` whenever the service changes. Return a function that cancels the watch.
 
         The blocking query is registered as a watcher of the service. Draining an instance waits
-        until all watchers have confirmed the change or ended, so it waits for this query's turn.
+        until all watchers have confirmed the change or ended. This watcher ends when the woken
+        query runs, so a drain waits for that.
         """
         stop = wake_on_change(self._reads, self._name, wake, delays_drains=True)
         unwatch = self._services.watch_checks(self._name, wake)
@@ -408,6 +415,7 @@ class PrefixTopic:
 
         nearest = self._reads.catalog.keys.nearest(self._prefix)
         root = full_key("", namespace_of(self._prefix))
+        # A prefix that is shorter than the namespace's root would cover other namespaces too.
         return self._reads.key_waits.on_prefix(max(nearest, root, key=len), woken)
 
 
@@ -440,7 +448,9 @@ class EventsTopic:
         self._name = name
 
     def matches(self, event: UserEvent) -> bool:
-        return self._name in (event.name, full_key("", namespace_of(event.name)))
+        # A topic without an event name has the root of its namespace as its name.
+        namespace_root = full_key("", namespace_of(event.name))
+        return self._name in (event.name, namespace_root)
 
     def index(self) -> Revision:
         """Return the revision of the last matching event, or of the last event if none matches."""
@@ -502,11 +512,11 @@ class Table:
         if not self._wakes:
             self._stops = [
                 self._reads.listen("", self),
-                self._reads.on_checks(lambda revision, services: self._soon()),  # noqa: ARG005
+                self._reads.on_checks(lambda revision, services: self._schedule_wake()),  # noqa: ARG005
             ]
             # Schedule a refresh now, because the catalog may have changed while no query was
             # watching.
-            self._soon()
+            self._schedule_wake()
         self._wakes[wake] = None
 
         def unwatch() -> None:
@@ -524,19 +534,21 @@ class Table:
     # Callbacks for the registry watch on all services
 
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
-        self._soon()
+        self._schedule_wake()
 
     def send_changes(self, batch: ChangeBatch) -> None:  # noqa: ARG002
-        self._soon()
+        self._schedule_wake()
 
     def send_bookmark(self, revision: int) -> None:
         """Ignore the bookmark, which only reports the current revision and contains no changes."""
 
-    def _soon(self) -> None:
+    def _schedule_wake(self) -> None:
+        """Start the task that refreshes the index and wakes the queries, unless it is running."""
         if self._wake_task is None:
             self._wake_task = asyncio.create_task(self._wake_when_changed())
 
     async def _wake_when_changed(self) -> None:
+        # The catalog can change during a refresh, so repeat until the revision stays the same.
         looked_at = -1
         while looked_at != self._reads.revision:
             await asyncio.sleep(COALESCE_S)
@@ -565,10 +577,11 @@ class DigestTable(Table):
         self.rows: dict[ServiceName, Hashable] = {}
         """The digest of each service, as of the last ``refresh``."""
         self._revisions: dict[ServiceName, Revision] = {}
+        """The revision of each service when its digest was computed."""
         self._changed: Revision = 0
         """The revision of the most recent digest change found so far."""
         self._seen: Revision = -1
-        """The revision up to which all changes have been processed.
+        """The revision up to which all changes have been processed, or -1 before the first refresh.
 
         Some later changes may also have been processed, because other tasks can modify the catalog
         during a refresh.
@@ -577,6 +590,8 @@ class DigestTable(Table):
         reads.on_removal(self.rows, self._forget)
 
     def index(self) -> Revision:
+        # The index must not pass ``_seen``. A refresh may have found one later change but missed
+        # an earlier one, and a client with the higher index would never hear of that one.
         return max(min(self._changed, self._seen), self._others())
 
     async def refresh(self) -> None:
@@ -626,7 +641,7 @@ class DigestTable(Table):
 async def tags_digest(catalog: CatalogReader, name: ServiceName) -> Hashable:
     """Return the service's display name and the sorted tags of all its instances."""
     tags = set[str]()
-    oldest = list[Record]()
+    oldest = list[Record]()  # At most one record, in the list that ``listed_name`` expects.
     async for record in cooperatively(catalog.records(name)):
         tags.update(listed_tags(record))
         if not oldest or record.instance.incarnation < oldest[0].instance.incarnation:

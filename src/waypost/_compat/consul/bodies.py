@@ -53,9 +53,15 @@ UINT64_MAX: Final = 2**64 - 1
 """The largest value of Consul's indexes and flags, which are unsigned 64-bit integers."""
 ALIASES: Final = {"args": "scriptargs"}
 _Fold = Callable[[Any], Any]
+"""A function that folds the field names in a JSON value and drops its nulls."""
 _Layout = tuple[list[str], list[tuple[str, _Fold]]]
-"""The field that each name in a JSON object sets, and the functions for the nested values."""
+"""How to fold the JSON objects that have a certain list of names.
+
+The first list has the folded name for each of those names. The second has the fields whose values
+must be folded too, each with its function.
+"""
 Span = str | int | float
+"""A duration in JSON, which is a Go duration string or a number of nanoseconds."""
 REAP_MS_MIN: Final = 60_000
 """The lower bound for ``DeregisterCriticalServiceAfter``, which is one minute in Consul."""
 _SCRIPT_TIMEOUT_MS: Final = 30_000
@@ -88,6 +94,7 @@ _STATUSES: Final[dict[str, CheckStatus]] = {
 }
 _UNSPECIFIED_ADDRESSES: Final = ("0.0.0.0", "::", "[::]")
 _KINDS: Final = ("", "typical")
+"""The values of ``Kind`` for an ordinary service. The other kinds belong to the service mesh."""
 _LAYOUTS_MAX: Final = 64
 """The number of lists of field names that are cached per form. Each client library sends a few."""
 _LAYOUT_CHARS_MAX: Final = 1_024
@@ -182,6 +189,7 @@ class _StructFolder:
     def __init__(self, struct: Any) -> None:
         self._folders = {field.name: _folder_of_field(field) for field in structs.fields(struct)}
         self._fields = {name: name for name in self._folders}
+        """The field that each folded name or alias sets."""
         self._fields |= {alias: name for alias, name in ALIASES.items() if name in self._folders}
         self._layouts: dict[tuple[str, ...], _Layout] = {}
 
@@ -279,6 +287,7 @@ class CheckForm(msgspec.Struct):
     @property
     def is_empty(self) -> bool:
         """True if no field is set. Some clients send an empty check to mean "no check"."""
+        # A duration of zero counts as not set.
         spans = [name.lower() for name in _SPANS]
         no_time = {name: "" for name in spans if getattr(self, name) in (0, "0", "0s")}
         return msgspec.structs.replace(self, **no_time) == CheckForm()
@@ -297,6 +306,9 @@ def read_check(
     form: CheckForm, check_id: str, name: str, alias: str = "", scripts_on: NodeName = ""
 ) -> Check:
     """Build a check from the definition that a client sent.
+
+    If the check's target is invalid, this also changes ``form`` to a critical status with the error
+    as its output.
 
     For an alias check, ``alias`` is the instance whose health the check mirrors. ``scripts_on`` is
     the node that may run this client's script checks. If ``scripts_on`` is empty, script checks are
@@ -487,7 +499,8 @@ def _timeout_ms(given_ms: int, kind: CheckKind, interval_ms: int) -> int:
         return min(given_ms, INTERVAL_MS_MAX)
     if kind == "script":
         return _SCRIPT_TIMEOUT_MS
-    return TIMEOUT_MS_DEFAULT if kind in _PROBED_KINDS and interval_ms < TIMEOUT_MS_DEFAULT else 0
+    has_short_interval = kind in _PROBED_KINDS and interval_ms < TIMEOUT_MS_DEFAULT
+    return TIMEOUT_MS_DEFAULT if has_short_interval else 0
 
 
 def _threshold(count: int) -> int:
@@ -651,6 +664,7 @@ class WantedService(msgspec.Struct, frozen=True):
         port = self.port if self.form.ports else self.form.port
         weights = form.weights
         locality = form.locality or _NO_LOCALITY
+        # The service id needs to be stored only if it cannot be derived from the instance id.
         is_derived = instance_id in (self.service_id, f"{self.service_id}@{node}")
         ports, tagged = _ports_and_addresses(form)
 
@@ -708,7 +722,9 @@ def wanted_in_catalog(form: ServiceForm, namespace: str) -> WantedService:
             400, "Must provide service name (Service.Service) when service ID is provided"
         )
     form = _with_own_weights(form)
-    return wanted(form if _are_weights(form) else structs.replace(form, weights=None), namespace)
+    return wanted(
+        form if _has_valid_weights(form) else structs.replace(form, weights=None), namespace
+    )
 
 
 def _with_own_weights(form: ServiceForm) -> ServiceForm:
@@ -716,16 +732,17 @@ def _with_own_weights(form: ServiceForm) -> ServiceForm:
     if form.weights is None:
         return form
     own = own_weights(form.weights.passing, form.meta)
-    if len(own) != 2:
+    if len(own) != 2:  # The metadata does not record both a passing and a warning weight.
         return form
 
     own_passing, own_warning = own
-    # The field cannot hold a fraction, which ``with_facts`` restores from the listed weight.
+    # The field cannot hold a fractional weight. Keep the listed weight in that case, from which
+    # ``with_facts`` restores the fraction later.
     passing = int(own_passing) if own_passing.is_integer() else max(form.weights.passing, 1)
     return msgspec.structs.replace(form, weights=WeightsForm(passing, int(own_warning)))
 
 
-def _are_weights(form: ServiceForm) -> bool:
+def _has_valid_weights(form: ServiceForm) -> bool:
     return form.weights is None or (form.weights.passing >= 1 and form.weights.warning >= 0)
 
 
@@ -744,7 +761,7 @@ def wanted(form: ServiceForm, namespace: str = "") -> WantedService:
             "sidecars cannot be registered.",
         )
 
-    if not _are_weights(form):
+    if not _has_valid_weights(form):
         raise ConsulError(
             400, "Invalid Weights: Passing must be at least 1, and Warning must be at least 0."
         )

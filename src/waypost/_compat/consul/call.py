@@ -63,6 +63,7 @@ Clients convert the age to nanoseconds in a 64-bit integer, which a larger value
 _GONE: Final = (UnknownService, UnknownInstance, UnknownCheck, UnknownNode)
 
 Build = Callable[[], Awaitable[list[bytes]]]
+"""A function that builds the JSON body of a response, in parts."""
 _T = TypeVar("_T")
 encode_json: Final = msgspec.json.Encoder().encode
 
@@ -178,10 +179,11 @@ class Call(msgspec.Struct):
         if query.datacenter or not reads.catalog.shows(name) or reads.catalog.service(name):
             return await self._read_service(name)
 
+        # The client may see this service, but it has no instances. Record that the client wants it.
         consumers = self.features.registry.node.observers.consumers
         account = identity_name(PRINCIPAL.get())
         consumers.note_lookup(name, account)
-        # A blocking query is a watch, which may last for minutes.
+        # A blocking query may last for minutes, so count it as a consumer for all of that time.
         consumer = Consumer(account, lambda: account or "consul", lambda: None)
         consumers.add(name, consumer)
         try:
@@ -192,7 +194,8 @@ class Call(msgspec.Struct):
     async def _read_service(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
         state = self.state
         query = self.query
-        if not self.reads.site_names or query.datacenter or name == OWN_SERVICE:
+        is_one_site = not self.reads.site_names or query.datacenter or name == OWN_SERVICE
+        if is_one_site:
             return await self.read(state.topic_at_site(name, query.index)), name, [state]
 
         across = self.reads.across_sites()
@@ -201,6 +204,7 @@ class Call(msgspec.Struct):
             await across.catch_up(name)
         index = await self.read(topic)
 
+        # A limit of -1 accepts data of any age.
         max_stale_ms = query.max_stale_ms if query.consistency == "stale" else -1
         self._age_ms = across.age_ms_of(name, max_stale_ms)
         location = across.locate(name)
@@ -230,6 +234,7 @@ class Call(msgspec.Struct):
         return await self.state.waits.hold(topic, since, wait_s, self.request)
 
     async def _make_fresh(self) -> None:
+        """Wait until this node's data is as recent as the request's consistency mode requires."""
         reads = self.reads
         consistency = self.query.consistency
         if consistency == "consistent":
@@ -266,7 +271,7 @@ class Call(msgspec.Struct):
 
         done = await self.registry.submit(commands, validated)
         for outcome in done.outcomes:
-            if type(outcome) is not int:
+            if type(outcome) is not int:  # An integer always means success.
                 ignored = _GONE if may_be_gone else ()
                 with contextlib.suppress(*ignored):
                     unwrap(outcome)
@@ -348,25 +353,30 @@ class Call(msgspec.Struct):
         The body is built once for all principals with the same access to the service.
         """
         query = self.query
+        # Without filters, only ``passing`` affects the body. ``health.cached_entries`` builds the
+        # same key.
         selection = query.selection if query.is_narrowed else query.is_set("passing")
-        seen = [site.service_key(name, self.namespace) for site in sites]
+        service_keys = [site.service_key(name, self.namespace) for site in sites]
 
         def version() -> Version:
             if sites == [self.state]:
                 return self.state.service_version(name)
+            # The revisions of several sites cannot be combined into one, so list all versions.
             return Version(0, [(site.datacenter, site.service_version(name)) for site in sites])
 
         # Filtered queries have their own queues, so that they cannot delay the usual query.
         queue = name, self.state.audience if query.is_narrowed else None
-        parts = await self._shared((endpoint, selection, *seen), version, build, queue)
+        parts = await self._shared((endpoint, selection, *service_keys), version, build, queue)
         return response_of(parts, JSON, self.headers(index))
 
     async def _shared(
         self, key: Hashable, version: Callable[[], Version], build: Build, queue: Hashable
     ) -> list[bytes]:
+        """Return the cached body for ``key`` if it is current, or else build it in ``queue``."""
         request = self.request
 
         async def sized() -> tuple[list[bytes], int]:
+            # The size includes the request's path and query, which the cache key may contain.
             parts = self.formatted(await build())
             return parts, sum(map(len, parts)) + len(request.path) + len(request.query_string)
 
@@ -417,6 +427,7 @@ async def encode_object(
     pairs: Iterable[tuple[str, object]], start: bytes = b"{", end: bytes = b"}"
 ) -> list[bytes]:
     """Encode pairs as a JSON object in time slices, skipping those whose value is None."""
+    # Encode each pair as an object of its own, and strip the braces.
     encoded = (b"" if value is None else encode_json({key: value})[1:-1] for key, value in pairs)
     return await json_array(encoded, start, end)
 
@@ -437,12 +448,12 @@ def read_headers(
         if query.is_cached:
             headers = [(b"x-cache", b"HIT"), (b"age", b"%d" % min(age_ms // 1000, AGE_S_MAX))]
 
-    is_known = is_leader or bool(reads.leader)
+    knows_leader = is_leader or bool(reads.leader)
     if effective == b"consistent":
         age_ms = 0
     return [
         (b"x-consul-index", b"%d" % index),
-        (b"x-consul-knownleader", b"true" if is_known else b"false"),
+        (b"x-consul-knownleader", b"true" if knows_leader else b"false"),
         (b"x-consul-lastcontact", b"%d" % min(age_ms, 1_000 * AGE_S_MAX)),
         (b"x-consul-effective-consistency", effective),
         (b"x-consul-default-acl-policy", b"allow"),

@@ -192,6 +192,7 @@ async def _on_node(
     if not records and not call.state.has_node(name):
         return None, ()
 
+    # If the node is a registry server, it also runs the built-in service.
     own = [entry["Service"] for entry in view.server_entries() if entry["Node"]["Node"] == name]
     by_id = [
         (entry["ID"], msgspec.Raw(encode_json(entry)))
@@ -199,6 +200,7 @@ async def _on_node(
         if test(entry)
     ]
 
+    # An unregistered node takes its address from the instance with the lowest rank.
     owner = min(records, key=partial(rank_of, call.reads.catalog), default=None)
     node = view.nodes.shown(name, "" if owner is None else owner.instance.host)
     return node, await sorted_cooperatively(by_id, itemgetter(0))
@@ -258,7 +260,13 @@ async def register(call: Call) -> BufferedResponse:
 
 async def _register(call: Call, form: RegisterForm) -> None:
     commands: list[Command] = []
-    entry = NodeEntry(form.node, form.address, form.id, form.taggedaddresses, form.nodemeta)
+    entry = NodeEntry(
+        name=form.node,
+        address=form.address,
+        id=form.id,
+        tagged_addresses=form.taggedaddresses,
+        meta=form.nodemeta,
+    )
     if not form.skipnodeupdate:
         validate_node(entry)
         # If the client lacks permission to write the node, register only the service. The node
@@ -266,9 +274,10 @@ async def _register(call: Call, form: RegisterForm) -> None:
         if form.service is None or is_allowed(PutNode(entry)):
             commands.append(PutNode(entry))
 
-    # The instance that each service id of the request refers to.
+    # The service and instance id that each Consul service id in the request refers to. The two
+    # helpers below add to it.
     placed = dict[str, tuple[str, str]]()
-    later: list[Command] = []
+    later: list[Command] = []  # The commands that follow the node and its failing checks.
     if form.service is not None:
         later = _service_commands(call, form, form.service, placed)
 
@@ -305,6 +314,7 @@ async def deregister(call: Call) -> BufferedResponse:
     else:
         records = await call.state.on_node(form.node, form.serviceid)
         own = [record for record in records if may_change(catalog, record)]
+        # If the client may change none of them, try to remove all, so that the request is denied.
         removed = own or records
         commands = [Deregister(record.instance.service, record.instance.id) for record in removed]
 
@@ -321,6 +331,7 @@ async def deregister(call: Call) -> BufferedResponse:
 def _service_commands(
     call: Call, form: RegisterForm, service: ServiceForm, placed: dict[str, tuple[str, str]]
 ) -> list[Command]:
+    """Return the commands that register a service, and record its instance in ``placed``."""
     catalog = call.reads.catalog
     want = wanted_in_catalog(service, call.namespace)
     records = catalog.service(want.service) or {}

@@ -10,8 +10,17 @@ rotation.
 
 An instance is shown with its node's checks and its own checks. If its provider reports it as
 unhealthy or the registry suspects it, a synthetic check gives the reason. Draining is shown as
-Consul's maintenance mode. A suspect instance that gets calls is shown as passing, and so are its
-silent checks.
+Consul's maintenance mode.
+
+This module uses the following terms:
+
+- A *synthetic* check is not stored in the catalog. It exists only in responses.
+- A *silent* check is a stored check that is critical only because no renewal, connection or
+  response has arrived.
+- A *fallback* is a suspect instance that clients still get when they resolve its service. Consul
+  clients drop an instance with a failing check, so a fallback and its silent checks are shown as
+  passing. The parameter ``is_called`` is true when the checks of a fallback are rendered.
+- A service's *rank* on a node is its position in the order in which the services arrived there.
 """
 
 import ipaddress
@@ -57,8 +66,13 @@ _KNOWN_MAX: Final = 4_096
 The limit bounds memory use when the catalog is large.
 """
 _NAMESPACE: Final = uuid.UUID("6f1ad3c3-5a0b-4b4e-9d8e-3f6f0f5b3a10")
+"""The UUID namespace in which a node without an id gets one that is derived from its name."""
 MAINTENANCE: Final = "_service_maintenance:"
+"""The prefix of the id of a service's maintenance check. The service id follows it."""
 _PROXY: Final[dict[str, Any]] = {"Mode": "", "MeshGateway": {}, "Expose": {}}
+"""The empty proxy settings, which every service in the catalog shows."""
+_FIRST_RANK: Final = -1
+"""A rank that precedes the ranks of all services on a node, which start at 0."""
 
 
 @lru_cache(1)  # The servers rarely change.
@@ -132,10 +146,14 @@ class NodesView:
         }
 
     async def all(self) -> Iterable[tuple[str, str]]:
-        """Return a sorted (name, fallback address) pair for every node."""
+        """Return a sorted (name, fallback address) pair for every node.
+
+        The address is "" for a server or a registered node. For any other node, it is the host of
+        the instance with the lowest rank.
+        """
         catalog = self._catalog
         addresses = dict.fromkeys((*self.servers, *catalog.nodes.entries), "")
-        ranks = dict.fromkeys(addresses, -1)
+        ranks = dict.fromkeys(addresses, _FIRST_RANK)  # No instance may replace these addresses.
 
         records = chain.from_iterable(map(catalog.records, catalog.service_names()))
         async for record in cooperatively(records):
@@ -161,11 +179,12 @@ def rank_of(catalog: CatalogReader, record: Record) -> int:
     without a node comes first, because its node is named after its address.
     """
     instance = record.instance
-    return catalog.nodes.rank(instance.node, instance.service) if instance.node else -1
+    return catalog.nodes.rank(instance.node, instance.service) if instance.node else _FIRST_RANK
 
 
 def may_change(catalog: CatalogReader, record: Record) -> bool:
     """Return True if the client may change an instance."""
+    # The catalog shows a service's checks to exactly those clients that may change the service.
     return catalog.shows_checks(record.instance.service)
 
 
@@ -194,6 +213,7 @@ def services_on(
     """
     nodes = catalog.nodes
     records: list[Record] = []
+    # The instance id is either the service id with the node's name, or the service id alone.
     for instance_id in (qualified_id(service_id, node), service_id):
         for service, _ in nodes.with_id(node, instance_id):
             if service != other_than:
@@ -248,7 +268,10 @@ class CatalogView:
         self._servers = servers
         self.nodes = NodesView(catalog, servers, datacenter)
         self.offers: dict[ServiceName, Offers] = {}
-        """The offers that decide which suspect instances are shown as passing."""
+        """For each service with a suspect instance, which of its instances receive calls.
+
+        ``records`` stores an entry when it lists a service, and ``is_fallback`` adds a missing one.
+        """
 
     # Selecting instances
 
@@ -286,7 +309,10 @@ class CatalogView:
     # Services
 
     async def entries(self, service: str, render: "Render") -> Iterable[dict[str, Any]]:
-        """Render all instances of a service with their own weights."""
+        """Render all instances of a service with their own weights.
+
+        The instances of ``OWN_SERVICE`` are the registry servers, which have no records.
+        """
         if service != OWN_SERVICE:
             return (render(self, record, None) for record in await self.records(service))
         if render is CatalogView.health_entry:
@@ -310,7 +336,8 @@ class CatalogView:
     async def service_checks(self, service: str) -> Iterable[dict[str, Any]]:
         """Render the checks of a service's instances.
 
-        An instance without checks produces an empty dict, so that the caller can pause.
+        The caller can let other tasks run only between two items. An instance without checks
+        therefore produces an empty dict as a placeholder, which the caller must skip.
         """
         records = await self.records(service)
 
@@ -323,14 +350,18 @@ class CatalogView:
     def service(
         self, record: Record, weight: float | None = None, *, is_lookup: bool = False
     ) -> dict[str, Any]:
-        """Render an instance for the catalog endpoints, with an equivalent weight if it has one."""
+        """Render an instance for the catalog endpoints.
+
+        Unless ``weight`` is None, it replaces both of the instance's weights, and the metadata is
+        adjusted by ``equivalent_weight``. See ``_service`` for ``is_lookup``.
+        """
         shown = self._service(record, is_lookup=is_lookup)
         if weight is not None:
             meta = shown["Meta"]
             passing = shown["Weights"]["Passing"]
             warning = shown["Weights"]["Warning"]
-            own = record.instance.weight or passing
-            shown["Meta"] = meta | equivalent_weight(meta, int(weight), own, warning)
+            own_weight = record.instance.weight or passing
+            shown["Meta"] = meta | equivalent_weight(meta, int(weight), own_weight, warning)
             shown["Weights"] = dict.fromkeys(shown["Weights"], int(weight))
         return _in_catalog(shown, _created_at(record), record.revision)
 
@@ -339,6 +370,12 @@ class CatalogView:
         return {**self._service(record), "Datacenter": self.nodes.datacenter}
 
     def _service(self, record: Record, *, is_lookup: bool = False) -> dict[str, Any]:
+        """Render the fields of a service that the agent and catalog endpoints have in common.
+
+        ``to_consul`` derives additional metadata, tags and addresses for consumers. An instance
+        that was registered through the Consul API gets them only if ``is_lookup`` is true, as it is
+        for ``health/service``. ``_is_from_consul`` gives the reason.
+        """
         instance = record.instance
         extras = extras_of(instance)
         address = self.service_address(record)
@@ -359,9 +396,11 @@ class CatalogView:
         if instance.ports:
             shown["Ports"] = _named_ports(instance.ports, port)
 
-        is_own = _is_from_consul(record)
-        zone_in_meta = instance.meta.get("zone") if is_own else ""
-        if instance.zone not in ("", zone_in_meta) or extras.region:
+        # If a Consul client gave the zone in its metadata, do not repeat that zone as a locality.
+        is_from_consul = _is_from_consul(record)
+        zone_in_meta = instance.meta.get("zone") if is_from_consul else ""
+        has_separate_zone = instance.zone not in ("", zone_in_meta)
+        if has_separate_zone or extras.region:
             shown["Locality"] = {"Region": extras.region, "Zone": instance.zone}
         if extras.socket_path:
             shown["SocketPath"] = extras.socket_path
@@ -370,8 +409,8 @@ class CatalogView:
             name: {"Address": tagged_address.address, "Port": tagged_address.port}
             for name, tagged_address in extras.tagged.items()
         }
-        if is_lookup or not is_own:
-            meta, tags, urls = to_consul(instance, tagged, is_own=is_own)
+        if is_lookup or not is_from_consul:
+            meta, tags, urls = to_consul(instance, tagged, is_own=is_from_consul)
             if meta:
                 shown["Meta"] = shown["Meta"] | meta
                 shown["Tags"] = instance.tags + tags
@@ -406,7 +445,7 @@ class CatalogView:
             "Weights": {"Passing": 1, "Warning": 1},
             "EnableTagOverride": False,
         }
-        return _in_catalog(shown, 1, 1)
+        return _in_catalog(shown, created=1, modified=1)
 
     def _server_entry(self, name: str, address: str) -> dict[str, Any]:
         return {
@@ -427,8 +466,15 @@ class CatalogView:
         shown = self.stored_node_checks(node, is_called=is_called)
         if any(entry["CheckID"] == ALIVE for entry in shown):
             return shown
-        alive = "Agent alive and reachable"
-        return [*shown, _synthetic_check(node, ALIVE, "Serf Health Status", "passing", "", alive)]
+        alive = _synthetic_check(
+            node,
+            check_id=ALIVE,
+            name="Serf Health Status",
+            status="passing",
+            notes="",
+            output="Agent alive and reachable",
+        )
+        return [*shown, alive]
 
     def stored_node_checks(self, node: str, *, is_called: bool = False) -> list[dict[str, Any]]:
         """Render the checks that were registered for a node."""
@@ -438,45 +484,56 @@ class CatalogView:
     def own_checks(self, record: Record, *, without_node: bool = False) -> list[dict[str, Any]]:
         """Render an instance's checks, plus a synthetic check for Waypost's own view of it.
 
-        With ``without_node``, the result does not rely on a silent node check to show a failure.
+        Pass ``without_node`` if the client may not see a silent node check fail, as in the list of
+        all checks. An instance that is suspect because of that check then gets a synthetic check.
         """
         node = node_of(record.instance)
         states = self.stored(record)
         is_called = self.is_fallback(record)
-        is_doubted = record.suspect
         shown = [
             check(state, node, record, self.namespace, is_called=is_called) for state in states
         ]
 
-        # A silent check already shows why the instance is suspect, so no synthetic check has to.
+        # The synthetic check reports a suspicion, unless a silent check in the response does so.
+        shows_suspicion = record.suspect
         if record.suspect or record.health == "critical":
             if any(state.is_silent for state in states):
-                is_doubted = False
+                shows_suspicion = False
             elif any(
                 state.is_silent for state in self._catalog.checks.of_node(record.instance.node)
             ):
-                is_doubted = without_node
+                shows_suspicion = without_node
 
-        # Fabio routes only to instances that have a passing service check.
+        # Fabio routes only to instances that have a passing service check. An instance from another
+        # API that has no checks therefore gets a synthetic check even while it is healthy.
         shows_passing = not shown and not _is_from_consul(record)
-        own = self._health_check(record, is_doubted=is_doubted, shows_passing=shows_passing)
-        if own is None:
+        synthetic = self._health_check(
+            record, shows_suspicion=shows_suspicion, shows_passing=shows_passing
+        )
+        if synthetic is None:
             return shown
 
-        # A tool may have written the synthetic check back.
-        return [*(entry for entry in shown if entry["CheckID"] != own["CheckID"]), own]
+        # A tool may have read the synthetic check and registered it. Omit that stored copy.
+        others = [entry for entry in shown if entry["CheckID"] != synthetic["CheckID"]]
+        return [*others, synthetic]
 
     def stored(self, record: Record) -> tuple[CheckState, ...]:
         """Return the checks that were registered for an instance."""
         return self._catalog.checks.own((record.instance.service, record.instance.id))
 
     def _health_check(
-        self, record: Record, *, is_doubted: bool, shows_passing: bool
+        self, record: Record, *, shows_suspicion: bool, shows_passing: bool
     ) -> dict[str, Any] | None:
+        """Render the synthetic check for an instance's health, or return None if it needs none.
+
+        The check has the health that the provider or an operator has declared. It is critical
+        instead if ``shows_suspicion`` is true or the weight is 0, unless the instance is a
+        fallback. A passing check is rendered only if ``shows_passing`` is true.
+        """
         instance = record.instance
         declared, why = self._catalog.declared(record)
         status = declared if declared in ("passing", "warning") else "critical"
-        if (is_doubted or instance.weight == 0) and not self.is_fallback(record):
+        if (shows_suspicion or instance.weight == 0) and not self.is_fallback(record):
             status = "critical"
             why = reason_of(record) or "The instance's weight is 0."
         if status == "passing" and not shows_passing:
@@ -516,15 +573,17 @@ def check(
 ) -> dict[str, Any]:
     """Render a check. ``record`` is the instance it belongs to, or None for a node check.
 
-    A silent check is shown as passing if ``is_called``, because clients would drop the instance.
+    ``is_called`` means that the check affects a fallback, which clients must keep calling. A silent
+    check is then shown as passing.
     """
     stored = state.check
+    status = "passing" if is_called and state.is_silent else state.status
     return {
         **_synthetic_check(
             node,
             stored.id,
             stored.name,
-            "passing" if is_called and state.is_silent else state.status,
+            status,
             stored.notes,
             state.output,
             record,
@@ -618,6 +677,7 @@ def flat(node: dict[str, Any], service: dict[str, Any]) -> dict[str, Any]:
 
 
 def _in_catalog(shown: dict[str, Any], created: int, modified: int) -> dict[str, Any]:
+    """Add the fields of the catalog endpoints to a rendered service, in place, and return it."""
     shown |= {
         "Proxy": _PROXY,
         "Connect": {},
@@ -633,8 +693,9 @@ def _in_catalog(shown: dict[str, Any], created: int, modified: int) -> dict[str,
 def _is_from_consul(record: Record) -> bool:
     """Return True if an instance looks like a registration through this site's Consul API.
 
-    Nomad and Terraform compare their services and checks with those that the agent and the catalog
-    list, and would try to remove every addition.
+    The agent and catalog endpoints show such an instance without added tags, metadata or passing
+    checks. Nomad and Terraform compare what they have registered with what those endpoints list,
+    and would try to remove every addition.
     """
     return bool(record.instance.node) and not record.session and not record.site
 

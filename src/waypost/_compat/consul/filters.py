@@ -62,7 +62,10 @@ _ESCAPE: Final = re.compile(r"\\(.)")
 _KEYWORDS: Final = frozenset(("and", "or", "not", "in", "is", "empty", "contains", "matches"))
 
 ANY: Final = "any key"
-"""A marker in the field tables below for a map that accepts arbitrary keys."""
+"""A marker in the field tables below for a map that accepts arbitrary keys.
+
+In those tables, None marks a field without subfields, and a nested table lists a field's subfields.
+"""
 NODE_FIELDS: Final[dict[str, Any]] = {
     "ID": None,
     "Node": None,
@@ -151,7 +154,7 @@ def parse(expression: str, fields: Mapping[str, Any]) -> Test:
         )
 
     parser = _Parser(_tokens(expression), fields)
-    test = parser.either(0)
+    test = parser.either(depth=0)
     parser.expect_end()
     return test
 
@@ -188,7 +191,8 @@ class _Parser:
         self._tokens = tokens
         self._fields = fields
         self._position = 0
-        self._terms = self._patterns = 0
+        self._terms = 0
+        self._patterns = 0
 
     def either(self, depth: int) -> Test:
         """Parse one or more terms joined by ``or``."""
@@ -208,6 +212,7 @@ class _Parser:
             )
 
     def _both(self, depth: int) -> Test:
+        """Parse one or more terms joined by ``and``."""
         tests = [self._one(depth)]
         while self._take_word("and"):
             tests.append(self._one(depth))
@@ -216,6 +221,7 @@ class _Parser:
         return lambda datum: all(test(datum) for test in tests)
 
     def _one(self, depth: int) -> Test:
+        """Parse a negation, an expression in parentheses, or a single comparison."""
         if depth > DEPTH_MAX:
             raise _filter_error(f"The filter is nested more than {DEPTH_MAX} levels deep.")
 
@@ -233,6 +239,7 @@ class _Parser:
         return self._term()
 
     def _term(self) -> Test:
+        """Parse a comparison. It begins with its selector, except in ``VALUE in SELECTOR``."""
         first = self._next()
         is_negated = self._take_word("not")
         if self._take_word("in"):
@@ -265,6 +272,7 @@ class _Parser:
         return _value(self._next())
 
     def _selector(self, token: _Token) -> tuple[str, ...]:
+        """Split a selector into its path, and check the path against the field table."""
         if token.kind != "word" or not _SELECTOR.fullmatch(token.text):
             raise _filter_error(f"{token.text[:40]!r} is not a selector.")
         path = tuple(
@@ -288,6 +296,7 @@ class _Parser:
         return self._tokens[self._position - 1]
 
     def _take(self, kind: str, text: str) -> bool:
+        """Consume the next token and return True if it has this kind and text."""
         if self._position < len(self._tokens):
             token = self._tokens[self._position]
             if token.kind == kind and token.text == text:

@@ -123,7 +123,9 @@ async def _all_checks(call: Call, status: str, test: Test) -> list[bytes]:
     """List the checks of all nodes and instances whose status is "passing", or "any"."""
     view = call.view()
     catalog = call.reads.catalog
-    # Fabio reads the whole list, and drops every instance on a node that has failed.
+    # Fabio reads the whole list, and drops every instance on a node that has failed. The whole list
+    # therefore shows a node's silent checks as passing if a fallback runs there (``called_nodes``),
+    # and the other suspect instances must show their failure in a check of their own.
     is_whole = status == "any"
 
     of_instances: list[_Encoded] = []

@@ -60,6 +60,7 @@ class ConsulState:
         """The topic for any change to services, nodes, checks or splits."""
 
         self._hosts = InstanceIndex(reads, _host_without_node)
+        """An index of the instances that name no node, by host."""
         self.by_failing = InstanceIndex(reads, _failing_of)
         """An index of the instances that may have a failing check.
 
@@ -68,6 +69,7 @@ class ConsulState:
 
         others = reads.site_names[1:]
         self._is_elsewhere = datacenter in others
+        """True if this state describes a remote site."""
         sites = () if self._is_elsewhere else others
         self.sites: dict[str, ConsulState] = {
             name: ConsulState(reads.at_site(name), address, name, former_owners) for name in sites
@@ -75,6 +77,7 @@ class ConsulState:
         """The state of every other datacenter, by name."""
         self.timed_indexes = TimedIndexes()
         self.registering = KeyLocks()
+        """The locks that order the registrations of one service id. See ``Call.in_turn``."""
 
     def filtered_for(self, reads: ReadView) -> "ConsulState":
         """Return a copy that only exposes the data visible through ``reads``.
@@ -163,7 +166,7 @@ class ConsulState:
         """
         if service == OWN_SERVICE:
             return CONSTANT
-        self.reads.catalog.service(service)
+        self.reads.catalog.service(service)  # This lookup only checks the permission.
         return self._services.topic(service)
 
     def topic_at_site(self, service: ServiceName, since: Revision) -> Topic:
@@ -195,4 +198,5 @@ def _host_without_node(record: Record) -> list[str]:
 
 
 def _failing_of(record: Record) -> list[bool]:
+    """Return the index key True if an instance may have a failing check, and otherwise no key."""
     return [] if record.health == "passing" and is_pickable(record) else [True]

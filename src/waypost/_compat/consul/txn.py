@@ -5,6 +5,9 @@ is committed to the log as a single command, and the catalog decides whether eac
 succeeds. The only lookup done here is for a service without an address. It inherits its node's
 address, taken from an earlier operation in the transaction or from the catalog.
 
+A *step* is one entry of the request, as the client sent it. It is converted to a *part*, which is
+an operation of the registry. A *miss* is the catalog's reason why a part failed.
+
 The lowercase error messages are Consul's own and must not be reworded.
 
 Source: Consul's documentation of transactions, and ``agent/consul/state/txn`` in Consul 1.16.
@@ -142,7 +145,7 @@ def _needs_address(step: Any) -> bool:
 
 
 def _catalog_operation(
-    step: NodeStep | ServiceStep | CheckStep, places: NodeAddresses, namespace: str
+    step: NodeStep | ServiceStep | CheckStep, addresses: NodeAddresses, namespace: str
 ) -> OnNode | OnService | OnCheck | str:
     """Convert one entry of the request to a registry operation.
 
@@ -151,16 +154,16 @@ def _catalog_operation(
     try:
         match step:
             case NodeStep():
-                return _on_node(step, places)
+                return _on_node(step, addresses)
             case ServiceStep():
-                return _on_service(step, places, namespace)
+                return _on_service(step, addresses, namespace)
             case CheckStep():
-                return _on_check(step, places)
+                return _on_check(step, addresses)
     except (Invalid, ConsulError) as error:
         return error.message
 
 
-def _on_node(step: NodeStep, places: NodeAddresses) -> OnNode:
+def _on_node(step: NodeStep, addresses: NodeAddresses) -> OnNode:
     form = step.node
     verb, cas = _verb(step.verb, "Node", form.modifyindex)
     require_node(form.node)
@@ -169,14 +172,21 @@ def _on_node(step: NodeStep, places: NodeAddresses) -> OnNode:
     validate_node_name(form.node)
     if verb == "set":
         validate_node_id(form.id)
-        entry = NodeEntry(form.node, form.address, form.id, form.taggedaddresses, form.meta)
+        entry = NodeEntry(
+            name=form.node,
+            address=form.address,
+            id=form.id,
+            tagged_addresses=form.taggedaddresses,
+            meta=form.meta,
+        )
         validate_node(entry)
-        places.put(entry)
+        addresses.put(entry)
 
-    return OnNode(verb, entry, cas, form.node in places.servers)
+    is_server = form.node in addresses.servers
+    return OnNode(verb, entry, cas, is_server)
 
 
-def _on_service(step: ServiceStep, places: NodeAddresses, namespace: str) -> OnService:
+def _on_service(step: ServiceStep, addresses: NodeAddresses, namespace: str) -> OnService:
     form = step.service
     node = step.node
     verb, cas = _verb(step.verb, "Service", form.modifyindex)
@@ -188,15 +198,16 @@ def _on_service(step: ServiceStep, places: NodeAddresses, namespace: str) -> OnS
     if verb == "set":
         want = wanted_in_catalog(form, namespace)
         instance = want.instance(
-            qualified_id(want.service_id, node), node, form.address or places.address(node)
+            qualified_id(want.service_id, node), node, form.address or addresses.address(node)
         )
     elif not service_id:
         raise Invalid("Must provide service ID (Service.ID)")
 
-    return OnService(verb, node, _ids(service_id, node), instance, cas, node in places.servers)
+    is_server = node in addresses.servers
+    return OnService(verb, node, _ids(service_id, node), instance, cas, is_server)
 
 
-def _on_check(step: CheckStep, places: NodeAddresses) -> OnCheck:
+def _on_check(step: CheckStep, addresses: NodeAddresses) -> OnCheck:
     form = step.check
     verb, cas = _verb(step.verb, "Check", form.modifyindex)
     check_id = form.check_id
@@ -207,19 +218,14 @@ def _on_check(step: CheckStep, places: NodeAddresses) -> OnCheck:
     validate_node_name(node)
     validate_check_id(check_id)
 
-    what = reported_check(form, check_id)
+    reported = reported_check(form, check_id)
     if verb == "set":
-        validate_check(what)
-    return OnCheck(
-        verb,
-        node,
-        what,
-        _ids(form.serviceid, node) if form.serviceid else (),
-        read_status(form.status, "critical"),
-        form.output,
-        cas,
-        node in places.servers,
-    )
+        validate_check(reported)
+
+    instance_ids = _ids(form.serviceid, node) if form.serviceid else ()  # A node's check has none.
+    status = read_status(form.status, "critical")
+    is_server = node in addresses.servers
+    return OnCheck(verb, node, reported, instance_ids, status, form.output, cas, is_server)
 
 
 def _verb(given: str, of: str, index: int) -> tuple[_Verb, int]:
@@ -232,7 +238,8 @@ def _verb(given: str, of: str, index: int) -> tuple[_Verb, int]:
         raise Invalid(f'unknown {of} verb "{given[:80]}"')
     if not 0 <= index <= UINT64_MAX:
         raise Invalid("ModifyIndex must be an unsigned 64-bit integer.")
-    return verb, index if given in ("cas", "delete-cas") else -1
+    expected_revision = index if given in ("cas", "delete-cas") else -1
+    return verb, expected_revision
 
 
 def _ids(service_id: str, node: str) -> tuple[str, ...]:
@@ -325,8 +332,8 @@ async def transact(call: Call) -> BufferedResponse:
         await call.make_certain()
 
     nodes = call.view().nodes
-    places = NodeAddresses(lambda name: nodes.address(name, "127.0.0.1"), nodes.servers)
-    parts = [_part(step, places, call.namespace) for step in steps]
+    addresses = NodeAddresses(lambda name: nodes.address(name, "127.0.0.1"), nodes.servers)
+    parts = [_part(step, addresses, call.namespace) for step in steps]
     operations = [part for part in parts if not isinstance(part, str)]
     if len(operations) < len(parts):
         errors = [
@@ -335,13 +342,14 @@ async def transact(call: Call) -> BufferedResponse:
         return _conflict(call, errors)
 
     is_reading = all(is_read(operation) for operation in operations)
+    # Reading the constant topic applies the request's consistency mode.
     index = await call.read(CONSTANT) if is_reading else 0
     revision, done = await call.features.keys.transact(operations)
     await call.written(revision)
 
     if done.missed:
         return _conflict(call, _errors(steps, done))
-    response = _TxnResponse(_results(call, done), None)
+    response = _TxnResponse(results=_results(call, done), errors=None)
     return call.reply(response, max(index, revision)) if is_reading else call.plain(response)
 
 
@@ -355,7 +363,7 @@ def _decode_steps(content: bytes) -> list[_StepForm]:
     return forms
 
 
-def _part(step: _Step, places: NodeAddresses, namespace: str) -> Part | str:
+def _part(step: _Step, addresses: NodeAddresses, namespace: str) -> Part | str:
     """Convert one entry of the request to a registry operation.
 
     If the entry is invalid, return an error message instead.
@@ -364,13 +372,15 @@ def _part(step: _Step, places: NodeAddresses, namespace: str) -> Part | str:
         return "No operation was specified. Set one of KV, Node, Service or Check."
     if isinstance(step, _Kv):
         return _key_operation(step, namespace)
-    return _catalog_operation(step, places, namespace)
+    return _catalog_operation(step, addresses, namespace)
 
 
 def _results(call: Call, done: Transacted) -> list[dict[str, Any]]:
     """Render the transaction's results in the order of its operations."""
     view = call.view()
     results: list[dict[str, Any]] = [{"KV": pair_view(pair)} for pair in done.pairs]
+    # Each other result knows how many key results precede it. Inserting the last one first keeps
+    # those positions valid.
     for found in reversed(done.found):
         results.insert(found.pairs_before, _shown(found, view))
     return results
@@ -439,7 +449,7 @@ def _value(step: _Kv) -> bytes:
 
 
 def _conflict(call: Call, errors: list[_Error]) -> BufferedResponse:
-    return call.plain(_TxnResponse(None, errors), 409)
+    return call.plain(_TxnResponse(results=None, errors=errors), 409)
 
 
 def _errors(steps: list[_Step], done: Transacted) -> list[_Error]:

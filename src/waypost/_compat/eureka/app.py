@@ -72,6 +72,7 @@ _LATEST: Final = Resolve("", consistency="linearizable")
 _MEDIA: Final[dict[Form, bytes]] = {"json": b"application/json", "xml": b"application/xml"}
 _GZIPPED: Final = (b"content-encoding", b"gzip")
 _MAY_BE_EMPTY: Final[dict[str, str]] = dict.fromkeys(("app", "instance", "address"), "[^/]*+")
+"""The pattern of each path parameter, which also matches an empty segment."""
 
 
 class _Posted(msgspec.Struct, frozen=True, gc=False):
@@ -225,14 +226,18 @@ class EurekaApi(HttpApi[Route[Handler]]):
     async def _store_unless_older(
         self, instance: Instance, info: InstanceInfo, sender: str
     ) -> None:
+        """Register an instance, unless the catalog has it with a later ``lastDirtyTimestamp``."""
         existing = self.reads.catalog.find(instance.service, instance.id)
+        # A timestamp of 0 means that the client sent none.
         if existing is not None and 0 < info.dirty_ms < dirty_ms_of(existing):
             # The request was delayed or retried. As in Eureka, it only renews the newer lease.
             with contextlib.suppress(UnknownService, UnknownInstance, UnknownSession):
                 await self.registry.renew(instance.service, instance.id, sender=sender)
                 return
 
-        # The catalog applies maintenance itself. A copy in the registration would outlive it.
+        # Keep the instance's current override, or else use the one in the request. UNKNOWN means
+        # none. Maintenance is not kept here, because the catalog applies it itself, and a copy in
+        # the registration would remain after the maintenance has ended.
         override: Status = "UNKNOWN"
         if existing is not None and not is_maintenance(existing.cause):
             override = override_of(existing)
@@ -261,9 +266,10 @@ class EurekaApi(HttpApi[Route[Handler]]):
         return BufferedResponse.of()
 
     async def _refresh(self, request: Request, app: str, instance: str) -> None:
+        """Renew a lease. Raise ``UnknownInstance`` if the client must register again."""
         service = _service_of(request, app)
         own_id = id_of(instance)
-        require(SetHealth(service, own_id, "passing"))
+        require(SetHealth(service, own_id, "passing"))  # This only checks the permission.
         if self.registry.is_connected(service, own_id):
             # A native client has taken over this instance id. Report success anyway, because a 404
             # would make the Eureka client register again and replace the native client's instance.
@@ -328,7 +334,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
         await self.reads.make_fresh(_LATEST)
         record = self.reads.record(*key)
 
-        # Only a Eureka client would register again to replace the status UNKNOWN.
+        # By default the status becomes UNKNOWN, until the client registers again. Only a Eureka
+        # client does that, so an instance without its timestamp keeps its health after maintenance.
         keeps_health = is_maintenance(record.cause) and not dirty_ms_of(record)
         if override_of(record) != "UNKNOWN" and not keeps_health:
             await self.registry.set_health(*key, health, why, cause=cause)

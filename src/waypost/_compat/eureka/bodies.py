@@ -49,7 +49,10 @@ RENEWAL_S: Final = 30
 DURATION_S: Final = 90
 """Eureka's default lease duration."""
 SPARE_KEY: Final = "waypost-split-spare"
-"""The metadata key that explains why a spare is listed as ``UNKNOWN``."""
+"""The metadata key that explains why a spare is listed as ``UNKNOWN``.
+
+A spare is a healthy instance that gets no calls because of a traffic split.
+"""
 DATA_CENTER: Final = "MyOwn"
 AMAZON: Final = "Amazon"
 CLASS: Final = "@class"
@@ -82,7 +85,9 @@ _HOST: Final = PREFIX + "hostName"
 Only instances that were registered through the Eureka API have this key.
 """
 _PORT: Final = PREFIX + "port"
+"""The metadata key for the number of the plain port. It is present only if that is disabled."""
 _SECURE_PORT: Final = PREFIX + "securePort"
+"""The metadata key for the number of a disabled secure port, unless that is the default."""
 _NO_PORT: Final = PREFIX + "noPort"
 """The metadata key that records which ports a client enabled with the port number 0.
 
@@ -142,8 +147,8 @@ class Port(msgspec.Struct, frozen=True, gc=False):
     enabled: bool
 
 
-PORT: Final = Port(7001, True)
-SECURE_PORT: Final = Port(443, False)
+PORT: Final = Port(7001, enabled=True)
+SECURE_PORT: Final = Port(443, enabled=False)
 
 
 class DataCenter(msgspec.Struct, frozen=True, gc=False):
@@ -163,6 +168,7 @@ class InstanceInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     ip_addr: str
     status: Status = "UP"
     overridden: Status = "UNKNOWN"
+    """The status override, where ``UNKNOWN`` means that there is none."""
     port: Port = PORT
     secure_port: Port = SECURE_PORT
     country_id: int = 1
@@ -250,7 +256,9 @@ def read_info(fields: Fields) -> InstanceInfo:
 
     status = read_status(_text(fields, "status") or "UP", "status")
     metadata = _pairs(fields, "metadata")
-    if metadata.pop(SPARE_KEY, "") and status == "UNKNOWN":  # The instance was copied from a list.
+    # A client may register a spare that it has copied from a list. Its real status is UP.
+    spare_mark = metadata.pop(SPARE_KEY, "")
+    if spare_mark and status == "UNKNOWN":
         status = "UP"
 
     return InstanceInfo(
@@ -287,6 +295,7 @@ def read_status(text: str, field: str) -> Status:
 
 
 def _required(text: str, field: str, called: str) -> str:
+    """Return the text, or raise ``Invalid`` if it is empty. ``called`` is used in the message."""
     if not text:
         raise Invalid(f"Missing {called}. The {field} field is required.", field=field)
     return text
@@ -327,6 +336,7 @@ def _text(fields: Mapping[str, object], name: str, within: str = "") -> str:
     """Return a field as a string.
 
     Numbers and booleans are converted to strings, as in Jackson, the JSON library that Eureka uses.
+    ``within`` names the metadata map that contains the field, if any. Such values are not stripped.
     """
     value = fields.get(name)
     match value:
@@ -389,7 +399,9 @@ def overridden(status: Status, override: Status) -> tuple[Health, str, Cause]:
     """Combine an instance's Eureka status and status override into a health, reason and cause."""
     if override == "UNKNOWN":
         return health_of(status)
-    health = _HEALTHS[override if status in ("UP", "OUT_OF_SERVICE") else status]
+    # An override does not hide that an instance reports itself as down, starting or unknown.
+    effective = override if status in ("UP", "OUT_OF_SERVICE") else status
+    health = _HEALTHS[effective]
     return health, f"override: {override}", _OVERRIDE_CAUSES[override]
 
 
@@ -405,7 +417,10 @@ def override_of(record: Record) -> Status:
 
 
 def status_of(record: Record, *, is_resolvable: bool) -> Status:
-    """Return the Eureka status that consumers see for an instance."""
+    """Return the Eureka status that consumers see for an instance.
+
+    ``is_resolvable`` is false if the instance should get no calls, so that it must not be ``UP``.
+    """
     if record.cause == "eureka_unknown":
         return "UNKNOWN"
     status = "DOWN" if record.cause == "maintenance_down" else _STATUSES[record.health]
@@ -442,6 +457,7 @@ def instance_of(info: InstanceInfo) -> Instance:
 
 
 def _ports_in(info: InstanceInfo) -> tuple[int, dict[str, int]]:
+    """Return the main port and the named ports of the Waypost instance."""
     port = info.port.number or NO_PORT
     secure = info.secure_port.number or NO_PORT
     if not info.secure_port.enabled:
@@ -451,6 +467,7 @@ def _ports_in(info: InstanceInfo) -> tuple[int, dict[str, int]]:
 
 
 def _meta_in(info: InstanceInfo) -> dict[str, str]:
+    """Return the client's metadata, plus the Eureka fields that Waypost has no field for."""
     center = info.data_center
     stored = {_HOST: info.host_name, **{PREFIX + name: text for name, text in info.texts.items()}}
 
@@ -523,7 +540,8 @@ def info_of_record(
         return _info_of_foreign_record(record, status, override, duration_s)
 
     meta = instance.meta
-    if instance.weight is not None:  # An operator may have changed this fact.
+    # An operator may have changed the weight since the client registered its metadata.
+    if instance.weight is not None:
         meta = meta | missing_facts(instance, {"weight": facts_of(instance)["weight"]})
     port, secure_port = _ports_out(instance)
     plain_meta = {key: value for key, value in meta.items() if not key.startswith(PREFIX)}
@@ -560,6 +578,7 @@ def _stored_data_center(meta: dict[str, str]) -> DataCenter:
 
 
 def _within(meta: dict[str, str], prefix: str) -> dict[str, str]:
+    """Return the pairs whose keys have a prefix, with that prefix removed."""
     return {
         key.removeprefix(prefix): value
         for key, value in meta.items()
@@ -574,12 +593,15 @@ def _stored_number(meta: dict[str, str], key: str, default: int, most: int = _IN
 
 
 def _ports_out(instance: Instance) -> tuple[Port, Port]:
+    """Return Eureka's plain port and secure port. This reverses ``_ports_in`` and ``_meta_in``."""
     meta = instance.meta
     missing = meta.get(_NO_PORT, "").split(",")
-    port = Port(_stored_number(meta, _PORT, instance.port, _PORT_MAX), _PORT not in meta)
-    secure = Port(_stored_number(meta, _SECURE_PORT, SECURE_PORT.number, _PORT_MAX), False)
+    port = Port(_stored_number(meta, _PORT, instance.port, _PORT_MAX), enabled=_PORT not in meta)
     if SECURE in instance.ports:
-        secure = Port(instance.ports[SECURE], True)
+        secure = Port(instance.ports[SECURE], enabled=True)
+    else:
+        number = _stored_number(meta, _SECURE_PORT, SECURE_PORT.number, _PORT_MAX)
+        secure = Port(number, enabled=False)
 
     if "port" in missing:
         port = Port(0, port.enabled)
@@ -616,8 +638,9 @@ def _info_of_foreign_record(
         ip_addr=instance.host,
         status=status,
         overridden=override,
-        port=Port(instance.port, not has_tls),
-        secure_port=SECURE_PORT if secure is None else Port(secure, True),
+        port=Port(instance.port, enabled=not has_tls),
+        secure_port=SECURE_PORT if secure is None else Port(secure, enabled=True),
+        # Eureka's defaults also have three renewals per lease.
         renewal_s=max(1, duration_s // 3) if duration_s else RENEWAL_S,
         duration_s=duration_s or DURATION_S,
         metadata=metadata,

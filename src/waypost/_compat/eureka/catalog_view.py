@@ -14,9 +14,13 @@ code makes the client detect any deletions.
 A suspect instance is shown as ``DOWN`` if its service has healthy instances, and otherwise as
 ``UP``.
 
-The lists show a spare as ``UNKNOWN``. Consumers call only instances that are ``UP``. A Spring
-provider reports its listed status as its own health, so ``DOWN`` or ``OUT_OF_SERVICE`` would fail
-its liveness probe. A response about one instance has the instance's own status.
+A *spare* is a healthy instance that gets no calls because of a traffic split. Consumers call every
+instance that is ``UP``, so the lists must show a spare with another status. They use ``UNKNOWN``,
+because a Spring provider reports its listed status as its own health, and ``DOWN`` or
+``OUT_OF_SERVICE`` would fail its liveness probe. A response about one instance has the instance's
+own status.
+
+A *variant* of a view shows one default namespace and one set of sites, which Eureka calls regions.
 """
 
 import asyncio
@@ -100,6 +104,7 @@ Compression runs in a worker thread. For smaller bodies, the overhead outweighs 
 _VARIANTS_MAX: Final = 1_024
 """The number of cached variants of a view. Each namespace that ever existed would leave one."""
 _Change = tuple[ServiceName, InstanceId, Action, Row | None]
+"""An entry of a delta, with the instance's last record if the entry comes from the history."""
 
 
 class ApplicationView:
@@ -126,8 +131,9 @@ class ApplicationView:
         self.whole_until_ms = 0.0
         """The cluster time until which a delta lists all instances, because of spares.
 
-        A split changes statuses without a change to an instance. A client that misses the end of
-        the last spare finds a different hash code, and fetches the full registry.
+        A split changes statuses without changing any instance, so the history does not show it. The
+        time is infinite while the service has a spare, and ends ``WINDOW_MS`` after the last one.
+        A client that misses this period finds a different hash code, and fetches the full registry.
         """
         self._applications: dict[Form, list[bytes]] = {}
         self._encoded: dict[Form, dict[InstanceId, bytes]] = {}
@@ -144,6 +150,7 @@ class ApplicationView:
                     self._encoded.setdefault(form, {})[key] = encoded[key]
 
     def one(self, instance_id: InstanceId, form: Form) -> bytes:
+        """Return one encoded instance, and cache the encoding."""
         encoded = self._encoded.setdefault(form, {})
         shown = encoded.get(instance_id)
         if shown is None:
@@ -197,7 +204,9 @@ async def applications(
     head = b'"versions__delta":"%d","apps__hashcode":"%b"' % (revision, code)
     body = [b'{"applications":{%b,"application":[' % head]
     async for number, part in cooperatively(enumerate(parts)):
-        body += [b",", *part] if number else part
+        if number > 0:
+            body.append(b",")
+        body += part
     body.append(b"]}}")
     return body
 
@@ -218,6 +227,7 @@ class _Cache:
     def applications(
         self, regions: frozenset[str], is_short: bool
     ) -> dict[ServiceName, ApplicationView]:
+        """Return the cache of applications for some sites, with short or with full names."""
         if (shown := self._shown.get((regions, is_short))) is None:
             shown = self._shown[regions, is_short] = {}
             self._unfiltered.across_sites(regions).on_removal(shown, shown.pop)
@@ -254,6 +264,7 @@ class CatalogView:
         self._cache: _Cache = whole._cache if whole else _Cache(reads)
         self._regions = regions
         self._namespace = namespace.removeprefix("/")
+        """The default namespace, which is omitted from the names in responses."""
         self._listed = namespace
         """The namespace of the lists. The value "/" selects the services without a namespace."""
         self._whole = whole
@@ -261,10 +272,12 @@ class CatalogView:
         """The part of a response's key that stands for this view's permissions and variant."""
 
     def most_shared(self, regions: frozenset[str], namespace: str) -> "CatalogView":
-        """Return the variant for ``encoded``, which is unfiltered if that has the same responses.
+        """Return the variant on which to call ``encoded``, so that many clients share responses.
 
-        Health check details require a separate grant, but Eureka responses never contain them.
+        That is a variant of the unfiltered view if the client may see everything in it. A client's
+        grants for health checks do not matter, because Eureka responses contain no checks.
         """
+        # The name "" tests whether the client may see all services.
         if self._whole and self._reads.catalog.shows(""):
             return self._whole.variant(regions, namespace)
         if self._whole and (principal := PRINCIPAL.get()):
@@ -320,7 +333,7 @@ class CatalogView:
         catalog = self._reads.catalog
         changes = catalog.history.at_or_after(catalog.now_ms - WINDOW_MS)
         by_app: dict[str, list[bytes]] = {}
-        if changes is None:
+        if changes is None:  # The history does not cover the whole window.
             changed: Iterable[_Change] = _as_added(everything)
         else:
             changed = await _latest(changes, everything, catalog.now_ms)
@@ -333,7 +346,8 @@ class CatalogView:
             shown = everything.get(service)
             if shown is not None and instance_id in shown.infos:
                 encoded = shown.one(instance_id, form)
-                encoded = with_action(encoded, "MODIFIED" if action == "DELETED" else action, form)
+                shown_action = "MODIFIED" if action == "DELETED" else action
+                encoded = with_action(encoded, shown_action, form)
             else:
                 assert last is not None, "An instance without a view must be in the history."
                 info = self._info(unpack(last), is_resolvable=True)
@@ -365,7 +379,8 @@ class CatalogView:
         if record is None:
             return None
 
-        # A spare sees itself as UP, so the other instances matter only to a suspect one.
+        # Only the status of a suspect instance depends on the other instances. A spare is shown as
+        # UP here, unlike in the lists.
         catalog = self._reads.catalog
         others = catalog.records(service) if record.suspect else ()
         is_used = Offers(catalog.routing(service), others).serves(record)
@@ -471,6 +486,7 @@ class CatalogView:
 
         view = ApplicationView(revision)
         if before is not None:
+            # Assume that the last spare is gone. The loop below corrects this if it finds one.
             view.whole_until_ms = min(before.whole_until_ms, catalog.now_ms + WINDOW_MS)
 
         async for key in cooperatively(await sorted_cooperatively(records)):
@@ -479,7 +495,8 @@ class CatalogView:
             is_used = role == "serving"
             status = status_of(record, is_resolvable=is_used)
 
-            # Among sites with different splits, a spare has a weight of 0.
+            # If the sites have different splits, a spare appears as a healthy instance whose
+            # weight is 0, both in its record and in the weights across the sites.
             is_weightless = record.instance.weight == 0 and weights.get((record.site, key)) == 0
             is_healthy = record.health in ("passing", "warning")
             is_spare = (is_weightless and is_healthy) or (role == "spare" and not record.suspect)
@@ -488,13 +505,13 @@ class CatalogView:
                 view.whole_until_ms = math.inf
 
             if before and before.records.get(key) == record and before.infos[key].status == status:
-                view.add(before.records[key], before.infos[key], before)
+                view.add(before.records[key], before.infos[key], before)  # It is unchanged.
                 continue
 
             info = self._info(record, is_resolvable=is_used)
             if is_spare:
                 info = replace(info, status=status, metadata=info.metadata | {SPARE_KEY: "true"})
-            view.add(record, info, None)
+            view.add(record, info, before=None)
 
         return view
 
