@@ -3,8 +3,13 @@
 The facts are the version, the zone, TLS, the protocol, the weight and the named ports. The table is
 in docs/reference/apis/index.md. A field of an API takes precedence over the metadata.
 
-Some tools read an instance, change one field and register the result. A list therefore names its
-additions under ``_ADDED_KEY``, and a registration drops them, so that no outdated copy is stored.
+When an API lists an instance, it adds facts to the metadata, and may replace the weight with an
+*equivalent weight*, which makes clients follow the traffic split. This module calls that response
+a *list*, and calls the values that the provider registered the instance's *own* values.
+
+Some tools read an instance from a list, change one field and register the result. The additions
+would then be stored and become outdated. A list therefore names them under ``_ADDED_KEY``, and a
+registration drops them.
 """
 
 import re
@@ -23,15 +28,16 @@ from waypost.model._limits import PORTS_MAX, TEXT_CHARS_MAX
 _ADDED_KEY: Final = "waypost-added"
 """The metadata key that lists the added keys and Consul fields, separated by commas.
 
-If a list has replaced the weight, the last item is ``weights:LISTED:OWN``. Consul appends the own
-weight for warnings.
+If a list has replaced the weight, the last item is ``weights:LISTED:OWN``. Consul has a second
+weight for instances with a warning, and appends its own value as another number.
 """
 _PORT_PREFIX: Final = "port."
 _TAGS = "Tags"
 _URLS = "TaggedAddresses"
+"""The items under ``_ADDED_KEY`` that stand for added tags and tagged addresses in Consul."""
 _WEIGHTS = "weights:"
 _VERSION_TAGS: Final = ("version=", "version:")
-"""The prefixes of Kratos, and of Hertz and Kitex."""
+"""The prefixes of a tag with the version. Kratos uses the first, Hertz and Kitex the second."""
 _PORT: Final = re.compile(r"[1-9][0-9]{,4}")
 
 Addresses = Mapping[str, tuple[str, int]]
@@ -84,7 +90,10 @@ def additions(instance: Instance, facts: dict[str, str], *, is_own: bool) -> dic
 
 
 def equivalent_weight(meta: Mapping[str, str | None], listed: int, *own: float) -> dict[str, str]:
-    """Return the pairs to set in the listed metadata of an instance with an equivalent weight."""
+    """Return the metadata that states the weight ``listed`` and records the ``own`` weights.
+
+    ``own_weights`` recovers the own weights if a client registers the listed instance again.
+    """
     weights = ":".join(map(str, (listed, *own)))
     return {"weight": str(listed)} | _note(meta, _WEIGHTS + weights)
 
@@ -97,7 +106,7 @@ def default_weight(meta: Mapping[str, str | None]) -> dict[str, str]:
 
 
 def _note(meta: Mapping[str, str | None], *items: str) -> dict[str, str]:
-    """Return the pair that names a list's additions, extended by the items that are not empty."""
+    """Return the ``_ADDED_KEY`` pair of ``meta``, extended by the items that are not empty."""
     notes = [meta.get(_ADDED_KEY), *items]
     return {_ADDED_KEY: ",".join(note for note in notes if note)}
 
@@ -176,9 +185,11 @@ def _weight_of(instance: Instance, own_meta: Mapping[str, str]) -> float | None:
     """Choose between the weight in an instance's field and the weight in its metadata."""
     replaced = own_weights(instance.weight, instance.meta)
     weight = replaced[0] if replaced else instance.weight
+    # A weight that a list has added to the metadata only counts if the field is unset.
     stated = weight_in(instance.meta if weight is None else own_meta)
 
-    # Clients send a weight of 1 if none is set, and Consul's field has no fractions.
+    # The metadata wins unless the field contradicts it. A field of 1 does not, because clients send
+    # 1 by default. Neither does the rounded weight, because Consul's field has no fractions.
     if stated is not None and weight in (None, 1, whole_weight(stated)):
         return stated
     return weight
@@ -207,7 +218,8 @@ def own_weights(weight: float | None, meta: Mapping[str, str | None]) -> list[fl
         return []
 
     try:
-        listed, *own = map(float, note.split(":", 3)[1:])
+        numbers = note.removeprefix(_WEIGHTS).split(":", maxsplit=2)
+        listed, *own = map(float, numbers)
     except ValueError:
         return []
 
@@ -242,6 +254,7 @@ def from_addresses(tagged: Addresses, meta: Mapping[str, str]) -> tuple[Addresse
 
 
 def _added_to(meta: Mapping[str, str]) -> list[str]:
+    """Return the items under ``_ADDED_KEY``."""
     # The limit bounds the work for a value that has not been validated.
     return meta.get(_ADDED_KEY, "").split(",", 2 * PORTS_MAX)
 
@@ -249,7 +262,7 @@ def _added_to(meta: Mapping[str, str]) -> list[str]:
 def _version_tag(tags: tuple[str, ...]) -> str | None:
     for tag in tags:
         if tag.startswith(_VERSION_TAGS):
-            return tag[len("version=") :]
+            return tag[len("version=") :]  # Both prefixes have the same length.
     return None
 
 

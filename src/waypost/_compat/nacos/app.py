@@ -61,6 +61,7 @@ _WITHOUT_ENVELOPE: Final = (*_LOGINS, "/v2/ns/instance/beat")
 """The paths that have the response format of version 1 in every version."""
 _BEAT_OK = 10_200
 _BEAT_UNKNOWN = 20_404
+"""The result codes of a heartbeat for a registered and for an unknown instance."""
 _CODES: Final = {400: 10_000, 403: 10_001, 404: 20_004}
 """The version 3 error code for each HTTP status."""
 _INSTANCE_NOT_FOUND = 21_003
@@ -219,7 +220,7 @@ class NacosApi(HttpApi[_Route]):
             route.path.startswith(("/v2/", "/v3/")) and route.path not in _WITHOUT_ENVELOPE
         )
         if is_enveloped and not isinstance(result, Envelope):
-            result = Envelope(0, "success", result)
+            result = Envelope(code=0, message="success", data=result)
 
         if isinstance(result, str):
             return BufferedResponse.of(result.encode(), content_type=b"text/plain;charset=UTF-8")
@@ -314,6 +315,7 @@ class NacosApi(HttpApi[_Route]):
     # Writes
 
     async def _register(self, params: NacosParameters) -> object:
+        """Register a host, or only renew it if the request has the ``heartBeat`` flag."""
         if not params.heart_beat:
             await self._registrations.register_address(params.name(), params.host(), params.sender)
         elif not await self._registrations.renew(params.name(), params.host(), params.sender):
@@ -338,7 +340,9 @@ class NacosApi(HttpApi[_Route]):
 
         enabled = params.enable if params.enabled is None else params.enabled
         weight = None if params.weight is None else host.own_weight
-        values = OperatorValues(weight, enabled, without_additions(meta_of(host.metadata)))
+        values = OperatorValues(
+            weight=weight, enabled=enabled, meta=without_additions(meta_of(host.metadata))
+        )
         # As in Nacos, the metadata replaces the operator's earlier pairs, but not the provider's.
         reset: tuple[OverrideField, ...] = ("meta",) if params.metadata else ()
         await self.features.overrides.change(*key, values, reset)
@@ -375,6 +379,7 @@ class NacosApi(HttpApi[_Route]):
         return {"updated": updated}
 
     async def _beat(self, params: NacosParameters) -> object:
+        """Renew a host. If it is unknown and the heartbeat describes it, register it again."""
         name = params.name()
         host = params.host()
         record = await self._registrations.renew(name, host, params.sender)
@@ -420,5 +425,6 @@ async def _encode(result: object) -> list[bytes]:
         items.extend(array.items)
         return msgspec.Raw(b"[\0]")  # JSON never contains this byte unescaped.
 
+    # Encode the result with a null byte in place of the array's items, and split it there.
     start, gap, end = msgspec.json.encode(result, enc_hook=leave_gap).partition(b"\0")
     return await json_array(items, start, end) if gap else [start]

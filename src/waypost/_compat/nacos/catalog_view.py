@@ -81,6 +81,7 @@ The estimates cover the Python objects but not the contents of strings.
 """
 _T = TypeVar("_T")
 push_ids: Final = map(str, itertools.count(1))
+"""The source of the request ids with which clients acknowledge pushes."""
 
 
 class _EncodedHost(msgspec.Struct, frozen=True, gc=False):
@@ -90,6 +91,7 @@ class _EncodedHost(msgspec.Struct, frozen=True, gc=False):
     json: bytes
     candidate: Candidate
     is_listed: bool
+    """Whether the host is sent to a client that selects no clusters."""
 
 
 _Variant = tuple[Row, Role, bool, float | None, bool, int | None]
@@ -97,7 +99,7 @@ _Variant = tuple[Row, Role, bool, float | None, bool, int | None]
 
 
 class _Budget:
-    """Limits the total memory of all cached host lists.
+    """Keeps the host lists alive, and limits their total memory.
 
     Without a limit, a client could fill the memory by requesting one service under many different
     spellings.
@@ -131,7 +133,15 @@ class _Budget:
 
 
 class HostList:
-    """The hosts of one Nacos service, with their cached encodings."""
+    """The hosts of one Nacos service, with their cached encodings.
+
+    Each row of the catalog becomes a ``Candidate``. The routing rule then gives each candidate an
+    ``Offer``, which says whether it is listed and with which weight. A host is encoded from its row
+    and its offer.
+
+    Reading the hosts updates the encodings first. A large service is the exception: once it has
+    been encoded, a reader gets the earlier state until ``prepare`` has been awaited.
+    """
 
     def __init__(
         self,
@@ -148,6 +158,7 @@ class HostList:
         self._includes = name.includes
         self._budget = budget
         self._stamp_ms = 0
+        """The ``lastRefTime`` of the list. It never decreases, and grows with each change."""
         self._push_id = next(push_ids)
         self._preparing = asyncio.Lock()
         self.revision: Revision = 0
@@ -157,14 +168,23 @@ class HostList:
     def clear(self) -> None:
         """Drop all cached encodings. The next request rebuilds them."""
         self._catalog_revision: int = -1
+        """The catalog's revision when the hosts were last known to be current, or -1 if never."""
         self._revisions: list[int | None] = []
+        """The revision of each of ``services`` when the hosts were encoded."""
         self._candidates: dict[Row, Candidate] = {}
         self._encoded: dict[_Variant, _EncodedHost | None] = {}
+        """The encoding of each row, or None if the host is never sent to clients."""
         self._hosts: list[_EncodedHost] | None = None
+        """The encoded hosts, or None until they have been encoded."""
         self._rule: RoutingRule | None = None
         self._hosts_bytes = 0
         self._payloads: dict[object, tuple[int, bytes]] = {}
-        """The encoded responses and pushes for the current hosts, each with its timestamp."""
+        """The encoded responses and pushes for the current hosts.
+
+        A query response has the key ``(clusters, healthy_only)``, and is stored with the number of
+        its ``_RESTAMP_MS`` period. A push has the key ``clusters``, and is stored with its
+        ``_stamp_ms``.
+        """
 
     @property
     def is_gone(self) -> bool:
@@ -213,7 +233,8 @@ class HostList:
         listed = [host for host in hosts if host.is_listed]
 
         if wanted and not any(host.healthy for host in listed):
-            # The selected clusters decide among their own hosts, which can then use their spares.
+            # The selected clusters have no healthy listed host. Apply the routing rule to their
+            # hosts alone, which may list hosts that the whole service keeps in reserve.
             offers = at_once(offers_for(self._rule, [host.candidate for host in hosts]))
             listed = [host for host in hosts if offers[host.candidate].is_listed]
         return [host.json for host in listed if host.healthy or not healthy_only]
@@ -292,6 +313,7 @@ class HostList:
         return [row for service in self.services for row in self.reads.catalog.rows(service)]
 
     def _refresh(self) -> None:
+        """Update the encodings, unless that would take long and earlier ones exist."""
         if self.reads.catalog.revision == self._catalog_revision:
             return
         if self.is_current:
@@ -321,7 +343,9 @@ class HostList:
             yield
 
         if self._catalog_revision > began:
-            return  # The service has shrunk meanwhile, and a reader has encoded it.
+            # A reader has stored a newer state between two steps, for example because the service
+            # has become small enough to encode at once.
+            return
 
         self._catalog_revision = began
         self.revision = revision
@@ -358,6 +382,7 @@ class HostList:
         return candidates
 
     def _encode(self, record: Record, offer: Offer) -> _EncodedHost | None:
+        """Encode a host with the health and weight of its offer, or return None to omit it."""
         candidate = candidate_of(record)
         if candidate.is_drained:
             return None
@@ -366,16 +391,16 @@ class HostList:
         if offer.role == "serving" and not host.healthy:
             host = replace(host, healthy=True)
 
-        listed = host.metadata or {}
-        if offer.is_listed and not is_dubbo(listed):
+        metadata = host.metadata or {}
+        if offer.is_listed and not is_dubbo(metadata):
             if offer.weight is not None:
-                pairs = equivalent_weight(listed, int(offer.weight), host.weight)
-                host = replace(host, weight=float(offer.weight), metadata={**listed, **pairs})
+                pairs = equivalent_weight(metadata, int(offer.weight), host.weight)
+                host = replace(host, weight=float(offer.weight), metadata={**metadata, **pairs})
             elif offer.scaled_weight:
-                pairs = equivalent_weight(listed, offer.scaled_weight, host.weight)
-                host = replace(host, metadata={**listed, **pairs})
+                pairs = equivalent_weight(metadata, offer.scaled_weight, host.weight)
+                host = replace(host, metadata={**metadata, **pairs})
             elif offer.must_state_weight:
-                host = replace(host, metadata={**listed, **default_weight(listed)})
+                host = replace(host, metadata={**metadata, **default_weight(metadata)})
 
         meta = record.instance.meta
         cluster = host.cluster_name or DEFAULT_CLUSTER
@@ -411,6 +436,10 @@ class _HostsAcrossSites(HostList):
         self._without_site, _ = _split(reads, name)
 
     def _rows(self) -> list[Row]:
+        """Return the rows of the service with the exact name, or else those at the named site.
+
+        This method also sets ``_includes`` to the filter that matches the returned rows.
+        """
         places = {service: self.reads.locate(service) for service in self.services}
         own = [
             service

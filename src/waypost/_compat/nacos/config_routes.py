@@ -42,6 +42,7 @@ _WAIT_MS_MAX: Final = 120_000
 _RESOURCE_NOT_FOUND: Final = 20_004
 _END_OF_CONFIG = "\x01"
 _END_OF_FIELD = "\x02"
+"""The separators in a listener's list of configurations, and in the response to it."""
 
 
 class ConfigRoutes:
@@ -99,6 +100,7 @@ class ConfigRoutes:
         try:
             return configs.query(self._features, config, principal)
         except NoConfig:
+            # This node may lag behind, so catch up before reporting that nothing exists.
             await self._registry.view(principal).barrier()
             return configs.query(self._features, config, principal)
 
@@ -109,9 +111,9 @@ class ConfigRoutes:
             raise Invalid("The content parameter is required.", field="content")
 
         request = ConfigPublishRequest(
-            params.content,
-            params.cas_md5 or headers.get("casmd5"),
-            {
+            content=params.content,
+            cas_md5=params.cas_md5 or headers.get("casmd5"),
+            addition_map={
                 "type": params.type,
                 "betaIps": headers.get("betaips"),
                 "encryptedDataKey": params.encrypted_data_key,
@@ -153,8 +155,8 @@ class ConfigRoutes:
                 await woken.wait()
                 await compare()
 
-        # The request holds the list as a form, as parsed text and as keys.
         usage = identity_usage(principal)
+        # The request holds the list three times: as a form, as parsed text and as keys.
         size = 3 * len(params.listening_configs)
         with contextlib.ExitStack() as stack:
             request.client.info.hold_watch(usage, size)
@@ -218,6 +220,7 @@ class ConfigRoutes:
             and matches(config.data_id, wanted.data_id)
         ]
 
+        # Build the JSON object from chunks, so that a large page is not encoded in one step.
         head = page_fields(len(matching), params.page_no, params.page_size)
         open_object = msgspec.json.encode(head).removesuffix(b"}")
         parts = [open_object + b',"pageItems":[']
@@ -227,7 +230,8 @@ class ConfigRoutes:
             self._features.keys.note_read(pair.key, PRINCIPAL.get())
             as_sent = msgspec.structs.replace(config, tenant=wanted.tenant)
             item = msgspec.json.encode(_details(as_sent, configs.fields_of(pair)))
-            parts.append(item if len(parts) == 1 else b"," + item)
+            is_first_item = len(parts) == 1
+            parts.append(item if is_first_item else b"," + item)
         return [*parts, b"]}"]
 
 
@@ -300,6 +304,7 @@ def _line_of(config: ConfigId) -> str:
 
 
 def _wait_s(params: NacosParameters) -> float:
+    """Return how long a listener may wait for a change, or 0 if it must respond at once."""
     headers = params.request.headers
     timeout = headers.get("long-pulling-timeout", "")[:12]
     if not timeout.isdecimal() or headers.get("long-pulling-timeout-no-hangup") == "true":

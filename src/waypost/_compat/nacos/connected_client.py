@@ -5,11 +5,14 @@ are suspect, and are removed as soon as their port is known to be closed (see ``
 If the node closes the connection or crashes, the instances remain for one lease period. During that
 time the client connects to another node and registers them again.
 
-Only a request has an identity. The connection counts once toward each identity that has used it.
-Its bytes are read before their token is known, so they count toward an identity only until a
-request arrives that is not from that identity, and from then on toward the client's address.
+Each request carries its own token, so several identities can use one connection. The connection
+counts once toward the limits of each of them. Buffered bytes are harder to attribute, because they
+are read before their token is known. They count toward the first identity that logs in, until a
+request arrives that is not from that identity. From then on they count toward the client's address.
 
 Queries and most registrations are handled without an asyncio task, which would double their cost.
+For a registration, this *fast path* submits ("offers") the write directly to the log. All other
+writes of instances wait for their turn in the connection's ``WriteQueue``.
 """
 
 import asyncio
@@ -110,6 +113,9 @@ _REGISTERED: Final = success(InstanceRequest, type="registerInstance")
 _NAMING_READS: Final = (payloads.ServiceQueryRequest, payloads.SubscribeServiceRequest)
 _NAMING_WRITES: Final = (InstanceRequest, payloads.BatchInstanceRequest)
 _NODE_ERRORS: Final = (Unavailable, CutOff, TimedOut, UnknownSession)
+"""The errors that another node, or a new session, may not have."""
+_NO_LOGIN: Final = ("", 0, None)
+"""A cached login that has already expired, so that the next request is authenticated again."""
 
 
 class ConnectedClients:
@@ -180,7 +186,15 @@ class ConnectedClients:
 
 
 class ConnectedClient(GrpcConnection):
-    """The connection of one Nacos gRPC client."""
+    """The connection of one Nacos gRPC client.
+
+    The client first sends a setup request on the bidirectional stream, which creates
+    ``_subscriber``. It then makes unary calls, each identified by its HTTP/2 stream id (``call``).
+    The first ephemeral registration of each principal opens a registry session.
+
+    The node calls ``completed`` and ``failed`` with the results of the fast path, and
+    ``session_moved``, ``session_expired`` and ``superseded`` with the events of those sessions.
+    """
 
     def __init__(self, clients: ConnectedClients) -> None:
         super().__init__(clients.node.clock, clients.stages)
@@ -194,7 +208,7 @@ class ConnectedClient(GrpcConnection):
         This is None until the client has sent its setup request, and again after the connection is
         lost.
         """
-        self._login: tuple[str, int, Principal | None] = ("", 0, None)
+        self._login: tuple[str, int, Principal | None] = _NO_LOGIN
         """The most recently verified login, as (token, expiry in Unix milliseconds, principal)."""
         self._principals: dict[bytes | None, Principal | None] = {}
         """The principals that have used this connection, keyed by token hash.
@@ -202,19 +216,27 @@ class ConnectedClient(GrpcConnection):
         There can be several, because a client may send requests before it logs in.
         """
         self._users: dict[str, ClientInfo] = {}
-        """The share of this connection that each identity with a token holds, by name."""
+        """A record for each identity that has sent a token, by name.
+
+        Each record counts this connection toward the limits of its identity.
+        """
         self._is_shared = False
-        """Whether a request without the first user's identity has followed that user's login."""
+        """Whether a request with another identity, or with none, has followed the first login."""
         self._sessions: dict[Principal | None, SessionId] = {}
         self._writes = WriteQueue()
         self._offered: dict[int, NacosName] = {}
         """The service of each registration that is in flight on the fast path, keyed by call."""
         self._offered_by: dict[int, Principal | None] = {}
+        """The principal of each registration in ``_offered``, keyed by call."""
         self._standby: Standby | None = None
+        """The instances that other connections have taken over, or None until that first occurs."""
         self._lease_ms = LEASE_MS
         self._keeps_instances = False
+        """Whether the node has closed the connection and expects the client to reconnect."""
         self.was_reset = False
+        """Whether the connection has ended with an error. The node reads this for the leases."""
         self._in_flight = 0
+        """The number of calls whose response will be sent later."""
         self._unread_bytes = 0
 
     # Connection lifecycle
@@ -229,6 +251,7 @@ class ConnectedClient(GrpcConnection):
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        # ``close`` sets ``is_closed``, also when the client ends its stream in an orderly way.
         is_broken = not self.is_closed
         self.is_closed = True
         self.was_reset = exc is not None
@@ -304,24 +327,30 @@ class ConnectedClient(GrpcConnection):
     # Authentication
 
     def _principal_of(self, token: str) -> Principal | None:
+        """Authenticate a request's token, and count the connection toward its principal.
+
+        The result is cached in ``_login``, so further requests with the same token are cheap.
+        """
         node = self._node
         if node.catalog.mode == "open":
+            # Record the anonymous use, so that ``reauthorize`` notices if it becomes forbidden.
             return self._principals.setdefault(None, None)
 
-        known, ends_ms, principal = self._login
-        if token == known and node.wall_ms() < ends_ms:
+        cached_token, ends_ms, principal = self._login
+        if token == cached_token and node.wall_ms() < ends_ms:
             return principal
 
         token_hash, ends_ms = token_hash_of(node, token)
-        self._login = ("", 0, None)
+        self._login = _NO_LOGIN
         principal = None
         try:
             token_hashes = [token_hash] if token else []
             principal = self._admit(self.client_info.authenticate("", token_hashes))
         finally:
+            # Decide whose limit the buffered bytes count toward, even if the token was rejected.
             if self._users:
-                user = self._client_info_of(principal)
-                if len(self._users) > 1 or user is self.client_info:
+                is_anonymous = self._client_info_of(principal) is self.client_info
+                if len(self._users) > 1 or is_anonymous:
                     self._is_shared = True
                 self.client_info.hold_for(None if self._is_shared else principal)
         self._login = token, ends_ms, principal
@@ -351,6 +380,7 @@ class ConnectedClient(GrpcConnection):
         return self._principals.setdefault(key, principal)
 
     def _client_info_of(self, principal: Principal | None) -> ClientInfo:
+        """Return the record of a principal's identity, or the connection's own if it has none."""
         return self._users.get(principal.identity.name if principal else "", self.client_info)
 
     def reauthorize(self) -> None:
@@ -358,7 +388,7 @@ class ConnectedClient(GrpcConnection):
 
         This method is called after every change to the authentication mode or to an identity.
         """
-        self._login = "", 0, None
+        self._login = _NO_LOGIN
 
         try:
             for principal in self._principals.values():
@@ -417,6 +447,7 @@ class ConnectedClient(GrpcConnection):
         kind = type(request)
         if isinstance(request, _NAMING_READS):
             hosts = self._clients.view.host_list(request.name(principal), principal)
+            # A large list that has changed is encoded in a task, by ``_respond_later``.
             if not hosts.is_costly:
                 return self._read(request, hosts, principal)
         if type(request) is payloads.ConfigQueryRequest:
@@ -433,8 +464,11 @@ class ConnectedClient(GrpcConnection):
 
         if not isinstance(request, _NAMING_WRITES):
             self._clients.run(self._respond_later(call, request, principal))
-        elif self._writes.waiting or not self._offer(call, request, principal):
-            self._enqueue(partial(self._write_in_turn, call, request, principal))
+        else:
+            # The fast path must not overtake a queued write.
+            was_offered = not self._writes.waiting and self._offer(call, request, principal)
+            if not was_offered:
+                self._enqueue(partial(self._write_in_turn, call, request, principal))
         self._in_flight += 1
         return None
 
@@ -609,12 +643,13 @@ class ConnectedClient(GrpcConnection):
         await self._respond_later(call, request, principal)
 
     async def _deregister(self, name: NacosName, host: Host) -> None:
+        """Deregister a host, unless another connection's registration of it should remain."""
         registrations = self._clients.registrations
         host = await registrations.locate(name, host)
         record = await registrations.find_latest(name, host)
-        stood_by = False
+        was_on_standby = False
         if host.ephemeral and self._standby is not None:
-            stood_by = self._standby.forget(id_of(name, host))
+            was_on_standby = self._standby.forget(id_of(name, host))
 
         if record is None or is_ephemeral(record) != host.ephemeral:
             return
@@ -623,10 +658,12 @@ class ConnectedClient(GrpcConnection):
         holder = None if owned is None else owned.connection
         if holder is self:
             await registrations.remove(record)
-        elif not stood_by and holder not in self._clients.open:
+        elif not was_on_standby and holder not in self._clients.open:
+            # No open connection on this node holds the instance, but one on another node may.
             await registrations.remove_unless_alive(record)
 
     async def _register_again(self) -> None:
+        """Register the instances on standby whose record has been removed or is suspect."""
         assert self._standby is not None
         PROTOCOL.set(NACOS)
         await self._writes.wait_for_offers()
@@ -659,7 +696,8 @@ class ConnectedClient(GrpcConnection):
         if session is None or request.type != "registerInstance" or not host.ephemeral:
             return False
 
-        # Earlier registrations that this one may replace require the queue.
+        # A registration replaces the connection's other hosts in the service, which only the slow
+        # path can do. Such hosts may be on standby, in flight, or already registered.
         name = request.name(principal)
         registrations = self._clients.registrations
         if (
@@ -744,6 +782,7 @@ class ConnectedClient(GrpcConnection):
         self.send_away()
 
     def superseded(self, record: Record, by: int) -> None:  # noqa: ARG002
+        """Put an instance on standby, because another registration has replaced it."""
         if self.is_closed:
             return
         if self._standby is None:

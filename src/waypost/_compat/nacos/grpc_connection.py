@@ -74,7 +74,7 @@ class Stages:
         self._loop = asyncio.get_running_loop()
         self._scheduler = scheduler()
         self._received: dict[str, deque[tuple[GrpcConnection, bytes]]] = {}
-        """The chunks that wait for the turn of each account."""
+        """The chunks that wait to be parsed, by the account that the scheduler charges for them."""
         self._sending: dict[GrpcConnection, None] = {}
 
     def receive(self, connection: "GrpcConnection", account: str, data: bytes) -> None:
@@ -121,7 +121,11 @@ class Stages:
 
 
 class GrpcConnection(asyncio.Protocol, ABC):
-    """The server side of a gRPC connection. Subclasses interpret the messages."""
+    """The server side of a gRPC connection. Subclasses interpret the messages.
+
+    ``data_received`` queues the bytes in ``Stages``, which later calls ``parse``, ``take_events``,
+    ``serialize`` and ``write`` in that order. A call is identified by its HTTP/2 stream id.
+    """
 
     def __init__(self, clock: Callable[[], int], stages: Stages) -> None:
         self._stages = stages
@@ -131,11 +135,13 @@ class GrpcConnection(asyncio.Protocol, ABC):
 
         self._http2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
         self._stream = 0
+        """The HTTP/2 stream id of the bidirectional stream, or 0 until the client opens it."""
         self._expected: set[int] = set()
         """The HTTP/2 stream ids of the calls that can still receive a message from the client."""
         self._unread: dict[int, bytearray] = {}
         """The buffered bytes of incomplete or deferred messages, by call id."""
         self._is_paused = False
+        """True while the transport's send buffer is full. Reading is paused for that time."""
         self._unparsed = 0
         """The number of chunks that are queued in ``Stages``."""
         self._account = ""
@@ -247,7 +253,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self._is_paused = False
         self._transport.resume_reading()
         self._stages.send(self)
-        self.data_received(b"")
+        self.data_received(b"")  # Deliver the messages that were buffered in the meantime.
 
     def data_received(self, data: bytes) -> None:
         self.last_contact_ns = self._clock()
@@ -320,6 +326,8 @@ class GrpcConnection(asyncio.Protocol, ABC):
     def _take_data(self, call: int, data: bytes) -> None:
         if call not in self._expected:
             return
+        # The compression flag is the prefix's first byte, so the whole prefix equals the length
+        # only if the message is not compressed.
         is_one_message = int.from_bytes(data[:_PREFIX_BYTES]) == len(data) - _PREFIX_BYTES
         if is_one_message and not self._unread and not self.is_slow():
             self._deliver(call, data[_PREFIX_BYTES:])

@@ -2,6 +2,10 @@
 
 A cluster other than ``DEFAULT`` becomes the zone. A disabled host is draining, and an unhealthy
 host is critical.
+
+Some details of a host have no field in an instance, such as the brackets around an IPv6 address or
+a port of 0. ``instance_of`` records them under reserved metadata keys, from which ``host_of``
+restores them.
 """
 
 import re
@@ -76,7 +80,11 @@ class Host(msgspec.Struct, frozen=True, rename="camel", gc=False):
 
     @property
     def own_weight(self) -> float:
-        """The weight to store, which is not the split's weight of a host copied from a list."""
+        """The weight to store.
+
+        A list may show another weight than the registered one, to apply a traffic split. If the
+        client has copied this host from such a list, the result is the registered weight.
+        """
         replaced = own_weights(self.weight, self.metadata or {})
         weight = replaced[0] if replaced else self.weight
         return min(weight, float(WEIGHT_MAX))
@@ -155,10 +163,20 @@ def instance_of(name: NacosName, host: Host, service: ServiceName) -> Instance:
     zone = host.cluster_name or ""
     if zone == DEFAULT_CLUSTER:
         zone = ""
-    instance = with_facts(
-        Instance(service, id_of(name, host), host.bare_ip, port, weight, zone, "", (), meta)
+    as_sent = Instance(
+        service=service,
+        id=id_of(name, host),
+        host=host.bare_ip,
+        port=port,
+        weight=weight,
+        zone=zone,
+        version="",
+        tags=(),
+        meta=meta,
     )
+    instance = with_facts(as_sent)
 
+    # A zone that came from the metadata must not be shown as the host's cluster.
     if instance.zone != zone:
         instance = replace(instance, meta=instance.meta | {NO_CLUSTER_KEY: "true"})
     if is_dubbo(meta):  # Dubbo's "weight" key is a setting, and does not replace the field.
@@ -181,6 +199,7 @@ def cluster_of(instance: Instance) -> str:
 
 
 def _metadata_of(instance: Instance, cluster: str) -> dict[str, str | None]:
+    """Return a host's metadata: without internal keys, and with the instance's facts added."""
     meta = instance.meta
     if not is_dubbo(meta):
         facts = facts_of(instance)

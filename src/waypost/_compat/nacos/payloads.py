@@ -32,12 +32,16 @@ from waypost.errors import (
     repr_without,
 )
 
+# The protobuf field numbers in ``Payload``.
 _METADATA = 2
 _BODY = 3
+# The field numbers in ``Metadata``.
 _TYPE = 3
 _HEADERS = 7
+# The field numbers in a map entry. The body is an ``Any``, whose value also has the number 2.
 _KEY = 1
 _VALUE = 2
+
 _METADATA_BYTES_MAX: Final = 8_192
 """The maximum size of a payload's metadata.
 
@@ -244,6 +248,7 @@ def split_payload(payload: bytes) -> tuple[Header, bytes]:
 
     Headers are cached, because a client's payloads usually differ only in the body.
     """
+    # Guess that the body starts at the first JSON object. ``_header_before`` checks the guess.
     start = payload.find(b'{"', 0, _METADATA_BYTES_MAX)
     header = _header_before(payload[:start], len(payload) - start) if start > 0 else None
     if header is not None:
@@ -287,7 +292,7 @@ def _read_metadata(metadata: bytes) -> Header:
             "See docs/compat/nacos.md for the supported features."
         )
 
-    pairs = [FieldValues(header, 2) for header in fields.repeated(_HEADERS)]
+    pairs = [FieldValues(header, 2) for header in fields.repeated(_HEADERS)]  # A key and a value.
     headers = {pair.octets(_KEY).lower(): pair.octets(_VALUE) for pair in pairs}
     return Header(_TYPES[name], headers.get(b"accesstoken", b"").decode("latin-1"))
 

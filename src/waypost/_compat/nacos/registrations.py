@@ -5,6 +5,10 @@ persistent host remains until it is deregistered, and the registry probes its po
 
 A host that registers again keeps its incarnation. After a failover, a client can therefore take
 over its records without disturbing consumers and without undoing an operator's drain.
+
+A Nacos name maps to two Waypost services, ``name.plain`` and ``name.hashed``. Several Nacos names
+can have the same plain name. The first to register there *owns* it, and the others use their hashed
+names. The commands for a registration are *settled* if its service is known before the write.
 """
 
 import contextlib
@@ -46,6 +50,7 @@ The whole batch must fit in a single write to the log.
 """
 _PACKED_DISABLED: Final = pack("nacos_disabled")
 _PACKED_NAME_KEY: Final = pack(NACOS_NAME_KEY)
+"""Strings as they appear in an encoded row. Searching for them is faster than decoding the row."""
 
 
 def owner_of(rows: Iterable[Row]) -> NacosName | None:
@@ -76,6 +81,7 @@ class Registrations:
         self._checks = features.checks
 
     def find(self, name: NacosName, host: Host) -> Record | None:
+        """Return a host's record in this node's catalog, which may lack the latest writes."""
         instance_id = id_of(name, host)
         by_name = self._node.catalog.services.by_name
         for service in (name.plain, name.hashed):
@@ -93,6 +99,7 @@ class Registrations:
         Nacos identifies an instance by its address, so clients often omit the cluster when they
         send a heartbeat or deregister. A registration in the host's own cluster takes precedence.
         """
+        # The host may have just registered through another node, so catch up and look again.
         if self.find(name, host) is None:
             await self._node.barrier()
         if self.find(name, host) is None:
@@ -178,6 +185,7 @@ class Registrations:
         for service, instance_id in zip(opened.held[::2], opened.held[1::2], strict=True):
             if service in services and instance_id != own_id and service in by_name:
                 row = by_name[service].rows.get(instance_id, b"")
+                # The encoded row contains the id of the session that holds the instance.
                 if session.encode() in row:
                     return True
         return False
@@ -214,7 +222,11 @@ class Registrations:
         service = self._service_of(name) if before is None else before.instance.service
         await self._put(name, host, service or name.plain, session, sender)
 
-        owner = name if service else _owner_in(self._node.catalog.services.by_name.get(name.plain))
+        if service:
+            return
+
+        # The plain name had no owner before the write, so check which name owns it now.
+        owner = _owner_in(self._node.catalog.services.by_name.get(name.plain))
         # Another Nacos name maps to the same plain service name and registered there first. Move
         # this instance to the service with the hashed name, which cannot collide.
         if owner not in (name, None):
@@ -259,6 +271,8 @@ class Registrations:
             )
 
         retained = {instance_of(name, host, name.hashed).id async for host in cooperatively(hosts)}
+        # If no Nacos name owns the plain name yet, register one host first. That decides the
+        # service for the whole batch.
         if hosts and not self._service_of(name):
             await self.register(name, hosts[0], session, "")
         service = self._service_of(name) or name.plain
@@ -364,6 +378,7 @@ class Registrations:
     async def _put(
         self, name: NacosName, host: Host, service: ServiceName, session: SessionId, sender: str
     ) -> None:
+        """Write a host to ``service``: in a session, with a lease, or with a TCP check."""
         before = self.find(name, host)
         registry = self._registry
         if session:
@@ -415,6 +430,7 @@ class Registrations:
 def _commands(
     name: NacosName, host: Host, service: ServiceName, before: Record | None, session: SessionId
 ) -> list[Command]:
+    """Return the commands that register an ephemeral host whose current record is ``before``."""
     instance = instance_of(name, host, service)
     health, why, cause = health_of(host)
     if before is None:

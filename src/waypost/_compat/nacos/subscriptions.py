@@ -29,6 +29,8 @@ REPEAT_NS: Final = 3_000_000_000
 
 The default request timeout in Nacos has the same value.
 """
+_BYTES_PER_NAME_BYTE: Final = 3
+"""The estimated memory that a subscription uses for each byte of its names and filters."""
 _GATHER_S: Final = 0.01
 """The pause between batches of push messages.
 
@@ -61,7 +63,11 @@ class Pusher:
 
 
 class PushSubscription(ABC):
-    """One client's subscription to a service or a configuration."""
+    """One client's subscription to a service or a configuration.
+
+    ``changed`` makes a push due and schedules it with the ``Pusher``. The ``Subscriber`` sends the
+    push once the previous one has been acknowledged, and calls ``confirm`` on each acknowledgement.
+    """
 
     def __init__(self, client: "Subscriber", principal: Principal | None, size: int) -> None:
         self.client = client
@@ -70,7 +76,9 @@ class PushSubscription(ABC):
         self.usage: Usage | None = identity_usage(principal)
         self.client_info = client.client_info_of(principal)
         self.is_due = False
+        """Whether a change has occurred since the most recent push was built."""
         self.is_dropped = False
+        """Whether the subscription has ended although its client may still be running."""
         self.push_id = ""
         """The id of the most recent push."""
         self.pushed_ns = 0
@@ -110,7 +118,8 @@ class ServiceSubscription(PushSubscription):
     def __init__(
         self, client: "Subscriber", principal: Principal | None, hosts: HostList, clusters: str
     ) -> None:
-        super().__init__(client, principal, 3 * len(f"{hosts.name.grouped}{clusters}".encode()))
+        name_bytes = len(f"{hosts.name.grouped}{clusters}".encode())
+        super().__init__(client, principal, size=_BYTES_PER_NAME_BYTE * name_bytes)
         self._reads = hosts.reads
         self._principal = principal
         self._hosts = hosts
@@ -171,7 +180,7 @@ class ConfigSubscription(PushSubscription):
         self, client: "Subscriber", principal: Principal | None, reads: ReadView, config: ConfigId
     ) -> None:
         self._key = key_of(config, principal)
-        super().__init__(client, principal, 3 * len(self._key.encode()))
+        super().__init__(client, principal, size=_BYTES_PER_NAME_BYTE * len(self._key.encode()))
         self._reads = reads
         self._fields = config.as_sent()
 
@@ -182,6 +191,7 @@ class ConfigSubscription(PushSubscription):
         self._stop()
 
     def require_grant(self, view: CatalogView) -> None:  # noqa: ARG002
+        # The lookup raises ``Denied`` if the principal may no longer read the key.
         self._reads.catalog.keys.find(self._key)
 
     def next_push(self) -> tuple[str, bytes]:
@@ -204,6 +214,7 @@ class Subscriber:
         self._connection = connection
         self._subscriptions: dict[Hashable, PushSubscription] = {}
         self._unacknowledged: dict[str, PushSubscription] = {}
+        """The subscriptions that have a push in flight, by the id of that push."""
 
     def subscribe(self, key: Hashable, subscription: PushSubscription) -> None:
         self.unsubscribe(key)
@@ -268,5 +279,5 @@ class Subscriber:
         for push_id, subscription in list(self._unacknowledged.items()):
             if now_ns - subscription.pushed_ns >= REPEAT_NS and not self._connection.is_slow():
                 del self._unacknowledged[push_id]
-                subscription.push_id = ""
+                subscription.push_id = ""  # Otherwise ``_push`` would skip an unchanged list.
                 subscription.changed()

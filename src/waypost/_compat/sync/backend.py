@@ -41,6 +41,7 @@ class Backend(ABC):
     """A connection to a registry, with a continuously updated copy of the registry's instances."""
 
     lag_s = 3.0
+    """The maximum time for a write to become visible in ``services``, in seconds."""
 
     def __init__(self, location: Location) -> None:
         self.location = location
@@ -64,6 +65,7 @@ class Backend(ABC):
         """The parse error for each entry that is not a valid instance, keyed by the entry's name.
         """
         self.listeners: list[Callable[[Iterable[ServiceName]], None]] = []
+        """The callbacks that receive the names of the changed services."""
 
     @abstractmethod
     async def follow(self) -> None:
@@ -104,6 +106,7 @@ class Backend(ABC):
         return None
 
     def show_all(self, entries: Iterable[BackendEntry]) -> None:
+        """Replace all entries in the view, mark it as current, and notify listeners."""
         services: Services = {}
         for entry in entries:
             services.setdefault(entry.instance.service, {})[entry.key] = entry

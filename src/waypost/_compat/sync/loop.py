@@ -58,6 +58,12 @@ _T = TypeVar("_T")
 
 
 class Sync:
+    """Keeps two registries in sync.
+
+    ``run`` starts one task per registry that keeps its backend up to date (``_follow``), and one
+    task per direction that compares the backends and writes the differences (``_copy``).
+    """
+
     def __init__(
         self,
         source: Backend,
@@ -80,11 +86,14 @@ class Sync:
 
         Matches are cached, so that a service remains selected after its last instance is removed.
         """
-        source.is_selected = target.is_selected = self._is_chosen
+        source.is_selected = self._is_chosen
+        target.is_selected = self._is_chosen
         self._warnings: dict[tuple[str, Backend], str] = {}
+        """The text of each current warning, by topic and registry. See ``_warn``."""
         self._skipped: dict[Backend, dict[ServiceName, str]] = {}
         """The reason that was last logged for each service with skipped instances, by target."""
         self._writes: dict[Backend, asyncio.Timeout] = {}
+        """The timeout around each write in progress, by target. ``_follow`` uses it to abort."""
         self._synced: set[Backend] = set()
         """The targets whose initial sync has finished."""
         self.on_warnings: Callable[[list[str]], None] = lambda _: None
@@ -109,8 +118,10 @@ class Sync:
         async with connected(self._backends[0]), connected(self._backends[1]):
             for source, target in self._directions:
                 reconciler = Reconciler(source, target, self._hold_s)
-                steps = reconciler.steps(self._chosen(source.services | target.services), 0.0)
-                steps |= reconciler.steps((), DOUBT_S)
+                names = self._chosen(source.services | target.services)
+                steps = reconciler.steps(names, now_s=0.0)
+                # Compare again at a later time, to include the deletions that are briefly delayed.
+                steps |= reconciler.steps((), now_s=DOUBT_S)
                 for service_steps in steps.values():
                     differences += [
                         (target, _unless_refusal_expected(step, target)) for step in service_steps
@@ -127,6 +138,7 @@ class Sync:
         """Remove all instances that this sync has written to the target registry."""
         done: list[tuple[Backend, SyncStep]] = []
         for source, target in self._directions:
+            # Copies are marked with the source's name, which may be known only after connecting.
             if not source.is_named:
                 async with connected(source):
                     pass
@@ -181,7 +193,8 @@ class Sync:
         for backend in self._backends:
             self._chosen(backend.services)  # This call records the matches.
 
-        unused = set(self._patterns).difference(*self._matches.values())
+        used = {pattern for patterns in self._matches.values() for pattern in patterns}
+        unused = set(self._patterns) - used
         for pattern in sorted(unused):
             log.warning("The pattern --service %s matches no service in either registry.", pattern)
 
@@ -196,6 +209,8 @@ class Sync:
             _warn_of_copies(target, source, source.services)
 
     async def _follow(self, backend: Backend) -> None:
+        """Keep a backend's view of its registry up to date, and reconnect after each failure."""
+
         def note_return(_: object) -> None:
             if backend.is_current and ("away", backend) in self._warnings:
                 log.info("Reconnected to %s.", backend.name)
@@ -226,10 +241,14 @@ class Sync:
             await asyncio.sleep(RETRY.wait_ms(failures, 0.5 + random()) / 1000)
 
     async def _copy(self, source: Backend, target: Backend) -> None:
+        """Write the differences to ``target`` whenever either registry changes or a delay ends."""
         reconciler = Reconciler(source, target, self._hold_s)
         changed = set[str]()
         wake = asyncio.Event()
+        # The steps that were held back or skipped, by service.
         undone: dict[ServiceName, list[SyncStep]] = {}
+        # A backend's ``attempts`` grows with each failed connection, so a difference from these
+        # values reveals an outage.
         attempts = (0, 0)
 
         def note(names: Iterable[ServiceName]) -> None:
@@ -262,6 +281,7 @@ class Sync:
             # connections do not time out in the meantime.
             by_service = dict([result async for result in cooperatively(comparing) if result])
             if attempts != (source.attempts, target.attempts):
+                # A connection failed during the comparison, so its result may be wrong.
                 note(by_service)
                 continue
 
@@ -318,6 +338,10 @@ class Sync:
     async def _write(
         self, reconciler: Reconciler, steps: list[SyncStep], target: Backend
     ) -> list[SyncStep]:
+        """Apply the steps, and return a ``skip`` step for each rejected one.
+
+        The timeout has no deadline. ``_follow`` makes it expire if the target's connection fails.
+        """
         try:
             async with asyncio.timeout(None) as self._writes[target]:
                 return await _in_own_task(_apply_steps(reconciler, steps, target))
@@ -353,6 +377,7 @@ class Sync:
             )
         self._warn("skip", target, text)
 
+        # The warning above already gives the reason for the first service.
         for name, why in islice(reasons.items(), 1, None):
             if before.get(name) != why:
                 log.warning("Cannot write %s to %s: %s", name, target.name, why[:WARNING_CHARS_MAX])
@@ -538,6 +563,7 @@ def _require_distinct(source: Backend, target: Backend) -> None:
 
 
 def _failure(backend: Backend, error: BaseException) -> WaypostError:
+    """Convert a backend's exception, or the first one in a group, to an error for the user."""
     while isinstance(error, BaseExceptionGroup):
         error = cast("BaseException", error.exceptions[0])  # pyright: ignore[reportUnknownMemberType]
     if isinstance(error, Unauthenticated):

@@ -3,6 +3,10 @@
 The reconciler compares the current state of both registries instead of replaying events, so a
 missed event does no harm. It does not read the clock or perform I/O.
 
+An instance that the sync has written to the target is a *copy* of an *original* in the source. A
+copy's *path* lists the registries that the instance came through, starting with its origin. A
+service's *spelling* is its name as the target registry writes it, such as ``orderService``.
+
 Invariants:
 
 - The reconciler only modifies instances that were synced from its own source registry.
@@ -100,7 +104,9 @@ class _Prepared(msgspec.Struct, frozen=True, gc=False):
     original: BackendEntry
     copy: BackendEntry
     stored: BackendEntry | None
+    """The copy as the target would report it, or None if the target would omit or reject it."""
     refusal: str = ""
+    """The reason why the target cannot store the copy, or "" if it can."""
 
 
 class _Written(msgspec.Struct, frozen=True, gc=False):
@@ -108,7 +114,9 @@ class _Written(msgspec.Struct, frozen=True, gc=False):
 
     step: SyncStep
     until_s: float
+    """The time until which the write is not repeated."""
     refusal: str
+    """The reason why the target rejected the write, or "" if it accepted the write."""
     stuck: BackendEntry | None = None
     """The copy that earlier writes have failed to update, if there is one."""
 
@@ -129,6 +137,7 @@ class _ServiceState(msgspec.Struct):
     """The reconciler's state for one service. All dictionaries are indexed by entry key."""
 
     prepared: dict[str, _Prepared] = {}
+    """The source's entries, except for unusable ones and those that came through the target."""
     unusable: list[BackendEntry] = []
     """The source entries that have a ``problem``. Their copies are removed like missing instances.
     """
@@ -151,6 +160,7 @@ class _ServiceState(msgspec.Struct):
 
     @property
     def arrivals(self) -> int:
+        """The number of instances that may have migrated to the target. See ``others_before``."""
         return max(0, len(self.others) - (self.others_before or 0))
 
 
@@ -170,11 +180,14 @@ class Reconciler:
         They are retained because consumers still look such a service up by the same name.
         """
         self._waiting: set[ServiceName] = set()
+        """The services with a recent write or a delayed deletion, which need a later comparison."""
         self._outdated: set[ServiceName] = set()
         """The services that must be compared again because the target just rejected an update."""
         self._disappearances = Disappearances()
         self._is_first = True
+        """True until the instances have been counted for the first time."""
         self._source_was_away = False
+        """Whether the source has been unreachable since the previous comparison."""
 
     @property
     def is_waiting(self) -> bool:
@@ -205,7 +218,7 @@ class Reconciler:
             self._read(name, now_s)
             yield None
 
-        wait_s = self._wait_of_deletions(now_s)
+        wait_s = self._update_deletion_delay(now_s)
         # Many instances have disappeared together. Deletions that are already pending probably have
         # the same cause, so extend their delay too.
         if wait_s > DOUBT_S:
@@ -255,7 +268,7 @@ class Reconciler:
         if step.action == "update" and was_often_lost and not refusal:
             present = self._target.services.get(name, {}).get(key)
             if present is not None:
-                written = _Written(step, now_s + LOST_RETRY_S, "", present)
+                written = _Written(step, until_s=now_s + LOST_RETRY_S, refusal="", stuck=present)
 
         service.written[key] = written
         self._waiting.add(name)
@@ -281,6 +294,7 @@ class Reconciler:
         return min(ends, default=now_s) <= now_s
 
     def _read(self, name: ServiceName, now_s: float) -> None:
+        """Update a service's state from both registries and from the recent writes."""
         service = self._services.setdefault(name, _ServiceState())
         count_before = len(service.prepared)
         self._read_target(name, service)
@@ -324,19 +338,21 @@ class Reconciler:
 
         Some registries treat ``orderService`` and ``orderservice`` as different services. The
         spelling is taken from the instances that are registered directly in the target. If there
-        are none, it is taken from the instances that were synced earlier.
+        are none, it is taken from the instances that were synced earlier. The result is
+        remembered, and is "" if no spelling is known.
         """
         if name in self._former_spellings:
             self._spellings[name] = self._former_spellings.pop(name)
 
         known = self._spellings.get(name, "")
-        own = {entry.spelling for entry in service.others.values() if not entry.source}
+        direct = {entry.spelling for entry in service.others.values() if not entry.source}
+        # The spelling of the copies only matters if none has been remembered.
         copied = {known or entry.spelling for entry in service.copies.values()}
-        seen = own or copied
-        if known in seen:
+        candidates = direct or copied
+        if known in candidates:
             return known
 
-        spelling = min(seen, default=known)
+        spelling = min(candidates, default=known)
         if spelling:
             self._spellings[name] = spelling
         return spelling
@@ -362,13 +378,15 @@ class Reconciler:
             if stored is not None and stored.path != copy.path:
                 raise Invalid(f"The {backend_type} backend cannot store this instance's metadata.")
         except UNREADABLE as error:
-            return _Prepared(entry, copy, None, str(error))
+            return _Prepared(entry, copy, stored=None, refusal=str(error))
 
         return _Prepared(entry, copy, stored)
 
-    def _wait_of_deletions(self, now_s: float) -> float:
+    def _update_deletion_delay(self, now_s: float) -> float:
+        """Record the current instance counts, and return how long new deletions must wait."""
         services = self._services.values()
         counts = self._disappearances
+        # An instance has moved if one has left the source and one has arrived in the target.
         moved = sum(
             min(service.arrivals, service.prepared_before - len(service.prepared))
             for service in services
@@ -430,6 +448,7 @@ class Reconciler:
                 yield SyncStep("remove", entry, f"it no longer exists in {source}")
             else:
                 service.gone[key] = gone
+                # Report only the long delay after a mass disappearance, not ``DOUBT_S``.
                 if gone.wait_s == self._hold_s:
                     yield SyncStep(
                         "hold", entry, f"most instances in {source} disappeared suddenly"
@@ -458,7 +477,7 @@ def _apply_recent_writes(service: _ServiceState, now_s: float) -> None:
     """Adjust ``service.copies`` for the writes that the target registry does not show yet."""
     for key, written in list(service.written.items()):
         present = service.copies.get(key)
-        stuck_copy_has_changed = written.stuck not in (None, present)
+        stuck_copy_has_changed = written.stuck is not None and written.stuck != present
 
         if present == written.entry or key in service.others:
             # The write has taken effect, or another instance now uses the key.
@@ -497,7 +516,8 @@ def _wanted(service: _ServiceState) -> dict[str, tuple[BackendEntry, BackendEntr
 
         if shortest:
             route = _route_of(copy)
-            if shortest.get(_origin_of(copy), route) < route:
+            other_route = shortest.get(_origin_of(copy))
+            if other_route is not None and other_route < route:
                 continue
 
         # A registry without instance ids can store only one instance per address, so keys can
@@ -531,6 +551,7 @@ def _route_of(copy: BackendEntry) -> _Route:
 
 
 def _rank(copy: BackendEntry) -> tuple[bool, str]:
+    """Return a sort key that prefers a usable copy, and breaks ties by key."""
     return copy.is_pickable, copy.key
 
 
@@ -577,6 +598,7 @@ def _lost_writes(steps: list[SyncStep], service: _ServiceState) -> list[SyncStep
 
 
 def _called_at(entry: BackendEntry) -> str:
+    """Return the address at which consumers call an entry, or "" if they do not call it."""
     return address_of(entry.instance) if entry.is_pickable else ""
 
 

@@ -7,6 +7,14 @@ manager's ``access_log`` has an entry for each call.
 An attempt's entry does not say why Envoy stopped waiting. The attempt counts as canceled, unless
 the entry of a call to the same instance reports a timeout.
 
+A response that has begun successfully and is still open is an *open stream*. Its first periodic
+entry counts it as a success. If it then fails within ``STREAM_S`` of its start, the success is
+*retracted* and a failure is counted instead. After that age, it remains a success.
+
+An entry has a *cause* if Envoy's response flags say why it ended abnormally. The cause and the
+status are "" for a success. ``common`` and ``response`` are an entry's ``AccessLogCommon`` and
+``HTTPResponseProperties`` messages.
+
 Envoy does not read WebSocket frames, and logs the same flag for a normal close and for a dropped
 connection. A drop is certain only if the instance has sent nothing, not even a close frame.
 
@@ -69,6 +77,7 @@ _CAUSES: Final = {
 }
 """The cause that each response flag stands for. The first flag that is set applies."""
 _GRPC_STATUSES: Final = {b"%d" % code.value[0]: code.name for code in grpc.StatusCode} | {b"0": ""}
+"""The status for each value of the ``grpc-status`` header. 0 is OK, whose status is empty."""
 _HEADERS_MAX: Final = 16
 """How many logged headers or trailers are searched for the gRPC status. Envoy usually logs one."""
 OVERDUE_MAX: Final = 256
@@ -76,6 +85,7 @@ OVERDUE_MAX: Final = 256
 STREAMS_MAX: Final = 2_048
 """The number of open streams that are remembered, in 200 KB. Further ones count when they end."""
 _UPGRADED: Final = 101
+"""The HTTP status "Switching Protocols", with which a WebSocket connection begins."""
 _LOOKUP_COST: Final = 4
 """The number of entries that take as long to read as finding the instance at an address."""
 _BUFFERED_MS: Final = 2_000
@@ -94,11 +104,20 @@ class AccessLogs(ReportReader):
     def __init__(self, addresses_of: AddressesOf, namespace: str = "") -> None:
         super().__init__(addresses_of, namespace)
         self._abandoned = Counter[tuple[_Target, str, int]]()
-        """The attempts that Envoy did not wait for, with their status and bucket."""
+        """The attempts that Envoy did not wait for, with their status and bucket.
+
+        ``take_reports`` decides which of them have timed out. The bucket is ``RETRACTED`` if the
+        attempt has already been counted as a success.
+        """
         self._timeouts = Counter[_Target]()
+        """The number of calls to each instance that have timed out since the last report."""
         self._overdue: dict[int, None] = {}
-        self._served: dict[int, float] = {}
-        """The open streams that have been counted, ordered by the time of their latest entry."""
+        """The hashed start times of the attempts that were counted as overdue, oldest first."""
+        self._open_streams: dict[int, float] = {}
+        """The time of the latest entry of each open stream that was counted, oldest first.
+
+        The key is a hash of the stream's target and start time.
+        """
 
     @property
     def size(self) -> int:
@@ -114,23 +133,27 @@ class AccessLogs(ReportReader):
         targets: dict[tuple[str, bytes], _Target | None] = {}
         for entry in message.http_logs.log_entry:
             common = entry.common_properties
-            key = common.upstream_cluster, common.upstream_remote_address
+            cluster = common.upstream_cluster
+            address = common.upstream_remote_address
+            key = cluster, address
             if key not in targets:
-                targets[key] = yield from _uncharged(self._find(*key))
-                cost += _LOOKUP_COST + len(key[0]) // CHARS_PER_ENTRY
+                targets[key] = yield from _uncharged(self._find(cluster, address))
+                cost += _LOOKUP_COST + len(cluster) // CHARS_PER_ENTRY
 
             kind = common.access_log_type
             target = targets[key]
             if kind == _DOWNSTREAM_END:
                 self._count_call(target, common, entry.response)
                 if target is None:
+                    # ``_count_call`` may have looked up the service by the name of the route.
                     cost += _LOOKUP_COST + len(common.route_name) // CHARS_PER_ENTRY
             elif target is not None:
                 _, instance_id, _ = target
                 if instance_id and kind == _UPSTREAM_END:
                     self._count_attempt(target, common, entry.response)
                 elif instance_id and kind == _UPSTREAM_PERIODIC:
-                    if entry.response.response_code.value:
+                    has_response = entry.response.response_code.value != 0
+                    if has_response:
                         self._count_open_stream(target, common, entry.response)
                     else:
                         self._count_overdue(target, hash(common.start_time))
@@ -142,7 +165,11 @@ class AccessLogs(ReportReader):
         yield cost
 
     def _find(self, cluster: str, encoded_address: bytes) -> Steps[_Target | None]:
-        """Return None if the cluster is not a service. The id is "" for an unknown address."""
+        """Return the instance at an address in a cluster.
+
+        The result is None if the cluster is not a service with known addresses that the client may
+        see. The id and the version are "" if no instance has this address.
+        """
         service = self._service_of(cluster)
         steps = self._addresses_of(service) if service else None
         if steps is None:
@@ -157,51 +184,59 @@ class AccessLogs(ReportReader):
         return service, instance_id, version
 
     def _count_attempt(self, target: _Target, common: Any, response: Any) -> None:
+        """Count a finished attempt, or set it aside in ``_abandoned`` if it may have timed out."""
         cause = _cause_of(common)
         if cause in (_NO_INSTANCE, _REFUSED):
-            return
+            return  # The request has not reached the instance.
 
-        if cause and (response.response_code.value == _UPGRADED or _is_old(common, response)):
+        # The end of a WebSocket or an old stream is no failure of the attempt. ``_count_call``
+        # detects a dropped WebSocket.
+        if cause and (
+            response.response_code.value == _UPGRADED or _is_old_stream(common, response)
+        ):
             cause = ""
 
         status = cause or _status_of(response)
         bucket = _bucket_of(status, common)
-        is_open_ended = bucket != FAILED and not common.HasField("time_to_last_upstream_rx_byte")
+        # An attempt is unfinished if it has not failed, but the response's last byte never came.
+        is_unfinished = bucket != FAILED and not common.HasField("time_to_last_upstream_rx_byte")
 
         # An open stream counts as a success before it ends, so its end can only correct that count.
         was_counted = False
-        if self._served:
-            was_counted = bool(self._served.pop(hash((target, common.start_time)), 0.0))
+        if self._open_streams:
+            was_counted = bool(self._open_streams.pop(hash((target, common.start_time)), 0.0))
 
         if was_counted:
-            if _is_old(common, response):
+            if _is_old_stream(common, response):
                 return
             if bucket == FAILED:
                 self.tally.revise(target, status)
-            elif is_open_ended:
+            elif is_unfinished:
                 self._abandoned[target, status, RETRACTED] += 1
-        elif status == CANCELED or is_open_ended:
+        elif status == CANCELED or is_unfinished:
             self._abandoned[target, status, bucket] += 1
         else:
             self.tally.attempts[*target, status, bucket] += 1
 
     def _count_open_stream(self, target: _Target, common: Any, response: Any) -> None:
+        """Count an open stream as a success, unless it has an error status or was counted."""
         if _status_of(response):
             return
 
-        served = self._served
+        open_streams = self._open_streams
         attempt = hash((target, common.start_time))
         now_s = monotonic()
-        if served.pop(attempt, None) is None:
-            if len(served) >= STREAMS_MAX:
-                oldest = next(iter(served))
-                if now_s - served[oldest] < STREAM_S:
-                    return
-                del served[oldest]  # The entry for its end was lost or skipped.
+        if open_streams.pop(attempt, None) is None:
+            if len(open_streams) >= STREAMS_MAX:
+                oldest = next(iter(open_streams))
+                if now_s - open_streams[oldest] < STREAM_S:
+                    return  # There is no room, so this stream counts when it ends.
+                del open_streams[oldest]  # The entry for its end was lost or skipped.
             self.tally.attempts[*target, "", _bucket_of("", common)] += 1
-        served[attempt] = now_s
+        open_streams[attempt] = now_s
 
     def _count_overdue(self, target: _Target, attempt: int) -> None:
+        """Count an attempt that still has no response, unless an earlier entry has counted it."""
         if attempt not in self._overdue:
             self.tally.attempts[*target, "", OVERDUE] += 1
             self._overdue[attempt] = None
@@ -210,6 +245,7 @@ class AccessLogs(ReportReader):
                 del self._overdue[oldest]
 
     def _count_call(self, target: _Target | None, common: Any, response: Any) -> None:
+        """Count the result of a call, and apply what its entry reveals about the last attempt."""
         cause = _cause_of(common)
         calls = self.tally.calls
 
@@ -223,12 +259,13 @@ class AccessLogs(ReportReader):
 
         service, instance_id, _ = target
         is_websocket = response.response_code.value == _UPGRADED
-        if cause and _is_old(common, response):
+        if cause and _is_old_stream(common, response):
             cause = ""
         elif cause == RESET and is_websocket:
             if response.response_body_bytes:
-                cause = ""
+                cause = ""  # The instance may have sent a close frame.
             elif instance_id:
+                # The connection was dropped, but its attempt counts as a success.
                 self.tally.revise(target, RESET)
         elif cause == TIMEOUT and response.response_code_details != b"upstream_per_try_timeout":
             self._timeouts[target] += 1
@@ -237,6 +274,8 @@ class AccessLogs(ReportReader):
         if cause == _NO_INSTANCE:
             calls[service, "no_instance"] += 1
         elif status == CANCELED:
+            # A caller that gives up before ``PATIENCE_S`` has probably lost interest, so that call
+            # does not count.
             if _nanoseconds(common.duration) >= PATIENCE_S * 1e9:
                 calls[service, "failed"] += 1
         elif status in FAILURES or cause not in ("", CANCELED):
@@ -249,6 +288,8 @@ class AccessLogs(ReportReader):
         attempts = self.tally.attempts
         timeouts = self._timeouts
 
+        # Each timeout turns one abandoned attempt on the same instance into a failure. The attempts
+        # without any response are the most likely to have timed out, so they come first.
         without_response_first = sorted(self._abandoned, key=_has_response)
         for key in without_response_first:
             target, status, bucket = key
@@ -269,7 +310,11 @@ class AccessLogs(ReportReader):
 
 
 def _uncharged(steps: Steps[_T]) -> Generator[int, None, _T]:
-    """Run the steps that update an index for all clients. Half an index would be of no use."""
+    """Run the steps that build an address index, and report a cost of 0 for each.
+
+    The caller stops reading when a step exceeds the client's budget, which a free step never does.
+    All clients share the index, and an unfinished index would be of no use.
+    """
     while True:
         try:
             next(steps)
@@ -295,8 +340,8 @@ def _cause_of(common: Any) -> str:
     return ""
 
 
-def _is_old(common: Any, response: Any) -> bool:
-    """Return True if a response had begun successfully, and has lasted too long to fail."""
+def _is_old_stream(common: Any, response: Any) -> bool:
+    """Return True if a response began successfully and has lasted for at least ``STREAM_S``."""
     return 0 < response.response_code.value < 400 and not is_early(_nanoseconds(common.duration))
 
 

@@ -5,13 +5,13 @@ not read until the next second, so the client's buffer fills and the client drop
 figures are then marked as partial. They are not scaled up, because a rollout would take one sampled
 failure for many.
 
-Reading a message is timed. Receiving it cannot be, because most of that work runs in gRPC's threads
-and in the TLS relay. A stream that sends often therefore pays for the CPU time of the process that
-no other report has paid for. A stream that sends rarely pays an estimate, because the time between
-its messages belongs to other work.
+The CPU time for reading a message is measured. The time for receiving it cannot be, because most of
+that work runs in gRPC's threads and in the TLS relay. A stream that sends often is charged the
+recent CPU time of the whole process, minus what other reports were charged. For a stream that sends
+rarely, that time belongs mostly to other work, so the stream is charged an estimate.
 
-A gRPC client drops nothing, so its reports would wait and become old. Its interval therefore grows
-with the number of its tenant's streams, which keeps them within the budget.
+Unlike Envoy, a gRPC client drops nothing, so its unread reports would wait and become old. To keep
+them within the budget, the node requests a longer interval when a tenant has more streams.
 """
 
 import asyncio
@@ -68,7 +68,10 @@ _BYTES_PER_ENTRY: Final = 1_024
 _LOAD_REPORTS_PER_S: Final = 150
 """The rate of reports that is requested from one tenant. It takes about half of their share."""
 _LEEWAY: Final = 1.3
-"""The factor by which a client's interval may differ, which the store's wait for reports covers."""
+"""The factor by which a client's interval may differ from the wanted interval.
+
+The traffic store waits long enough for a report that is late by this factor.
+"""
 _COUNTERS_MAX: Final = 1_000
 """The number of counters at which a stream reports early, so that reporting fits in a slice."""
 
@@ -163,6 +166,7 @@ class ReportStream:
         """The time at which the latest message had been read."""
         self._has_counts = asyncio.Event()
         self._is_partial = False
+        """Whether the next report may lack some of the client's calls."""
         self._requested_s: float | None = None
         """The interval that was requested from the client, or None if it chooses its own."""
 
@@ -193,11 +197,15 @@ class ReportStream:
         return max(usual_s, self._budget.shortest_interval_s(self._client_info.account))
 
     def _check_interval(self) -> None:
-        """End the stream if its interval must change, as grpc-go reads only the first response."""
+        """Raise ``Unavailable`` to end the stream if the client needs another interval.
+
+        grpc-go reads only the first response, so it learns a new interval only by reconnecting.
+        """
         requested_s = self._requested_s
         if requested_s is None:
             return
-        # The store does not wait for the start of a longer period.
+        # The traffic store only waits for reports with about the usual interval. A report that
+        # covers a longer period arrives too late for its earliest calls.
         if requested_s > _LEEWAY * self._traffic.interval_ms / 1000:
             self._is_partial = True
         ratio = requested_s / self._wanted_interval_s()
@@ -242,6 +250,7 @@ class ReportStream:
         return self._addresses.of(service) if is_allowed else None
 
     def _note_counts(self) -> None:
+        """Start a report's period at the first count, and report early if there are many."""
         size = self._reader.size
         if size and self._began_s is None:
             self._began_s = self._clock() - self._reader.age_s

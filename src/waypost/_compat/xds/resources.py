@@ -211,7 +211,12 @@ def assignments_of(
     if grpc_hash_policy(calls):
         for_ring = yield from _localities(_ring_localities(usable))
     localities = yield from _localities(usable)
-    return Assignments(localities, has_peers, grpc_localities=for_grpc, ring_localities=for_ring)
+    return Assignments(
+        localities=localities,
+        has_peers=has_peers,
+        grpc_localities=for_grpc,
+        ring_localities=for_ring,
+    )
 
 
 def _ring_localities(localities: list[Locality]) -> Iterator[Locality]:
@@ -280,6 +285,10 @@ def _spelling_of(kind: Kind, name: str, namespace: str) -> str:
 
 
 def _uses_instances(kind: Kind, name: str) -> bool:
+    """Return True if a resource depends on the service's instances.
+
+    A gRPC cluster does, because its policy depends on whether there are several endpoints.
+    """
     return kind == EDS or (kind == CDS and variant_of(name) == GRPC)
 
 
@@ -287,7 +296,12 @@ _BUILDERS: Final = {LDS: _listener, RDS: _routes, CDS: _cluster, EDS: _assignmen
 
 
 class ResourceCache:
-    """A node's cache of encoded resources, shared by all streams."""
+    """A node's cache of encoded resources, shared by all streams.
+
+    The endpoints of a small service are encoded on demand and kept in ``_current``. Those of a
+    large service take too long for one step, so ``prepare`` encodes them in advance and keeps them
+    in ``_prepared``, where they remain usable after the service has changed.
+    """
 
     def __init__(
         self,
@@ -297,6 +311,7 @@ class ResourceCache:
         self._missing_sites = missing_sites
         self._catalog = catalog
         self._cache: dict[ServiceName, dict[tuple[Kind, str, str], Resource]] = {}
+        """The resources of each service, keyed by type, requested name and ``_spelling_of``."""
         self._warned: set[ServiceName] = set()
         self._current: dict[ServiceName, Assignments] = {}
         """The assignments of each small service, until the service changes."""
@@ -320,9 +335,11 @@ class ResourceCache:
             before = self._prepared.get(service)
             async with self._preparing:
                 catalog = self._catalog()
-                # If another stream has prepared the service meanwhile, that is recent enough.
                 is_needed = not before or self.is_outdated(kind, name)
-                if self._prepared.get(service) is before and is_needed:
+                # If another stream has prepared the service while this one waited for the lock,
+                # that result is recent enough.
+                was_prepared_meanwhile = self._prepared.get(service) is not before
+                if is_needed and not was_prepared_meanwhile:
                     revision = catalog.service_revision(service)
                     rule = catalog.routing(service)
                     calls = catalog.call_settings(service)
@@ -383,6 +400,7 @@ class ResourceCache:
         return bool(service and self._missing_sites(service))
 
     def _assignments(self, kind: Kind, name: str) -> Assignments:
+        """Return the data that a resource needs about the instances, and cache it if it is new."""
         catalog = self._catalog()
         service = service_of(name)
         if catalog.service(service) is None or not _uses_instances(kind, name):

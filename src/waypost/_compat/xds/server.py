@@ -2,6 +2,9 @@
 
 ``grpc.aio`` does its I/O in native threads and wakes the event loop through a socket. It therefore
 works with uvloop, and only occupies the loop while a message is being processed.
+
+A stream arrives in one of three ways: directly on the plaintext port, through the ``Front`` that
+terminates TLS and relays to an inner gRPC server, or as a ``TunneledCall`` from an agent.
 """
 
 import asyncio
@@ -116,6 +119,7 @@ _STATUSES: Final[dict[type[Exception], grpc.StatusCode]] = {
     Exception: grpc.StatusCode.UNAVAILABLE,
 }
 _UNREAD: Final = "bytes of unread xDS responses"
+"""The name of the limit under which ``room_for`` counts responses."""
 STOP_S: Final = 0.2
 """The time that the gRPC server waits for open streams during shutdown.
 
@@ -133,7 +137,8 @@ async def start_server(
 
     Raise ``OSError`` if the address is in use or does not belong to this machine.
     """
-    connections_max = tracker.capacities["xds"] = tracker.files.max // _FILES_SHARE
+    connections_max = tracker.files.max // _FILES_SHARE
+    tracker.capacities["xds"] = connections_max
     options = (*_OPTIONS, ("grpc.max_allowed_incoming_connections", connections_max))
     server = grpc.aio.server(handlers=(_Methods(handler_of),), options=options)
 
@@ -171,7 +176,8 @@ def metadata_of(context: _Context) -> dict[str, str]:
 
 def _peer_of(context: _Context, own_host: str) -> tuple[str, bool]:
     """Return the address of a plaintext client, and True if it is on another machine."""
-    host, _ = split_host_port(unquote(context.peer().partition(":")[2]))
+    _, _, address = context.peer().partition(":")  # For example, "ipv4:10.0.0.1:5000".
+    host, _ = split_host_port(unquote(address))
     return host, not (is_loopback(host) or host == own_host)
 
 
@@ -181,7 +187,8 @@ class XdsServer:
     def __init__(self, node: Node, features: Features, host: str) -> None:
         self._node = node
         self._features = features
-        self._registry = registry = features.registry
+        registry = features.registry
+        self._registry = registry
         self._report_budget = ReportBudget(asyncio.get_running_loop().time)
         self._host = host
         self.streams = XdsStreams(registry.unfiltered)
@@ -194,7 +201,9 @@ class XdsServer:
         self._certificates = ClientCertificates(node.keys)
 
         self._dismissals = 0
-        self._dismisses_ns = 0
+        """How often the node has ended all streams. A stream ends when this number changes."""
+        self._next_dismissal_ns = 0
+        """The earliest time of the next dismissal. It is 0 while the node has a quorum."""
         node.on_tick.append(self._dismiss_if_cut_off)
         self._is_stopping = False
         registry.metrics.add(self.streams.metrics)
@@ -252,7 +261,7 @@ class XdsServer:
         """Create the protocol for a connection that an agent has opened on the native port."""
 
         async def handle(method: str, call: TunneledCall) -> None:
-            if (handler := self._handler_of(method, False)) is None:
+            if (handler := self._handler_of(method, is_behind_front=False)) is None:
                 await call.abort(grpc.StatusCode.UNIMPLEMENTED, "Waypost has no such method.")
             await handler(cast("_Context", call))
 
@@ -349,7 +358,11 @@ class XdsServer:
         return default_namespace(self._node.catalog.identities, client_info.principal, token, agent)
 
     def check_for(self, principal: Principal | None) -> Callable[[], None]:
-        """Return a function that raises an error once a stream that opens now must end."""
+        """Return the check that a new stream calls regularly to learn whether it must end.
+
+        The check raises an error if the node has since dismissed its streams, or if the principal's
+        access has changed so that the client must reconnect.
+        """
         dismissals = self._dismissals
 
         def check() -> None:
@@ -360,14 +373,17 @@ class XdsServer:
         return check
 
     def _dismiss_if_cut_off(self) -> None:
-        """End the open streams, because their clients would miss the changes of the other nodes."""
+        """End the open streams if this node has no quorum, at most once in ``_DISMISS_NS``.
+
+        Their clients would otherwise miss the changes that the other nodes commit.
+        """
         if not self._node.is_cut_off:
-            self._dismisses_ns = 0
+            self._next_dismissal_ns = 0
             return
 
         now_ns = self._node.clock()
-        if now_ns >= self._dismisses_ns:
-            self._dismisses_ns = now_ns + _DISMISS_NS
+        if now_ns >= self._next_dismissal_ns:
+            self._next_dismissal_ns = now_ns + _DISMISS_NS
             self._dismissals += 1
             self.streams.wake_all()
 
@@ -441,11 +457,16 @@ class _StreamHandler:
         self._client_info: ClientInfo
         self._check: Callable[[], None]
         self._written_s = 0.0
+        """The time at which the node began to send the latest response."""
         self._view: ClientView
         self._size = 0
+        """The bytes of subscriptions that currently count toward the client's limit."""
         self._client = ""
+        """The name that the client has given itself, or "" until a request contains one."""
         self._is_first = True
+        """True until the first request has been read."""
         self._due = asyncio.Event()
+        """Set when the writer should check for pending responses."""
 
     def wake(self) -> None:
         """Wake the writer to check for pending responses."""
@@ -477,7 +498,9 @@ class _StreamHandler:
 
     async def _serve(self, is_cut_off: Callable[[], bool]) -> None:
         """Exchange messages, and then record whether the client has left of its own accord."""
-        # An agent closes its side of the stream if the client leaves.
+        # If a direct stream is canceled, assume that its client has left. An agent instead closes
+        # its side of the stream when the client leaves, so a tunneled stream counts as left only
+        # after ``_read`` has returned.
         has_left = not isinstance(cast("object", self._context), TunneledCall)
         try:
             # Otherwise the first write sends the headers. If that write is canceled, grpcio sends
@@ -540,7 +563,10 @@ class _StreamHandler:
             self._server.streams.warn_ignored(kind, self._client)
 
     def _select(self, namespace: str) -> None:
-        """Apply the namespace in the first request. Later, it would change the subscriptions."""
+        """Apply the namespace that a request selects, but only if it is the stream's first.
+
+        A later change would give the names that are already subscribed another meaning.
+        """
         if namespace and self._is_first:
             self._view.namespace = namespace
         self._is_first = False
@@ -588,6 +614,8 @@ class _StreamHandler:
                 await cache.prepare(kind, name, namespace)
 
         self._check()
+        # A large service may have changed while it was being encoded. Send the prepared state
+        # anyway, and mark the service as dirty again afterwards.
         outdated: list[str] = []
         for kind, name in self.stream.due():
             full_name = full_resource(name, namespace)

@@ -2,6 +2,16 @@
 
 This module does no I/O or encoding. ``sotw`` and ``delta`` define how the two protocol variants
 interpret requests and build responses.
+
+The module uses these terms:
+
+- A name is *dirty* if its resource may have changed since it was last sent.
+- A *step* looks up a limited number of dirty names, so that it does not block the event loop for
+  long. A *pass* is a series of steps that ends when no name is dirty.
+- A response is *outstanding* until the client accepts it (ACK) or rejects it (NACK).
+- The *further clusters* of a service are those that Envoy needs besides the cluster with the plain
+  name, such as ``orders:h2`` besides ``orders``.
+- CDS, EDS, LDS and RDS are the resource types for clusters, endpoints, listeners and routes.
 """
 
 from abc import ABC, abstractmethod
@@ -49,7 +59,10 @@ NAMES_AT_ONCE: Final = 128
 
 
 def size_of(names: Collection[str]) -> int:
-    """Return the approximate memory of subscribed names, which their resources also contain."""
+    """Return the approximate memory that subscribed names use, in bytes.
+
+    The text of each name counts twice, because its resource also contains the name.
+    """
     return _NAME_BYTES * len(names) + 2 * len("".join(names).encode())
 
 
@@ -77,7 +90,10 @@ class Source(Protocol):
 
     @property
     def namespace(self) -> str:
-        """The default namespace of the resource names. The names of services are always full."""
+        """The namespace of the resource names that do not specify one.
+
+        It does not apply to ``ServiceName`` arguments, which already include their namespace.
+        """
         ...
 
     def find(self, kind: Kind, name: str) -> Resource | None:
@@ -120,7 +136,11 @@ class Nack(msgspec.Struct, frozen=True, gc=False):
 
 
 class Receipt:
-    """A request to learn when a client has accepted the current state of some resources."""
+    """A request to learn when a client has accepted the current state of some resources.
+
+    The receipt stays in its subscription's ``pending`` set until it is confirmed or withdrawn. Only
+    a confirmation calls ``done``.
+    """
 
     __slots__ = ("_done", "_pending", "is_confirmed", "names", "unread")
 
@@ -147,8 +167,13 @@ class Receipt:
 class Subscription(Generic[_Sent]):
     """A stream's subscription to one resource type.
 
-    At most one response is outstanding, meaning that it awaits an ACK or NACK. Changes that occur
-    in the meantime are coalesced into the next response.
+    ``add`` and ``touch`` make names dirty. In each step, ``due`` selects some of the dirty names,
+    ``refresh`` looks each one up, and the protocol variant compares the result with ``sent``. The
+    differences form a response, which is ``outstanding`` until ``settle`` receives the client's ACK
+    or NACK.
+
+    At most one response is outstanding. Changes that occur in the meantime are coalesced into the
+    next response.
     """
 
     __slots__ = (
@@ -177,7 +202,10 @@ class Subscription(Generic[_Sent]):
     def __init__(self, kind: Kind) -> None:
         self.kind = kind
         self.names: dict[str, ServiceName | None] = {}
-        """The service of each name, or None while the name is dirty for the first time."""
+        """The subscribed names, each with its service.
+
+        The service is None until ``refresh`` first parses the name, and "" if the name is invalid.
+        """
         self.size = 0
         """The approximate number of bytes that the names use."""
         self.wildcard = False
@@ -191,10 +219,14 @@ class Subscription(Generic[_Sent]):
         self._unnamed_size = 0
         """An upper bound on the memory of the dirty names that are not in ``names``."""
         self._by_service: dict[ServiceName, dict[str, None]] = {}
+        """The inverse of ``names``, for the names that have been parsed."""
         self._inherited: dict[str, None] = {}
         """The names whose endpoints the client has only from an earlier stream."""
         self._unlisted: Iterator[str] = iter(())
-        """The names of a wildcard subscription that become dirty when ``dirty`` is empty."""
+        """The names that a wildcard subscription has yet to look up.
+
+        Whenever ``dirty`` becomes empty, the next batch of these names moves there.
+        """
         self._postponed: dict[str, None] | None = None
         """The names that have changed during a pass over ``dirty``, or None between passes.
 
@@ -212,6 +244,7 @@ class Subscription(Generic[_Sent]):
         self._rejected: set[str] = set()
         """The names whose latest response the client has rejected."""
         self._service_changes: dict[ServiceName, bool] = {}
+        """The changes that the next call of ``take_service_changes`` returns."""
 
     def add(self, names: Iterable[str]) -> None:
         """Subscribe to the given names. Raise ``Overloaded`` if there are too many in total."""
@@ -224,8 +257,13 @@ class Subscription(Generic[_Sent]):
         validate_count(len(self.names))
 
     def count_unnamed(self, names: Collection[str]) -> None:
-        """Count names that may stay dirty without a subscription until the client sends an ACK."""
-        self._unnamed_size = size_of(names) + (self._unnamed_size if self.dirty else 0)
+        """Add names that are not in ``names``, but may be dirty, to ``total_size``.
+
+        Such names use memory until a step processes them, which may have to wait for an ACK. The
+        count starts again from zero once no name is dirty.
+        """
+        earlier_size = self._unnamed_size if self.dirty else 0
+        self._unnamed_size = earlier_size + size_of(names)
 
     @property
     def total_size(self) -> int:
@@ -249,7 +287,7 @@ class Subscription(Generic[_Sent]):
 
     def request_receipt(self, service: ServiceName, done: Callable[[], None]) -> Receipt:
         """Recheck a service's resources, and call ``done`` once the client has accepted them."""
-        self.touch([service], "")  # Only a wildcard subscription needs the namespace.
+        self.touch([service], namespace="")  # Only a wildcard subscription needs the namespace.
         return Receipt(self._by_service[service], self._receipts, done)
 
     def check_receipts(self) -> None:
@@ -267,7 +305,11 @@ class Subscription(Generic[_Sent]):
             receipt.confirm()
 
     def withholds(self, source: Source, name: str) -> bool:
-        """Mark a dirty name as clean and return True if the client must keep its own endpoints."""
+        """Return True if a dirty name must not be sent yet, and in that case mark it as clean.
+
+        This applies while the client has endpoints from an earlier stream and this node has not
+        copied the remote site that they depend on. The node's incomplete list would replace them.
+        """
         if name in self._inherited:
             if source.awaits_site(name):
                 del self.dirty[name]
@@ -297,8 +339,9 @@ class Subscription(Generic[_Sent]):
                     del self._by_service[service]
                     self._note_service(service, is_subscribed=False)
 
-            # This is a faster form of ``covers``. A name without a service is dirty, so ``refresh``
-            # will check it.
+            # Keep the record of what was sent if the wildcard still includes the name. Unlike
+            # ``covers``, this test does not parse a name that was never parsed. Such a name is
+            # still dirty, so ``refresh`` will check it.
             is_covered = self.lists_all and (service is None or is_canonical(name))
             if not is_covered:
                 self.sent.pop(name, None)
@@ -349,7 +392,8 @@ class Subscription(Generic[_Sent]):
         """
         changed = self.dirty if self._postponed is None else self._postponed
         before = len(changed)
-        changed.update(self._inherited)  # The change may be the first copy of a site.
+        # Any change may be the first copy of a remote site, so recheck the withheld names.
+        changed.update(self._inherited)
         for service in services:
             for name in self._by_service.get(service, ()):
                 changed[name] = None
@@ -374,7 +418,11 @@ class Subscription(Generic[_Sent]):
         return names[: fitting + 1]
 
     def end_step(self) -> bool:
-        """Return True if the step has completed a pass, and then make the postponed names dirty."""
+        """Finish a step, and return True if that completes the pass.
+
+        While the pass continues, ``touch`` collects new changes in ``_postponed``. At the end of
+        the pass, those names become dirty.
+        """
         if self.dirty:
             self._postponed = self._postponed or {}
             return False
@@ -397,6 +445,8 @@ class Subscription(Generic[_Sent]):
             self.names[name] = service
             self._by_service.setdefault(service, {})[name] = None
             self._note_service(service, is_subscribed=True)
+
+        # A name with a suffix, such as ``orders:h2``, has no further clusters of its own.
         if self.lists_all and ":" not in name:
             self._list_further(source, service_of(full_resource(name, source.namespace)))
 
@@ -405,6 +455,7 @@ class Subscription(Generic[_Sent]):
         return None
 
     def _list_further(self, source: Source, service: ServiceName) -> None:
+        """Mark a service's further clusters as dirty, and retire those that it no longer has."""
         before = self._further.pop(service, ())
         if current := source.further_clusters(service):
             self._further[service] = current
@@ -450,6 +501,8 @@ _SubscriptionT = TypeVar("_SubscriptionT", bound=Subscription[Any])
 
 
 class XdsStream(ABC, Generic[_SubscriptionT]):
+    """The subscriptions of one stream, and the order in which their responses are sent."""
+
     def __init__(self, source: Source) -> None:
         self._source = source
         self._subscriptions: dict[Kind, _SubscriptionT] = {}
@@ -489,8 +542,9 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
     def _may_send(self, subscription: _SubscriptionT) -> bool:
         """Return False if a subscription must wait for an ACK.
 
-        Envoy fails a request whose route names a cluster that is not ready. It acknowledges a new
-        cluster only when it has the endpoints.
+        Every subscription waits for the ACK of its own response. Routes also wait for the ACK of a
+        new cluster, because Envoy fails a request whose route names a cluster that is not ready.
+        Envoy sends that ACK only when it has the cluster's endpoints.
         """
         clusters = self._subscriptions.get(CDS)
         if subscription.kind == RDS and clusters and clusters.delays_routes:
@@ -504,6 +558,8 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
         """
         clusters = self._subscriptions.get(CDS)
         routes = self._subscriptions.get(RDS)
+
+        # ``owes`` is False once the response with the replaced clusters has been composed.
         if clusters and clusters.replaced and not clusters.owes:
             self._repeat_endpoints(clusters)
         if clusters and clusters.is_idle:
@@ -523,6 +579,7 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
             if not has_finished_pass or subscription.outstanding is not None:
                 return subscription.outstanding
 
+        # The client has acknowledged its current routes, which use no retired cluster.
         if clusters and (routes is None or routes.is_idle):
             clusters.remove_retired()
         return None
@@ -537,7 +594,8 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
             for name in clusters.replaced:
                 if endpoints.sent.pop(name, None) is not None:
                     endpoints.dirty[name] = None
-        # A client that reconnects subscribes to its endpoints before it acknowledges the clusters.
+        # A client that reconnects may not have subscribed to endpoints yet. It does so before it
+        # acknowledges the clusters, so keep the names until one of the two has happened.
         if endpoints is not None or clusters.is_idle:
             clusters.replaced.clear()
 

@@ -85,12 +85,18 @@ class XdsStreams:
 
         self._open: dict[OpenStream, None] = {}
         self._stop: Callable[[], None] | None = None
+        """The function that ends the watch, or None while no stream is open."""
         self._changed: dict[ServiceName, None] = {}
+        """The services that have changed since the latest round began."""
         self._to_wake: dict[OpenStream, None] = {}
+        """The streams that the next round wakes, even if no changed service concerns them."""
         self._is_in_round = False
+        """True from the start of a round to the end of the pause that follows it."""
         self._is_touched = False
+        """Whether a change has arrived since the latest round began, even one without services."""
         self._loop = asyncio.get_running_loop()
         self._refusals: set[tuple[Kind, str]] = set()
+        """The resource type and the reason of each problem that has been logged."""
         self.responses = 0
         self.refused = 0
 
@@ -135,7 +141,8 @@ class XdsStreams:
             return 0, 0
 
         ends_s = self._loop.time() + timeout_s
-        # The first call may return the result of one that began before the change.
+        # Prepare twice. If another task was already encoding the service, the first call uses that
+        # result, which may be from before the change.
         for _ in range(2):
             await self.cache.prepare(EDS, name_of(service))
 
@@ -165,7 +172,7 @@ class XdsStreams:
         error.
         """
         self.refused += 1
-        if not self._is_news(refusal.kind, refusal.why):
+        if not self._claim_log_entry(refusal.kind, refusal.why):
             return
         log.warning(
             "Client %r rejected the %s update for %s and keeps its previous configuration: %s",
@@ -175,14 +182,15 @@ class XdsStreams:
     def warn_ignored(self, kind: Kind, client: str) -> None:
         """Log an unsupported request once per type, because xDS cannot report it to the client."""
         name = short(kind)[:80]
-        if self._is_news(name, "unsupported"):
+        if self._claim_log_entry(name, "unsupported"):
             log.warning(
                 "Client %r gets no response to its request for %r resources, which Waypost does "
                 "not provide. Configure them statically or on another server.",
                 client, name,
             )  # fmt: skip
 
-    def _is_news(self, kind: Kind, why: str) -> bool:
+    def _claim_log_entry(self, kind: Kind, why: str) -> bool:
+        """Return True if a problem is new and should be logged, and remember it in that case."""
         if (kind, why) in self._refusals or len(self._refusals) >= _REFUSALS_MAX:
             return False
         self._refusals.add((kind, why))

@@ -2,6 +2,8 @@
 
 Each frame is a type byte, a length of four bytes and a body. The agent sends ``OPEN``. If the node
 responds with ``ACCEPTED``, both sides send ``MESSAGE`` frames. The node's last frame is ``STATUS``.
+The agent also sends ``PING`` regularly, and ``HALF_CLOSE`` when its client has left.
+
 The handlers of the xDS server get a ``TunneledCall`` in place of gRPC's context, so every method
 works through an agent.
 """
@@ -107,7 +109,7 @@ class Tunnel:
             async with asyncio.timeout(_LEAVE_S):
                 await self.write(HALF_CLOSE)
                 while await self._reader.read(1 << 16):
-                    pass
+                    pass  # Discard everything until the node closes the connection.
 
     def abort(self) -> None:
         self._writer.transport.abort()
@@ -123,6 +125,7 @@ class TunneledCall:
     def __init__(
         self, tunnel: Tunnel, token: str, agent: ClientInfo, forwarder: ForwardingAgent
     ) -> None:
+        """``agent`` describes the agent's connection, and ``forwarder`` the agent itself."""
         self.agent = forwarder
         self.address = agent.address
         self.is_exposed = agent.is_exposed
@@ -198,7 +201,7 @@ class TunnelProtocol(QuietStreamProtocol):
         self._serving.add_done_callback(lambda _: _close(writer.transport))
 
     def eof_received(self) -> bool:
-        return False
+        return False  # Close the transport, so that ``connection_lost`` cancels the handler.
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._serving.cancel()

@@ -47,6 +47,7 @@ META_VALUE_BYTES_MAX: Final = 512
 _INDEX: Final = "X-Consul-Index"
 _SERVICES: Final = "catalog/services"
 _TABLES: Final = ("health/state/critical", "health/state/warning", "catalog/nodes")
+"""The three blocking queries besides ``_SERVICES``. Only their index header is used."""
 _NO_NODE: Final = {"filter": f'Node == "{NODE}:none"'}
 _NO_TAG: Final = {"tag": f"{NODE}:none"}
 """A tag filter that matches nothing, for requests that only need Consul's index header.
@@ -56,8 +57,10 @@ Consul applies a tag filter before it looks up nodes and checks, so such a query
 """
 _MAINTENANCE: Final = ("_service_maintenance", "_node_maintenance")
 _NOT_IN_PATH: Final = re.compile(r"(^|/)\.{,2}(/|$)|.{1000}")
+"""Matches a name with an empty, ``.`` or ``..`` path segment, or with 1,000 characters or more."""
 _ODD_NAME: Final = "The service name cannot be used in a URL path."
 _NOT_IN_KEY: Final = re.compile(r"[^A-Za-z0-9_-]|(?<=^consul)-")
+"""Matches what Consul forbids in a metadata key, including the hyphen of a ``consul-`` prefix."""
 
 
 class _Weights(msgspec.Struct, frozen=True, rename="pascal", gc=False):
@@ -170,6 +173,7 @@ class ConsulBackend(HttpBackend):
             )
 
     async def _block_on(self, path: str, query: dict[str, str], has_changed: asyncio.Event) -> None:
+        """Repeat one blocking query, and set ``has_changed`` whenever its index changes."""
         while True:
             index, _ = self._responses[path]
             waiting = {"index": index, "wait": f"{WAIT_S}s"}
@@ -180,12 +184,16 @@ class ConsulBackend(HttpBackend):
             await asyncio.sleep(PAUSE_S)
 
     async def _read_changes(self) -> None:
+        """Read the services that are new or whose index has changed, and show the differences."""
         names = self._names()
         old = list[BackendEntry]()
         new = list[BackendEntry]()
 
         for name in self._known.keys() - names:
             old += self._known.pop(name).entries.values()
+
+        # The services to read in full. ``note_index`` adds the known ones that have changed.
+        due = list(names - self._known.keys())
 
         def note_index(name: str, index: str, _: bytearray) -> None:
             if index != self._known[name].index:
@@ -198,7 +206,6 @@ class ConsulBackend(HttpBackend):
             old.extend(before[key] for key in before.keys() - current.keys())
             new.extend(current[key] for key in current.keys() - before.keys())
 
-        due = list(names - self._known.keys())
         await self._get_services(list(self._known), _NO_TAG, note_index)
         await self._get_services(due, {}, take)
 
@@ -317,7 +324,7 @@ def _entry_of(row: _Row) -> BackendEntry:
     is_copy = node.node == NODE and MARK in meta
 
     if is_copy:
-        instance_id = service.id.rpartition("~")[2]
+        _, _, instance_id = service.id.rpartition("~")  # See ``_id_of``.
         # A copy has its ports in the metadata, because Consul has had the field only since 1.22.
         ports = ports_in(meta, "port_")
     else:
@@ -371,16 +378,18 @@ def _service_of(copy: BackendEntry) -> _Service:
     tagged = {name: _Address(*address) for name, address in urls.items()}
 
     return _Service(
-        _id_of(copy),
-        copy.written_service,
-        instance.host,
-        instance.port,
-        instance.tags + tags,
-        {_NOT_IN_KEY.sub("_", key): value for key, value in pairs},
-        _Weights(whole_weight(instance.weight) or 1),
+        id=_id_of(copy),
+        service=copy.written_service,
+        address=instance.host,
+        port=instance.port,
+        tags=instance.tags + tags,
+        meta={_NOT_IN_KEY.sub("_", key): value for key, value in pairs},
+        weights=_Weights(passing=whole_weight(instance.weight) or 1),
         tagged_addresses=tagged or None,
     )
 
 
 def _check_of(copy: BackendEntry) -> _Check:
-    return _Check(_id_of(copy), copy.health if copy.is_pickable else "critical", copy.health)
+    status = copy.health if copy.is_pickable else "critical"
+    # Consul has no draining status, so ``_health_of`` recovers that state from the notes.
+    return _Check(id=_id_of(copy), status=status, notes=copy.health)

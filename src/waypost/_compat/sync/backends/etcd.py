@@ -104,11 +104,12 @@ class EtcdBackend(SingleWrites):
         while True:
             request = rpc.range_request(after, end, limit=KEYS_PER_PAGE, revision=revision)
             page = await self._client.range(request)
+            # Revision 0 requests the latest state. Read all pages at the first page's revision.
             revision = revision or page.header.revision
             known |= {pair.key: self._read(pair) for pair in page.kvs}
             if not page.more:
                 break
-            after = page.kvs[-1].key + b"\0"
+            after = page.kvs[-1].key + b"\0"  # The smallest key that follows this page.
 
         self.show_all(entry for entries in known.values() for entry in entries)
 
@@ -123,6 +124,7 @@ class EtcdBackend(SingleWrites):
                 self.show(old, known.get(key, []))
 
     def _read(self, pair: rpc.KeyValue) -> list[BackendEntry]:
+        """Return a list with a key's entry, or an empty list if the key is unreadable."""
         entries: list[BackendEntry] = []
         with self.reading(pair.key.decode(errors="replace")):
             entries.append(self._entry_of(pair.key.decode().removeprefix(self._prefix), pair.value))
@@ -201,6 +203,7 @@ def _from_go_zero(name: str, last: str, value: bytes) -> Instance:
 
 def _to_go_zero(copy: BackendEntry) -> tuple[str, bytes]:
     instance = copy.instance
+    # The value can only be an address, so the key carries the mark that identifies a copy.
     key = f"{copy.written_service}/{instance.id};{MARK}={instance.meta[MARK]}"
     return key, address_of(instance).encode()
 
@@ -209,7 +212,8 @@ def _from_dynamo(name: str, last: str, value: bytes) -> Instance:
     worker = msgspec.json.decode(value, type=_Worker)
     record = _decode_object(value)
     record.pop("waypost", None)
-    host, port = split_address(worker.transport.tcp.removeprefix("tcp://").partition("/")[0])
+    address, _, _ = worker.transport.tcp.removeprefix("tcp://").partition("/")
+    host, port = split_address(address)
     meta = {**worker.waypost, _DYNAMO: record}
     return read_instance(name.replace("/", "."), last, host, port, meta)
 
@@ -242,3 +246,8 @@ _LAYOUTS: Final = {
     "go-zero": (_from_go_zero, _to_go_zero),
     "dynamo": (_from_dynamo, _to_dynamo),
 }
+"""The decoder and the encoder of each layout.
+
+A decoder receives a key's text before and after its last slash, and the value. An encoder returns
+the key and the value.
+"""

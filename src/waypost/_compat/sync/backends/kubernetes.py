@@ -54,6 +54,7 @@ A broken watch looks the same as a watch without events, so the sync cannot rely
 _SERVICE: Final = "kubernetes.io/service-name"
 _MANAGER: Final = "endpointslice.kubernetes.io/managed-by"
 _API_SERVER: Final = "kubernetes"
+"""The Service of the Kubernetes API itself, which is never synced."""
 _LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _LABEL_CHARS_MAX: Final = 63
 """The maximum length of a DNS label (RFC 1123)."""
@@ -136,6 +137,7 @@ class KubernetesBackend(SingleWrites):
             if kind != "DELETED":
                 slices[name] = changed
 
+            # A changed label moves a slice to another Service, so read both again.
             for service in {_service_of(before), _service_of(changed)}:
                 old = entries.pop(service, [])
                 group = [other for other in slices.values() if _service_of(other) == service]
@@ -244,6 +246,10 @@ class KubernetesBackend(SingleWrites):
 
 @contextmanager
 def _refusals(accept: int = 0) -> Generator[None]:
+    """Raise ``Rejected`` for an API error that concerns only this request.
+
+    An error with the status ``accept`` is ignored. The default of 0 matches no status.
+    """
     try:
         yield
     except ApiError as error:
@@ -284,6 +290,7 @@ def _originals_in(service: str, slices: list[EndpointSlice], wanted: str) -> lis
             families.setdefault(pod, family)
 
             if port is None and is_new_pod:
+                # The slices with the main port came first, so the pod is in none of them.
                 entry = _entry_of(service, endpoint_slice, endpoint, None)
                 entries.append(replace(entry, problem=problem))
             elif port is not None and families[pod] == family:
@@ -333,11 +340,13 @@ def _labeled(ports: dict[str, int]) -> dict[str, int]:
     labeled = {name: port for name, port in ports.items() if _LABEL.fullmatch(name)}
     for name in sorted(ports.keys() - labeled.keys()):
         label = re.sub(r"[^a-z0-9]+", "-", name.lower())[:_LABEL_CHARS_MAX].strip("-")
-        if not label or labeled.setdefault(label, ports[name]) != ports[name]:
+        collides = labeled.get(label, ports[name]) != ports[name]
+        if not label or collides:
             raise Invalid(
                 f"The port name {name!r} cannot be converted to a unique DNS label, which "
                 "Kubernetes requires. Rename the port."
             )
+        labeled[label] = ports[name]
     return labeled
 
 
@@ -363,6 +372,7 @@ def _pod_of(endpoint: Endpoint) -> str:
 
 
 def _ports_of(endpoint_slice: EndpointSlice) -> dict[str, int]:
+    """Return the port numbers by name. An unnamed port has the name ""."""
     return {port.name or "": port.port for port in endpoint_slice.ports or () if port.port}
 
 
@@ -372,6 +382,7 @@ def _meta_of(endpoint_slice: EndpointSlice) -> dict[str, str]:
 
 
 def _service_of(endpoint_slice: EndpointSlice) -> str:
+    """Return a slice's Service. A slice without one gets ``_API_SERVER``, so it is skipped."""
     labels: dict[str, str] = (endpoint_slice.metadata or ObjectMeta()).labels or {}
     return labels.get(_SERVICE, _API_SERVER)
 

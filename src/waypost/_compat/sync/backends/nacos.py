@@ -51,7 +51,9 @@ META_CHARS_MAX: Final = 1_024
 _TIMEOUTS: Final = dict.fromkeys(
     ("preserved.heart.beat.timeout", "preserved.ip.delete.timeout"), "86400000"
 )
+"""Metadata that sets a copy's heartbeat timeouts to one day, as the sync sends no heartbeats."""
 _NO_SUCH_API: Final = (404, 410, 501)
+"""The HTTP statuses with which Nacos responds to a path that it does not serve."""
 _V1: Final = "/v1/ns"
 _V3: Final = "/v3/admin/ns"
 _T = TypeVar("_T")
@@ -114,9 +116,13 @@ class NacosBackend(HttpBackend):
         self._groups = location.options.get("groups", DEFAULT_GROUP).split(",")
         self._api = _V1
         self._owners: dict[str, NacosName] = {}
+        """The Nacos name that owns each Waypost service name."""
         self._persistent: set[NacosName] = set()
+        """The services with persistent instances, to which Nacos cannot add ephemeral copies."""
         self._writing = asyncio.Lock()
+        """Keeps renewals from running at the same time as the writes of the sync."""
         self._written_s: dict[tuple[str, str], float] = {}
+        """The time of each recent write, by service and entry key. See ``_renew``."""
 
     async def watch(self) -> None:
         self._log_in_at_s = 0.0
@@ -225,6 +231,7 @@ class NacosBackend(HttpBackend):
             else:
                 page = msgspec.json.decode(body, type=_ResponseV3[_Page]).data.page_items
 
+            # Also stop at a page without new names, in case the server repeats its last page.
             is_last = len(page) < NAMES_PER_PAGE or seen.issuperset(page)
             seen.update(page)
             if is_last:
@@ -249,6 +256,7 @@ class NacosBackend(HttpBackend):
         return _decode(response.content, list[Host], _V3)
 
     def _translate(self, copy: BackendEntry) -> tuple[NacosName, Host]:
+        """Return the Nacos name and host of a copy. Raise ``Invalid`` if the sync excludes it."""
         name = name_of(copy.instance)
         if NACOS_NAME_KEY not in copy.instance.meta:
             # The public namespace receives the services of every namespace.
@@ -269,7 +277,16 @@ class NacosBackend(HttpBackend):
             weight=weight,
         )
 
-        host = host_of(name, Record(instance, copy.health, 0, "", False, "", 0))
+        record = Record(
+            instance=instance,
+            health=copy.health,
+            since_ms=0,
+            why="",
+            suspect=False,
+            session="",
+            revision=0,
+        )
+        host = host_of(name, record)
         # Nacos identifies an instance by its address, so omit the id if there is no room for it.
         if host.metadata and _length(host.metadata) > META_CHARS_MAX:
             del host.metadata[ID_KEY]
@@ -352,7 +369,7 @@ class NacosBackend(HttpBackend):
         name, host = self._translate(copy)
         present = await self._hosts_at(name, host)
         if not all(map(_is_copy, present)):
-            return
+            return  # A provider has registered this address since the last poll.
 
         if await self._has_hidden_original(name, host, present):
             raise Rejected(
@@ -360,6 +377,7 @@ class NacosBackend(HttpBackend):
                 "that the copy can use the address."
             )
 
+        # Remove the copies of this address in other clusters, which the write would not replace.
         for other in present:
             if other.cluster_name != host.cluster_name:
                 await self.request("DELETE", f"{self._api}/instance", params=_place(name, other))
@@ -425,11 +443,13 @@ def _query(name: NacosName) -> dict[str, object]:
 
 
 def _place(name: NacosName, host: Host) -> dict[str, object]:
+    """Return the request parameters that identify one ephemeral instance."""
     where = {"ip": host.ip, "port": host.port, "clusterName": host.cluster_name}
     return {**_query(name), **where, "ephemeral": True}
 
 
 def _entry_of(name: NacosName, host: Host, *, is_plain: bool) -> BackendEntry:
+    """Convert a host. ``is_plain`` is False if another Nacos name owns the plain service name."""
     # The HTTP API cannot write an instance id, so a copy with one would never equal its original.
     host = replace(host, instance_id=None)
     instance = instance_of(name, host, name.plain if name.plain and is_plain else name.hashed)

@@ -5,6 +5,9 @@ returns the registry's own instances, not those of other sites.
 
 Synced instances have no lease, so they remain registered if the sync stops. They also have no
 health checks, so the registry never connects to them.
+
+A *spare* is an instance that receives no traffic while others can serve, for example because it is
+suspect. Whether an instance is a spare therefore depends on the other instances of its service.
 """
 
 import asyncio
@@ -53,6 +56,8 @@ CONFIRM_S: Final = 2.0
 
 These reads are cheap, so a short interval is acceptable.
 """
+_FRAME_MARGIN_BYTES: Final = 64
+"""The part of the request size limit that is left free for the frame around a write."""
 _ALREADY_GONE: Final = (UnknownInstance.code, UnknownService.code)
 
 
@@ -63,14 +68,16 @@ class WaypostBackend(Backend):
         self.is_named = "name" in location.options
         self._given_location = location
         self._members: tuple[str, ...] = ()
+        """The node addresses that the last node reported. They are tried after the given ones."""
         self._connection: NodeConnection
         self._records: dict[ServiceName, dict[InstanceId, Record]] = {}
         self._snapshot: list[Record] = []
+        """The records of a snapshot whose last part has not arrived yet."""
         self._rules: dict[ServiceName, RoutingRule] = {}
         self._next_rules: dict[ServiceName, RoutingRule | None] = {}
-        """The rules that take effect with the next event of the watch."""
-        self._ranked: set[ServiceName] = set()
-        """The services in which the health of an instance depends on the other instances."""
+        """The rules that take effect with the next event of the watch. None removes a rule."""
+        self._may_have_spares: set[ServiceName] = set()
+        """The services that may have spares, because they have a rule or a suspect instance."""
 
     async def follow(self) -> None:
         registry = _connection_string(self._given_location)
@@ -120,7 +127,8 @@ class WaypostBackend(Backend):
         The node's data may then be stale, and syncing from it could revert newer changes in the
         target registry.
         """
-        # Only the barrier matters, and a filter for this state never depends on a remote site.
+        # A linearizable read needs a quorum, and its result is ignored. The filter for starting
+        # instances keeps the read from depending on a remote site.
         request = wire.encode(wire.Resolve(MARK, Query("starting"), "linearizable"))
         async with asyncio.timeout(TIMEOUT_S):
             try:
@@ -134,6 +142,7 @@ class WaypostBackend(Backend):
                     ) from None
 
     def _take(self, kind: int, watch_id: int, body: bytes) -> None:
+        """Handle an event of the watch."""
         if kind == wire.RULES:
             self._next_rules |= wire.decode_rules(body)
             return
@@ -154,7 +163,7 @@ class WaypostBackend(Backend):
         """Replace all records with those of the snapshot that has just been completed."""
         self._records = {}
         self._rules = {}
-        self._ranked = set()
+        self._may_have_spares = set()
         for record in self._snapshot:
             self._records.setdefault(record.instance.service, {})[record.instance.id] = record
         self._snapshot = []
@@ -186,6 +195,7 @@ class WaypostBackend(Backend):
 
     def _take_rules(self, changed: Iterable[ServiceName]) -> list[ServiceName]:
         """Store the rules of an event, and return the known services that the event concerns."""
+        # A changed service has no rule, unless one has been sent ahead of this event.
         rules = dict.fromkeys(changed) | self._next_rules
         self._next_rules = {}
 
@@ -206,12 +216,13 @@ class WaypostBackend(Backend):
         rule = self._rules.get(name)
         records = [everyone[instance_id] for instance_id in ids if instance_id in everyone]
 
-        if rule or name in self._ranked or any(record.suspect for record in records):
+        # A change to one instance can make another a spare, or end that state.
+        if rule or name in self._may_have_spares or any(record.suspect for record in records):
             records = list(everyone.values())
             if rule or any(record.suspect for record in records):
-                self._ranked.add(name)
+                self._may_have_spares.add(name)
             else:
-                self._ranked.discard(name)
+                self._may_have_spares.discard(name)
 
         offers = Offers(rule, records)
         return [
@@ -245,7 +256,10 @@ class WaypostBackend(Backend):
                 step_indexes.append(step_index)
         body = wire.encode(commands)
         try:
-            if len(body) > REQUEST_BYTES_MAX - 64 or len(commands) > COMMANDS_PER_WRITE_MAX:
+            if (
+                len(body) > REQUEST_BYTES_MAX - _FRAME_MARGIN_BYTES
+                or len(commands) > COMMANDS_PER_WRITE_MAX
+            ):
                 raise Invalid("The instance exceeds the maximum request size.")
             async with asyncio.timeout(TIMEOUT_S):
                 response = await self._connection.request(wire.WRITE, body) if steps else None

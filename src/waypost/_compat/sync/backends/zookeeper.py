@@ -98,7 +98,7 @@ class ZookeeperBackend(SingleWrites):
     async def follow(self) -> None:
         location = self.location
         token = self.location.token()
-        self._client = client = kazoo.KazooClient(
+        client = kazoo.KazooClient(
             ",".join(location.addresses),
             auth_data=[("digest", token)] if token else None,
             use_ssl=location.has_tls,
@@ -107,6 +107,7 @@ class ZookeeperBackend(SingleWrites):
             certfile=location.options.get("cert"),
             keyfile=location.options.get("key"),
         )
+        self._client = client
 
         def disconnect() -> None:
             client.stop()
@@ -122,6 +123,8 @@ class ZookeeperBackend(SingleWrites):
     async def _watch(self) -> None:
         """Read all znodes, and then reread each changed znode until the connection is lost."""
         loop = asyncio.get_running_loop()
+        # The paths of the changed znodes. A change of the connection's state has no path, so it
+        # adds None, which ends the watch.
         fired = asyncio.Queue[str | None]()
 
         def notify(event: object) -> None:
@@ -131,7 +134,9 @@ class ZookeeperBackend(SingleWrites):
         self._on_event = notify
         self._client.add_listener(notify)
         self._children: dict[str, set[str]] = {}
+        """The paths of the children of each znode that has been listed and has any."""
         self._entries: dict[str, BackendEntry] = {}
+        """The entry of each instance, by the path of its znode."""
 
         await self._read(self._root)
         self.show_all(self._entries.values())
@@ -166,14 +171,16 @@ class ZookeeperBackend(SingleWrites):
             self._children[path] = children
 
         if depth == 2:
+            # A Dubbo provider's URL is the name of its znode, so there is no data to read.
             for child in children - before:
                 self._take(child, b"")
             for child in before - children:
                 self._take(child, None)
-        # Read only the new children. The existing children are already being watched, so their
-        # deletion is detected separately.
         else:
-            await for_each(children - self._entries.keys() - self._children.keys(), self._read)
+            # Read only the new children. The existing children are already being watched, so their
+            # deletion is detected separately.
+            new_children = children - self._entries.keys() - self._children.keys()
+            await for_each(new_children, self._read)
 
     async def _data_of(self, path: str) -> bytes | None:
         """Read and watch a znode's data. Return None if the znode does not exist."""
@@ -184,6 +191,7 @@ class ZookeeperBackend(SingleWrites):
         return data or b""
 
     async def _list(self, path: str) -> list[str]:
+        """List and watch a znode's children. If the znode is missing, watch for its creation."""
         while True:
             with suppress(errors.NoNodeError):
                 return list(await _call(self._client.get_children_async, path, self._on_event))
@@ -191,6 +199,7 @@ class ZookeeperBackend(SingleWrites):
                 return []
 
     def _take(self, path: str, data: bytes | None) -> None:
+        """Update the entry of a znode from its data, or remove the entry if ``data`` is None."""
         old = [self._entries.pop(path)] if path in self._entries else []
         with self.reading(_shown(path)):
             if data is not None:
@@ -203,6 +212,7 @@ class ZookeeperBackend(SingleWrites):
         return _from_dubbo(path) if self._is_dubbo else _from_curator(path, data)
 
     def _node_of(self, copy: BackendEntry) -> tuple[str, bytes]:
+        """Return the path and the data of the znode that stores a copy."""
         if self._is_dubbo:
             parts = _to_dubbo(copy.instance)
             data = b""
@@ -210,7 +220,8 @@ class ZookeeperBackend(SingleWrites):
             parts = [copy.written_service, copy.instance.id]
             data = _to_curator(copy, is_for_spring=self._layout == "spring")
 
-        if "/" in parts[0] or not parts[0].strip("."):
+        service_part = parts[0]
+        if "/" in service_part or not service_part.strip("."):
             raise Invalid("The service name is not a valid znode name.")
 
         path = "/".join((self._root, *parts))
