@@ -1,4 +1,10 @@
-"""Read configuration files. Every error names the file and the key."""
+"""Read configuration files. Every error names the file and the key.
+
+An *entry* is a declaration that the registry stores, such as a service or an identity. The *source*
+is the name under which it stores the entries of one configuration. A *program* is the description
+of a process, which only the machines read. The *stage* says whether the file is used by ``waypost
+up`` or in production.
+"""
 
 import os
 import tomllib
@@ -111,9 +117,17 @@ def read_configuration(
     excluded = _remove_other_stage(entries, programs, stage)
     _add_identities(entries, programs.values(), namespace)
 
-    # With a fixed default or a base name, unrelated files would prune each other's entries.
+    # The default source is the full path. If unrelated files shared a source, applying one of them
+    # could prune the entries of the other.
     source = source or str(path.resolve())
-    return Configuration(source, entries, empty_files, programs, excluded, namespace)
+    return Configuration(
+        source=source,
+        entries=entries,
+        empty_files=empty_files,
+        programs=programs,
+        excluded=excluded,
+        namespace=namespace,
+    )
 
 
 def read_namespace(path: Path) -> str:
@@ -190,7 +204,8 @@ def _in_namespace(program: FileProgram, namespace: str) -> FileProgram:
 
 
 def _files_below(directory: Path) -> Iterator[Path]:
-    # Unlike a glob, this fails on an unreadable directory, whose entries would be pruned.
+    # A glob would silently skip an unreadable directory, and its entries would then be pruned.
+    # ``listdir`` raises an error instead.
     for name in sorted(os.listdir(directory)):  # noqa: PTH208
         if name.startswith("."):
             continue
@@ -230,6 +245,7 @@ def _source_of(file: Path, value: object, earlier: str) -> str:
 def _entries_of(
     file: Path, document: dict[str, Any], namespace: str, environment: Environment
 ) -> Iterator[tuple[EntryKey, Written]]:
+    """Yield the validated entries of a file, each with its section and full name."""
     for section in document:
         if section not in TABLES:
             raise unknown_section(file, section)
@@ -252,6 +268,7 @@ def _entries_of(
 def _programs_of(
     file: Path, document: dict[str, Any], only: str | None = None
 ) -> Iterator[FileProgram]:
+    """Yield the programs of a file. If ``only`` is not None, read just the tables of that name."""
     for name, values in _tables_in(file, document, "services").items():
         if only in (None, name):
             service = _convert(file, ("services", name), values, ServiceTable)
@@ -260,7 +277,8 @@ def _programs_of(
 
     for section, table_type in CALLER_TABLES.items():
         for name, values in _tables_in(file, document, section).items():
-            has_program = values != _without_program(cast("EntryKind", section), values)
+            entry_values = _without_program(cast("EntryKind", section), values)
+            has_program = values != entry_values
             if has_program and only in (None, name):
                 table = _convert(file, (section, name), values, table_type)
                 yield _program_at(file, (section, name), table)
@@ -307,6 +325,7 @@ def _convert(file: Path, key: tuple[str, ...], values: object, table_type: type[
 
 
 def _add_once(declared: dict[_K, _V], key: _K, value: _V) -> None:
+    """Add a value, or raise ``Invalid`` with both places if its key is already taken."""
     first = declared.setdefault(key, value)
     if first is not value:
         raise Invalid(f"{value.place}: The entry is already declared in {first.place}. Remove one.")

@@ -1,4 +1,10 @@
-"""A program of a file as it runs on this machine, with the values of its variables."""
+"""A program of a file as it runs on this machine, with the values of its variables.
+
+An *upstream* is a key of the table ``upstreams``: a variable, or a fixed port, with an address that
+the program calls. The address normally names a service, and leads through the proxy. It is an
+*outside* address if a variable has replaced it with one that bypasses the proxy. In this module,
+``known`` holds the variables that a value may use.
+"""
 
 from collections.abc import Collection, Container, Mapping
 from contextlib import suppress
@@ -164,6 +170,7 @@ def replaceable_variables(program: FileProgram) -> list[str]:
 
 
 def _replaceable_in(text: str) -> list[str]:
+    """Return the variables in a text whose default names a service."""
     return [name for name, default in variables.references_in(text) if names_a_service(default)]
 
 
@@ -217,6 +224,7 @@ def _times_of(program: FileProgram, known: Environment) -> str:
 
 
 def _options_of(program: FileProgram, known: Environment, flags: OptionValues) -> dict[str, Any]:
+    """Return the parsed options of the table, with those in ``flags`` taking precedence."""
     options = dict[str, Any]()
     if program.mtls:
         options["mtls"] = True
@@ -238,7 +246,8 @@ def _options_of(program: FileProgram, known: Environment, flags: OptionValues) -
 
 
 def _validate(program: FileProgram, options: OptionValues, flags: OptionValues) -> None:
-    # An outside address may have replaced all upstreams, which is no mistake in the table.
+    # Outside addresses may have replaced all upstreams, so that the option is missing here. That is
+    # no mistake in the table, so the validation treats the option's value as unknown.
     unknown = ["upstream"] if program.table.upstreams else []
 
     try:
@@ -297,7 +306,9 @@ def _proxied(program: FileProgram, values: Mapping[str, str], outside: Container
             message = "A fixed port leads only to a service. Pass the address in a variable."
             raise program.invalid(f"upstreams.{key}", message)
 
-        if program.upstream_services[key]:  # A port follows the variable with its host.
+        # A key that names no service holds the port for the host in an earlier key. It keeps that
+        # key's ``is_proxied``.
+        if program.upstream_services[key]:
             is_proxied = key not in outside or bool(services_in(value))
         if is_proxied:
             proxied[key] = value

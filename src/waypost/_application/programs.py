@@ -171,7 +171,7 @@ def option_texts(table: RunTable) -> Iterator[tuple[Option, list[str]]]:
             continue
 
         if option.type.in_file is dict:
-            # Only the value of a pair can have variables.
+            # Only the value of a pair can have variables, so a $ in its name is escaped.
             texts = [f"{name.replace('$', '$$')}={text}" for name, text in written.items()]
         elif isinstance(written, int | float):
             texts = [str(written)]
@@ -202,7 +202,7 @@ def check_constant_options(program: FileProgram) -> None:
     if program.mtls:
         values["mtls"] = True
 
-    unknown = set[str]()
+    unknown = set[str]()  # The options whose values depend on the machine.
     if program.table.upstreams:
         unknown.add("upstream")
 
@@ -247,6 +247,10 @@ def _texts_in(value: Any) -> Iterator[str]:
 
 
 def _check_variables(table: RunTable) -> None:
+    """Raise ``Invalid`` if a variable is malformed, forbidden in its key, or missing from it.
+
+    A key that expects a number or a boolean accepts a text only if that has a variable.
+    """
     for key in "calls", "after":
         if variables_in(getattr(table, key)):
             raise Invalid(NO_VARIABLES, field=key)
@@ -266,6 +270,7 @@ def _check_variables(table: RunTable) -> None:
 
 
 def _keys_and_values(table: RunTable) -> Iterator[tuple[str, object]]:
+    """Yield the keys of a table with their values, and each variable as a key such as env.NAME."""
     for key, value in msgspec.structs.asdict(table).items():
         if key in ("env", "upstreams"):
             for name, text in value.items():
@@ -336,6 +341,8 @@ def _words_of(command: str | tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _split(command: str) -> tuple[str, ...]:
+    """Split a command into words as a shell does, but refuse the shell's operators."""
+
     def protect(part: re.Match[str]) -> str:
         if part["shell"]:
             raise Invalid(
@@ -343,7 +350,10 @@ def _split(command: str) -> tuple[str, ...]:
                 f"{part[0]!r}.",
                 field="command",
             )
-        return shlex.quote(part[0]) if part["name"] else part[0]  # A default may have spaces.
+
+        # A variable is quoted, so that a space in its default does not split the word.
+        is_variable = bool(part["name"])
+        return shlex.quote(part[0]) if is_variable else part[0]
 
     try:
         return tuple(shlex.split(_COMMAND_PART.sub(protect, command)))

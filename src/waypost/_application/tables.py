@@ -61,6 +61,7 @@ TYPED_KEYS: Final = {"replicas": "an integer"} | {
 NO_VARIABLES: Final = "The key must be the same on every machine. Remove the variable."
 INVALID_MACHINES: Final = 'The value is invalid. Write ["HOST"] or "all".'
 _HAS_VARIABLE: Final = r"\$"
+"""The pattern for a text with a variable, which may stand for a value of another type."""
 
 Stage = Literal["up", "production"]
 """Where a file is used: under ``waypost up``, or anywhere else."""
@@ -73,10 +74,12 @@ def _about(text: str, **schema: object) -> Meta:
 
 
 def _duration(text: str) -> Meta:
+    """Describe a key whose value is a duration."""
     return _about(text, pattern=DURATION_PATTERN)
 
 
 def _variable(field: str) -> Meta:
+    """Describe a key that names the variable with the value of the key ``field``."""
     text = f"The environment variable that holds the value of {field}, if that URL has a secret."
     return _about(text, pattern=VARIABLE_PATTERN)
 
@@ -350,7 +353,10 @@ def _option_field(option: Option, *, is_service: bool) -> tuple[str, Any, UnsetT
 def _program_table(
     name: str, doc: str, options: list[Option], extra: type[_Table] | None = None
 ) -> type[_ProgramTable]:
-    """Return the table of a service's program, or with ``extra``, that of a worker or a job."""
+    """Create the struct of a program's table, with the common keys and one for each option.
+
+    ``extra`` has the further keys of a worker or a job, and is None for a service.
+    """
     is_service = extra is None
 
     fields = list[tuple[str, Any, Any]]()
@@ -366,6 +372,7 @@ def _program_table(
     return cast("type[_ProgramTable]", table)
 
 
+# A type checker cannot follow structs that are created at run time, so it sees only their base.
 if TYPE_CHECKING:
     RunTable: TypeAlias = _ProgramTable
     WorkerTable: TypeAlias = _ProgramTable

@@ -30,7 +30,7 @@ _LENGTH_BYTES: Final = 4
 _MESSAGE_BYTES_MAX: Final = 16 * 2**20
 """More than any command line. It limits what a compromised program can make the command store."""
 _TIME_US_MAX: Final = 2**57
-"""A time in the year 6536. One that cannot be printed would end the log of all machines."""
+"""A time in the year 6536. A far later one could not be printed, and would end the whole log."""
 _HEARTBEAT_S: Final = 5.0
 """Many heartbeats fit into ``connection.SILENCE_S``, so a late one does no harm."""
 _CONNECT_TIMEOUT: Final = "-o", "ConnectTimeout=10"

@@ -45,6 +45,8 @@ _WITHOUT_MACHINE: Final = (
 
 
 class _Response(msgspec.Struct, frozen=True):
+    """The result of a call, or the message of its error. ``error`` is "" after a success."""
+
     result: Any = None
     error: str = ""
     is_invalid: bool = False
@@ -116,6 +118,8 @@ def connect(target: str) -> Generator[Machine]:
 
 
 class _Remote:
+    """Stands in for a ``Machine``, and sends each call of a method to the machine's process."""
+
     def __init__(self, target: str, requests: IO[bytes], responses: IO[bytes]) -> None:
         self._target = target
         self._prefix = f"{target}: " if target else ""
@@ -157,7 +161,7 @@ class _Remote:
 
     def _keep_alive(self) -> None:
         while not self._is_closed.wait(_HEARTBEAT_S):
-            self._write(b"")
+            self._write(b"")  # An empty line is a heartbeat.
 
 
 def serve(machine: Machine, requests: IO[bytes], responses: IO[bytes]) -> None:
@@ -169,7 +173,7 @@ def serve(machine: Machine, requests: IO[bytes], responses: IO[bytes]) -> None:
             for line in requests:
                 machine.note_heartbeat()
                 lines.put(line.strip())
-        lines.put(None)
+        lines.put(None)  # This marks the end of the input.
 
     threading.Thread(target=read, daemon=True).start()
     try:
@@ -184,7 +188,7 @@ def serve(machine: Machine, requests: IO[bytes], responses: IO[bytes]) -> None:
 
 
 def serve_standard_streams() -> None:
-    """Be the process of this machine."""
+    """Serve a deploy's requests for this machine, on the standard input and output."""
     assert sys.platform != "win32"
     with suppress(OSError):
         os.setsid()  # Ctrl-C must not kill systemctl. It ends this process's input.
@@ -204,6 +208,7 @@ def _send(responses: IO[bytes], line: bytes) -> None:
 
 
 def _respond(machine: Machine, line: bytes) -> _Response:
+    """Call the method that a request names, with its arguments converted to the declared types."""
     method, arguments = msgspec.json.decode(line, type=tuple[str, list[Any]])
     function = getattr(machine, method)
     types = [kind for name, kind in get_type_hints(function).items() if name != "return"]

@@ -1,4 +1,10 @@
-"""The course of a whole deploy: the checks, the steps, and then the file or the withdrawal."""
+"""The course of a whole deploy: the checks, the steps, and then the file or the withdrawal.
+
+A *step* changes one program on all machines. If all steps succeed, the deploy applies the
+application's file to the registry. Otherwise, it *withdraws*: it removes the new versions that are
+not accepted yet. The *record* is the registry's account of the application's deploys, of which each
+machine with a node keeps a copy.
+"""
 
 import re
 from collections.abc import Callable, Collection, Sequence
@@ -44,15 +50,17 @@ class DeployOptions(NamedTuple):
     """The value of ``--namespace``, or "" for production."""
     is_dry: bool = False
     leaves_data: Collection[str] = ()
+    """The programs with data that may move, end, or start with another folder."""
     without: Collection[str] = ()
     """The machines that may be left out although they still run."""
     anyway: bool = False
+    """Whether an accepted folder may have changed, and a removed service may still have callers."""
     skips_canaries: bool = False
     """Whether every new version only has to become healthy, even one that was rejected."""
     restarted: Collection[str] = ()
     """The programs whose processes are replaced even if nothing has changed."""
     is_removal: bool = False
-    """Whether the whole application ends."""
+    """Whether the deploy removes the whole application."""
 
 
 class Deploy:
@@ -184,14 +192,20 @@ class Deploy:
         return self._fleet.lead.check_registry({} if retries_rejected else rejected, without_mtls)
 
     def _check_absent_machines(self, without: Collection[str]) -> set[str]:
-        """Return the machines that are left out on purpose and still run, or raise ``Rejected``."""
+        """Return the machines that are left out on purpose and still run, or raise ``Rejected``.
+
+        A machine is absent if it has programs of the application, but is not in this deploy. Unless
+        ``without`` names it, its programs must fall silent within ``_SILENCE_S``.
+        """
         if named := self._fleet.machines.keys() & without:
             raise Rejected(f"{listed(named)} is in this deploy. Remove it from --ssh or --without.")
 
         alive = self._alive_elsewhere()
         programs = machines_of(self._plan.record)
-        if self._plan.record.completed < self._plan.record.deploy:
-            # That deploy may have lost a machine just before it could record an acceptance.
+        is_last_deploy_incomplete = self._plan.record.completed < self._plan.record.deploy
+        if is_last_deploy_incomplete:
+            # That deploy may have lost a machine just before it could record an acceptance. The
+            # record then lacks the machine, so also count those whose programs are alive.
             programs = alive | programs
         absent = programs.keys() - self._fleet.machines.keys()
         unexpected = absent.difference(without)
@@ -316,7 +330,9 @@ class Deploy:
         results = [self._attempt(machine.withdraw) for machine in machines]
         is_complete = all(results)
 
-        if is_complete:  # Otherwise, a trial might run on, which needs its grants and its canary.
+        # A machine that could not withdraw may still run a new version. That version needs its
+        # grants and its canary, so the registry is restored only if all machines have withdrawn.
+        if is_complete:
             for step in unjudged:
                 self._attempt(partial(self._cancel_rollout, step))
             for step in self._plan.steps:

@@ -1,7 +1,11 @@
 """The machines of one deploy, and how far each of them is trusted.
 
-The first machine is the *lead*. It alone reads the file for all, and talks to the registry. Another
-machine may be compromised, so its survey must not decide how the programs of others are deployed.
+Each machine reads its own copy of the application's file, and returns a *survey*: a description of
+the programs in the file and of the versions that the machine has installed.
+
+The first machine is the *lead*. It must have a registry node, because it sends all requests to the
+registry. Another machine may be compromised, so its survey must not decide how programs are
+deployed elsewhere. The facts that all machines share are therefore taken from the lead's survey.
 """
 
 from collections.abc import Sequence
@@ -17,7 +21,7 @@ from waypost.errors import Invalid, Rejected
 
 
 class Fleet(NamedTuple):
-    """The machines and their surveys, by their host names."""
+    """The machines and their surveys, by their host names. The lead is first in both."""
 
     machines: dict[str, Machine]
     surveys: dict[str, Survey]
@@ -32,22 +36,33 @@ class Fleet(NamedTuple):
 
     @property
     def env_file(self) -> str:
-        """The name of the file with the variables."""
+        """The name of the file with the environment's variables, such as ``.env``."""
         return _env_file_of(self.lead_survey)
 
     @property
     def is_spread(self) -> bool:
-        """Whether a caller may be on another machine than its callee."""
+        """Whether a caller may be on another machine than its callee.
+
+        That is assumed if the deploy has several machines, or the registry has several nodes.
+        """
         return len(self.machines) > 1 or self.lead_survey.nodes > 1
 
     @property
     def is_removal(self) -> bool:
-        """Whether the application ends. Any other release has at least one program."""
+        """Whether this deploy removes the whole application.
+
+        For a removal, the machines treat the file as if it had no programs. Any other deploy
+        refuses a file without programs.
+        """
         return not self.lead_survey.specs
 
     @property
     def trusted(self) -> list[str]:
-        """The machines that have proved that they have a node, and are therefore admins anyway."""
+        """The names of the machines that have a registry node, including the lead.
+
+        Such a machine proves it by reporting the same secret as the lead. It already has an admin's
+        access to the registry, so it gains nothing by lying in its survey.
+        """
         proof = self.lead_survey.node_proof
         return [name for name, survey in self.surveys.items() if survey.node_proof == proof]
 
@@ -60,7 +75,7 @@ def survey_fleet(
     *,
     is_removal: bool = False,
 ) -> Fleet:
-    """Lock and check the machines, or raise an error.
+    """Lock the machines, collect their surveys, and check that these agree with the lead's.
 
     Args:
         machines: The machines, with the lead first.
@@ -80,13 +95,16 @@ def survey_fleet(
         by_name[name] = machine
 
     if holder is not None:
-        for name in sorted(by_name):  # In another order, two deploys could refuse each other.
+        # All deploys lock in alphabetical order. Otherwise, two of them could each take one lock,
+        # and both would fail at the other's.
+        for name in sorted(by_name):
             by_name[name].lock(holder)
 
     surveys = {name: machine.survey() for name, machine in by_name.items()}
     lead_name = next(iter(surveys))
     lead = surveys[lead_name]
-    if not lead.key:
+    lead_has_node = bool(lead.key)  # Only a machine with a node can compute the key.
+    if not lead_has_node:
         raise Rejected(
             f"{lead_name} has no node, so it cannot apply the file. Begin --ssh with a machine "
             "that has one."
@@ -108,8 +126,13 @@ def _env_file_of(survey: Survey) -> str:
 
 
 def _require_same_placement(machine: str, survey: Survey, lead: Survey) -> None:
+    """Raise ``Invalid`` if a machine and the lead disagree about where a program runs.
+
+    Their files are equal, but ``machines`` may use a variable, and each machine has its own values.
+    """
     for name, spec in lead.specs.items():
-        if survey.specs.get(name, spec).machines != spec.machines:
+        reported = survey.specs.get(name)
+        if reported is not None and reported.machines != spec.machines:
             raise Invalid(
                 f"{machine}: The machines of {name} differ from those on the first machine. Give "
                 f"their variable the same value in both {_env_file_of(lead)} files."
@@ -117,7 +140,11 @@ def _require_same_placement(machine: str, survey: Survey, lead: Survey) -> None:
 
 
 def _with_placed_programs(machine: str, survey: Survey, lead: Survey) -> Survey:
-    """Return a survey with exactly the programs that the lead's file places on its machine."""
+    """Return a survey with exactly the programs that the lead's file places on its machine.
+
+    Any further program that the machine has reported is dropped. A missing program is an error, and
+    so is a one-time job whose version differs from the lead's.
+    """
     placed = [name for name, spec in lead.specs.items() if spec.is_placed_on(machine)]
     for name in placed:
         if name not in survey.local:
@@ -125,10 +152,13 @@ def _with_placed_programs(machine: str, survey: Survey, lead: Survey) -> Survey:
                 f"{machine}: The machine has not reported {name}. Install Waypost again."
             )
 
-        # The lead's version decides whether a job has run, so that no other machine can skip it.
+        # A one-time job is skipped if its version has already succeeded. The deploy looks up the
+        # lead's version, so that no other machine can skip the job by claiming an old one. The
+        # version is None if the machine lacks a variable that it uses.
         spec = lead.specs[name]
-        own_version = survey.specs.get(name, spec).version
-        if spec.runs_once and (spec.version is None or spec.version != own_version):
+        reported = survey.specs.get(name, spec)
+        versions_agree = spec.version is not None and spec.version == reported.version
+        if spec.runs_once and not versions_agree:
             raise Invalid(
                 f"{machine}: The version of {name} differs from that on the first machine. Give "
                 f"its variable the same value in both {_env_file_of(lead)} files."

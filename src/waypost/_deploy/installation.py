@@ -2,6 +2,14 @@
 
 A new version is first a *trial*, which no target lists, so a boot does not start it. Each deploy
 begins by removing the units that are not accepted, so an interrupted one needs no other repair.
+
+Each replica is a systemd unit. Each program also has a systemd *target*, which lists the units of
+its *accepted* version, so that a boot starts them. The file of every unit contains a *mark*, which
+names its application, program and version. The target's mark describes the accepted version.
+
+A *leftover* is a unit that is neither accepted nor on trial. A *confirmation* is a file with the
+number of the latest deploy that wanted a version to run here. A version is *damaged* if the files
+in its release folder have changed since the deploy that accepted it.
 """
 
 import os
@@ -68,7 +76,13 @@ class _Acceptance(NamedTuple):
 
 
 class Installation:
-    """Changes the programs of a release on this machine, whose files are below ``root``."""
+    """Changes the programs of a release on this machine, whose files are below ``root``.
+
+    A deploy calls ``begin`` once. For each program that changes, ``start`` adds an entry to
+    ``_trials``, and ``accept`` replaces it with one in ``_acceptances``. The old units then drain
+    in the background, and the deploy calls ``finish_stop`` until they have ended. After a failure,
+    it calls ``end_trials`` and ``withdraw`` to return to the accepted versions.
+    """
 
     def __init__(self, release: ReleaseFolder, machine: str, root: Path) -> None:
         self._release = release
@@ -86,17 +100,20 @@ class Installation:
         self._moving = set[str]()
         """The programs with data that leave this machine."""
         self._displaced = set[str]()
-        """The units that have stopped for a trial."""
+        """The old units that must stop before a trial starts. ``withdraw`` starts them again."""
         self._stops = dict[str, set[str]]()
         """The units of each program whose stop has begun, until ``finish_stop`` sees its end."""
         self._killed = set[str]()
         """The versions whose kill has been reported."""
         self._deploy = 0
+        """The number of this deploy, which ``begin`` sets."""
         self._revision = 0
+        """The revision of the release folder, which ``begin`` sets."""
 
     # Reading
 
     def accepted(self) -> dict[str, AcceptedVersion]:
+        """Return the accepted version of each program, as its target describes it."""
         return {mark.program: mark.accepted for mark in self._marks().values() if mark.accepted}
 
     def confirmed(self) -> dict[str, int]:
@@ -135,8 +152,11 @@ class Installation:
         return tuple(names)
 
     def unrecorded_runs(self) -> dict[str, dict[str, str]]:
-        """Return the runs that go on or have succeeded, but that no deploy has accepted."""
-        marks = {unit: mark for unit, mark in self._leftovers(None).items() if mark.job_key}
+        """Return the runs of one-time jobs that go on or have succeeded, but are not accepted.
+
+        The result maps each program to its runs, as versions by job key.
+        """
+        marks = {unit: mark for unit, mark in self._leftovers(program=None).items() if mark.job_key}
 
         runs = dict[str, dict[str, str]]()
         for unit, state in states_of(marks).items():
@@ -183,6 +203,7 @@ class Installation:
         self._volumes.check()
 
     def trial(self, name: str) -> Trial:
+        """Return the state of a program's new units, and warn about old ones that were killed."""
         self._report_kills(self._displaced & self._marks().keys())
 
         candidate = self._trials[name]
@@ -194,7 +215,7 @@ class Installation:
                 return Trial("failed", ending)
 
         are_active = all(state.is_active for state in states)
-        if candidate.record.kind == "job":
+        if candidate.record.kind == "job":  # A job's unit becomes active once it has succeeded.
             return Trial("done" if are_active else "running")
         return Trial("running" if are_active else "waiting")
 
@@ -205,7 +226,8 @@ class Installation:
             if not state.is_active:
                 return state.ending
 
-            # The registry shows whether a service has started, but not whether it keeps crashing.
+            # A service is normally judged by its health in the registry, which does not show
+            # repeated crashes. After a restart, it must therefore stay up as long as a worker.
             must_stay_up = accepted.kind == "worker" or state.restarts > 0
             if must_stay_up and state.uptime_s < STEADY_S:
                 return "keeps restarting" if state.restarts else "is starting"
@@ -235,7 +257,8 @@ class Installation:
         if not states:
             return []
 
-        unit = min(states, key=lambda unit: states[unit].is_active)
+        inactive = [unit for unit, state in states.items() if not state.is_active]
+        unit = inactive[0] if inactive else next(iter(states))
         return excerpt_of(host.journal_lines(unit, SEARCHED_LINES))
 
     # Changing
@@ -264,11 +287,12 @@ class Installation:
                 "volume gets the release's files. Copy it into the volume, or move it elsewhere."
             )
 
-        # The team may have stopped a program that leaves this machine, to copy its data.
+        # The team may have stopped a program that leaves this machine, in order to copy its data.
+        # Remember these programs, so that ``withdraw`` does not start them.
         with_data = {name for name, accepted in self.accepted().items() if accepted.has_data}
         self._moving = with_data.difference(self._release.programs)
 
-        self._remove_leftovers(None)
+        self._remove_leftovers(program=None)
 
         accepted = self.accepted()
         for name in beginning.confirmed:
@@ -297,7 +321,12 @@ class Installation:
         return started
 
     def start(self, name: str, version: str, job_key: str) -> None:
-        """Start the trial of a version."""
+        """Start the trial of a version. ``job_key`` is "" unless the program is a one-time job.
+
+        The old units normally keep running. If the versions would share data or a port, the old
+        units are *rivals* of the new ones, and systemd stops them first. If the version is already
+        accepted, only the additional replicas start.
+        """
         before = self.accepted().get(name)
         record = self._record_of(name, version, job_key, before)
         running = [] if before is None else self._booted_units(name, before)
@@ -355,11 +384,11 @@ class Installation:
         target_text = units.target_text(self._source, name, record, self._namespace)
         host.write_file(self._units / self._target(name), target_text)
 
-        ending = self.trial(name).why
+        ending = self.trial(name).why  # This is "" unless a replica has just ended.
         self._acceptances[name] = _Acceptance(list(candidate.units), time.time(), ending)
         del self._trials[name]
 
-        self._begin_stop(self._removable(name))
+        self._begin_stop(self._prepare_removal(name))
         self._start_accepted([name])
         return record
 
@@ -372,7 +401,7 @@ class Installation:
         self._trials.clear()
 
         # Only ``withdraw`` can tell which runs of a job must stay.
-        leftovers = self._leftovers(None)
+        leftovers = self._leftovers(program=None)
         jobs = {mark.program for mark in leftovers.values() if mark.runs_to_end}
         self._begin_stop([unit for unit, mark in leftovers.items() if mark.program not in jobs])
         return sorted(self._stops.keys() - jobs)
@@ -394,7 +423,7 @@ class Installation:
     def withdraw(self) -> None:
         """End all trials, and run the accepted versions whose data is not in use elsewhere."""
         self._trials.clear()
-        self._remove_leftovers(None)
+        self._remove_leftovers(program=None)
         self._start_accepted(self._startable(self.accepted().keys() - self._moving))
 
         # A version that ran before this deploy runs again, even if its folder has changed.
@@ -412,15 +441,16 @@ class Installation:
         systemctl("stop", [target])  # This does not wait for its units.
         for file in self._units / target, self._link_of(target), self.state.token_file(name):
             file.unlink(missing_ok=True)
-        self._begin_stop(self._removable(name))
+        self._begin_stop(self._prepare_removal(name))
 
     def remove_remains(self) -> None:
         """Delete the units and the tokens of the programs that no deploy has accepted."""
-        self._delete(list(self._leftovers(None)))
+        self._delete(list(self._leftovers(program=None)))
         self.state.keep_only(())
         self.state.delete_tokens()
 
     def _confirm(self, name: str, accepted: AcceptedVersion) -> None:
+        """Store that this deploy wants a version to run here, and create its data folder."""
         if accepted.has_data:  # A later deploy looks for the folder, even if a job has never run.
             folder = units.data_folder(self._account(name)).relative_to("/")
             (self._root / folder).mkdir(0o700, exist_ok=True)
@@ -441,6 +471,7 @@ class Installation:
         return {name: accepted for name, accepted in self.accepted().items() if name in intact}
 
     def _enable(self, target: str) -> None:
+        """Make a boot start a target."""
         link = self._link_of(target)
         link.parent.mkdir(exist_ok=True)
         if not link.is_symlink():
@@ -479,10 +510,12 @@ class Installation:
         self._report_kills(names)
 
     def _titles_of(self, names: Collection[str]) -> list[str]:
+        """Return the program and version of some units, as in "api 1.2", without duplicates."""
         marks = self._marks()
         return sorted({f"{marks[unit].program} {marks[unit].version}" for unit in names})
 
     def _report_kills(self, names: Collection[str]) -> None:
+        """Warn once about each version that had to be killed because its stop timed out."""
         killed = [unit for unit, state in states_of(names).items() if state.has_timed_out]
         for title in self._titles_of(killed):
             if title in self._killed:
@@ -498,23 +531,30 @@ class Installation:
 
     def _remove_leftovers(self, program: str | None) -> None:
         """Remove the units of a program, or of all, that are neither accepted nor on trial."""
-        self._delete(self._removable(program))
+        self._delete(self._prepare_removal(program))
         self.state.keep_only((mark.program, mark.version) for mark in self._marks().values())
         self._volumes.keep_temporary_of(self._marks())
 
-    def _removable(self, program: str | None) -> list[str]:
-        """Stop the timers among the leftovers, and return all leftovers but the runs that stay."""
+    def _prepare_removal(self, program: str | None) -> list[str]:
+        """Stop the timers among the leftovers, and return the leftovers that may be deleted.
+
+        A job's run that still goes on is not among them. ``program`` is None for all programs.
+        """
         reload_units()
         leftovers = self._leftovers(program)
         systemctl("stop", [unit for unit in leftovers if unit.endswith(".timer")])
 
         jobs = [unit for unit, mark in leftovers.items() if mark.runs_to_end]
         for unit, state in states_of(jobs).items():
-            # Only the unit knows of a success that an interrupted deploy has not recorded.
+            # A job's unit stays active after a success. If an interrupted deploy has not recorded
+            # that success, the unit is the only evidence, so a cleanup of all programs keeps it.
             is_unrecorded = state.is_active and not self._is_recorded(leftovers[unit])
-            # A one-time job keeps its place in the queue. A scheduled run must have begun.
-            is_kept = state.is_starting if leftovers[unit].job_key else state.is_activating
-            if is_kept or (is_unrecorded and program is None):
+
+            # A one-time job also stays while it waits for its turn. A scheduled run stays only if
+            # it has begun.
+            is_one_time = bool(leftovers[unit].job_key)
+            is_ongoing = state.is_starting if is_one_time else state.is_activating
+            if is_ongoing or (is_unrecorded and program is None):
                 del leftovers[unit]
         return list(leftovers)
 
@@ -548,7 +588,8 @@ class Installation:
 
         for unit in names:
             (self._units / unit).unlink()
-            # After a rollback, an old stamp would make a timer catch up at once.
+            # systemd keeps the time of a timer's last run in this file. If a rollback brought the
+            # timer back, systemd would see missed runs and start the job at once.
             (self._root / f"var/lib/systemd/timers/stamp-{unit}").unlink(missing_ok=True)
         reload_units()
 
@@ -557,10 +598,12 @@ class Installation:
     def _record_of(
         self, name: str, version: str, job_key: str, before: AcceptedVersion | None
     ) -> AcceptedVersion:
+        """Return the description that a version's target gets if the version is accepted."""
         replicas = self._release.programs[name].replicas
         spec = self._release.specs[name]
         if before is not None and before.version == version and not before.runs_once:
-            # Only that folder's code has been judged, and a rejected folder may soon be deleted.
+            # The version only scales, so it stays in its folder, whose code has been judged. The
+            # new folder may be deleted if this release is rejected.
             return replace(before, replicas=replicas, prerequisites=spec.prerequisites)
 
         if before is not None and restarts.is_restart(before.version, version):
@@ -596,6 +639,7 @@ class Installation:
         host.write_file(self.state.saved_file(name, version, "env"), env_text, 0o640, account)
 
     def _unit_spec(self, name: str, record: AcceptedVersion, number: int) -> UnitSpec:
+        """Return the settings of a replica, choosing its ports. The first ``number`` is 1."""
         program = self._release.programs[name]
         folder = Path(record.folder)
         options = ["--file", str(folder / DEFAULT_FILE), "--version", record.version]
@@ -616,7 +660,7 @@ class Installation:
         if not record.runs_once:
             options += "--confirmation", str(self.state.confirmation_file(name, record.version))
 
-        if program.options.get("mtls_port") == 0:
+        if program.options.get("mtls_port") == 0:  # 0 stands for any free port.
             mtls_port = self._free_port(ports)
             ports.append(mtls_port)
             options += "--mtls-port", str(mtls_port)
@@ -696,6 +740,7 @@ class Installation:
         program_checks.require_free(program, key, port)
 
     def _require_unused(self, name: str) -> None:
+        """Raise an error if the name for a program's new user already has another purpose."""
         program = self._release.programs[name]
         account = self._account(name)
         target = self._target(name)
@@ -726,6 +771,7 @@ class Installation:
                     yield path.name, mark
 
     def _marks(self) -> dict[str, Mark]:
+        """Return the marks of this application's units, by the names of the units."""
         return {unit: mark for unit, mark in self._all_marks() if mark.source == self._source}
 
     def _exists(self, path: PurePosixPath) -> bool:
@@ -735,6 +781,7 @@ class Installation:
         return self._units / "multi-user.target.wants" / target
 
     def _account(self, name: str) -> str:
+        """Return the name of a program's user, from which its units' names are derived."""
         return units.account_of(self._source, name)
 
     def _target(self, name: str) -> str:
@@ -744,6 +791,7 @@ class Installation:
         return units.booted_units(self._account(name), accepted)
 
     def _comment(self, name: str) -> str:
+        """Return the comment by which a deploy recognizes a user that it created for a program."""
         return f"{name} of {self._source}"
 
 

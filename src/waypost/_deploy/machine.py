@@ -39,11 +39,16 @@ TOKEN_FILE: Final = Path("/etc/waypost.token")
 class _Access(NamedTuple):
     is_admin: bool = False
     holder: str = ""
-    """As in ``Placement``."""
+    """The identity with which the machine obtains its programs' tokens, or "" for an admin."""
 
 
 class Machine:
-    """This machine. ``open_release``, ``lock`` and ``survey`` come first, in this order."""
+    """This machine. ``open_release``, ``lock`` and ``survey`` come first, in this order.
+
+    ``open_release`` sets ``_release`` and ``_installation``. ``survey`` sets ``_registry``, but
+    only on a machine with an admin's access. Most other methods pass a request on to
+    ``Installation`` or ``DeployRegistry``, which document it.
+    """
 
     _release: ReleaseFolder
     _installation: Installation
@@ -54,8 +59,11 @@ class Machine:
         self._root = root
 
         self._server = ""
+        """The connection string for the registry, or "" if this machine needs none."""
         self._key = ""
+        """The secret for the hashes in versions, or "" unless this machine is an admin."""
         self._has_begun = False
+        """Whether ``begin`` was called and ``withdraw`` was not, so that trials may exist."""
         self._lock: ApplicationLock | None = None
 
     # Requests for any machine
@@ -269,7 +277,7 @@ class Machine:
             identity, allowed = asyncio.run(machine_tokens.may_deploy(self._server))
         except Unauthenticated as error:
             raise Denied(f"The registry refuses {TOKEN_FILE}. {error.message}") from None
-        if allowed is None:
+        if allowed is None:  # An admin is not limited to a list of programs.
             return _Access(is_admin=True)
 
         missing = [name for name in needed if name not in allowed]

@@ -1,7 +1,8 @@
 """Remembers the contents of a release folder, so that a later deploy can tell if they have changed.
 
-A manifest has the hash of each file. It also has the file's size and times, and a file is read
-again only if those differ. No link is followed, so root reads nothing outside the folder.
+A manifest has the hash of each file. It also has the file's *stamp*, which is its size and times.
+A file is read again only if its stamp differs. No link is followed, so root reads nothing outside
+the folder.
 """
 
 import hashlib
@@ -35,12 +36,12 @@ _PROGRESS_S: Final = 10.0
 class _File(msgspec.Struct, frozen=True, array_like=True, gc=False):
     digest: bytes
     stamp: tuple[int, int, int] | None
-    """The size, the modification time and the change time, or None if they prove nothing."""
+    """The size, modification time and change time, or None if the file had only just changed."""
 
 
 class _Manifest(msgspec.Struct, frozen=True):
     revision: int
-    """As in ``RecordedRelease``."""
+    """The folder's revision, which grows when a deploy finds its files changed."""
     files: dict[bytes, _File]
     """The files by their relative paths."""
     intact_since: int = 0
@@ -67,6 +68,7 @@ class Manifests:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._scans = dict[Path, _Scan]()
+        """The result for each folder that was read, so that a deploy compares it only once."""
 
     def compare(self, folder: Path) -> Comparison | None:
         """Compare a folder with its manifest, or return None if it has none. Change nothing."""
@@ -97,7 +99,7 @@ class Manifests:
             is_intact = comparison is not None and not comparison.changed_file
             intact_since = self._scans[folder].manifest.intact_since if is_intact else revision
 
-            files = _read_files(folder, list(_paths_in(folder)), {})
+            files = _read_files(folder, list(_paths_in(folder)), known={})
             manifest = _Manifest(revision, files, intact_since)
             self._scans[folder] = _Scan(manifest, Comparison(revision))
 
@@ -184,12 +186,14 @@ def _read_files(
 
 
 def _read_file(path: Path, known: _File | None) -> _File:
+    """Hash a file, or return its ``known`` entry if the stamp is still the same."""
     status = path.lstat()
     stamp = status.st_size, status.st_mtime_ns, status.st_ctime_ns
     if known is not None and known.stamp == stamp:
         return known
 
-    # A second change within the same tick of the file system's clock would keep the times.
+    # A second change within the same tick of the file system's clock would keep the times. A file
+    # that has only just changed therefore gets no stamp, and is read again next time.
     is_settled = time.time_ns() - status.st_ctime_ns >= _SETTLED_NS
 
     if stat.S_ISLNK(status.st_mode):

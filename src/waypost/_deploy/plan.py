@@ -1,4 +1,9 @@
-"""Turns the surveys and the record into the steps of a deploy. This module performs no I/O."""
+"""Turns the surveys and the record into the steps of a deploy. This module performs no I/O.
+
+A *survey* is a machine's description of the release and of its installed versions. The *record* is
+the registry's account of the application's earlier deploys. A *step* changes one program on all
+machines.
+"""
 
 import hmac
 from collections.abc import Collection, Iterable, Mapping
@@ -52,7 +57,7 @@ class Step(NamedTuple):
     stops_first: bool = False
     """Whether a machine must stop the old version before it starts the new one."""
     relocations: int = 0
-    """As in ``RecordedProgram``."""
+    """How often the program got a new version because its release folder was damaged."""
 
     @property
     def changing(self) -> list[str]:
@@ -70,7 +75,8 @@ class Step(NamedTuple):
     @property
     def is_restart(self) -> bool:
         """Whether the step only replaces the processes of the versions that run."""
-        if not self.batches or not self.old.keys() >= set(self.changing):
+        has_new_machine = any(machine not in self.old for machine in self.changing)
+        if not self.batches or has_new_machine:
             return False
         return all(
             restarts.is_restart(self.old[name].version, self.versions[name])
@@ -195,7 +201,11 @@ def _check_placement(fleet: Fleet) -> None:
 
 
 class _Planner:
-    """Makes the step of each program."""
+    """Makes the step of each program.
+
+    While it does so, it collects ``warnings``, and adds to ``record`` the successes of one-time
+    jobs that only a machine knew.
+    """
 
     def __init__(
         self,
@@ -298,11 +308,13 @@ class _Planner:
         )
 
     def _versions_of(self, name: str, relocations: int) -> dict[str, str]:
+        """Return a program's version on each of its machines, as a label followed by a hash."""
         key = self._fleet.lead_survey.key.encode()
 
         versions = dict[str, str]()
         for machine, local in self._local_specs(name).items():
-            # No hash covers the code, because each machine may have built its own.
+            # The code is not hashed, because each machine may have built its own. A counter takes
+            # its place: the folder's revision, or the relocations if the table sets a version.
             edition = relocations if local.is_pinned else self._attempt.release.revision
             digest = hmac.digest(key, f"{local.digest} {edition}".encode(), "sha256")
             version = f"{local.label}-{digest.hex()[:VERSION_DIGITS]}"
@@ -362,7 +374,7 @@ class _Planner:
 
         judged = {restarts.original_of(version) for version in self._known_versions(step)}
         wanted = {restarts.original_of(version) for version in step.versions.values()}
-        is_new = not judged.issuperset(wanted)
+        is_new = any(version not in judged for version in wanted)
         wants_canary = any(local.is_canary for local in local_specs.values())
         why_no_canary = self._why_no_canary(wants_canary=wants_canary, is_new=is_new)
 
@@ -405,7 +417,8 @@ class _Planner:
                 runs = self._fleet.surveys[machine].unrecorded_runs.get(step.name, {})
                 versions[machine] = runs.get(key, versions[machine])
             elif machine in step.old and step.old[machine].is_scheduled:
-                leaving.append(machine)  # No run replaces the timer of a later release.
+                # The installed version has a timer, and no run will replace it, so remove it.
+                leaving.append(machine)
 
         if self._attempt.is_changed and not batches and not step.spec.version:
             self.warnings.append(
@@ -417,13 +430,15 @@ class _Planner:
     def _adopt_successes(self, step: Step, key: str) -> None:
         """Add the successes that an interrupted deploy has not recorded."""
         for machine, accepted in step.old.items():
-            # Any other claim would let a machine without a node skip a job of another machine.
+            # A machine without a node is believed only about the run that it should perform now.
+            # Otherwise, it could claim a success that makes another machine skip its job.
             is_own_run = machine in step.versions and accepted.job_key == key
             is_credible = is_own_run or machine in self._fleet.trusted
             if accepted.job_key and is_credible:
                 self.record = with_success(self.record, step.name, accepted.job_key, [machine])
 
     def _local_specs(self, name: str) -> dict[str, LocalSpec]:
+        """Return a program's settings on each machine on which the file places it."""
         surveys = self._fleet.surveys.items()
         return {machine: survey.local[name] for machine, survey in surveys if name in survey.local}
 

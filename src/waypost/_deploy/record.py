@@ -1,4 +1,9 @@
-"""Reads an application's record for a deploy, and keeps it small. This module performs no I/O."""
+"""Reads an application's record for a deploy, and keeps it small. This module performs no I/O.
+
+The *record* is the registry's account of an application's deploys. Each machine with a node keeps a
+*copy* of it. A *release* is a folder, whose *revision* grows when a deploy finds its files changed.
+A *success* says on which machines a one-time job has run for a folder or a version.
+"""
 
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple, TypeVar
@@ -31,11 +36,12 @@ _T = TypeVar("_T")
 
 
 class Attempt(NamedTuple):
-    """The folder of a deploy, in the light of the record."""
+    """The release folder of this deploy, and how it relates to the earlier deploys."""
 
     release: RecordedRelease
     """The folder's entry, with the revision that this deploy releases."""
     is_rollback: bool
+    """Whether the folder was accepted before one from which programs run now."""
     is_changed: bool
     """Whether the files differ from those of the folder's previous deploy."""
 
@@ -44,7 +50,8 @@ def repaired(stored: ApplicationRecord, copies: Iterable[ApplicationRecord]) -> 
     """Return the latest of a record and its copies, with all their releases and successes."""
     oldest_first = sorted((stored, *copies), key=lambda record: (record.deploy, record.serial))
 
-    # A copy can know more, if a deploy after a restore did not reach its machine.
+    # An older copy can have facts that the latest record lacks. That happens if the registry was
+    # restored from a backup, and the next deploy did not reach the machine with that copy.
     merged = replace(oldest_first[-1], releases=_releases_of(oldest_first), successes={})
     for record in oldest_first:
         for name, machines_by_key in record.successes.items():
@@ -157,6 +164,7 @@ def attempt_of(
                 "repeating its jobs, add --anyway."
             )
 
+        # An added file counts only in a folder that was never accepted, where it may be the fix.
         is_corrected = comparison.has_added_files and not release.is_accepted
         if is_corrected or comparison.changed_file:
             is_changed = True
@@ -195,6 +203,7 @@ def bounded(record: ApplicationRecord) -> ApplicationRecord:
 
 
 def _with_history(record: ApplicationRecord, count: int) -> ApplicationRecord:
+    """Return a record whose histories of releases and versions have at most ``count`` items."""
     # Failed attempts must not push out the releases to which a team can go back.
     accepted = [release for release in record.releases if release.is_accepted][-count:]
     failed = [release for release in record.releases if not release.is_accepted][-count:]
@@ -232,14 +241,21 @@ def _shortened_successes(
     """Return each job's successes in some folders, and those of its latest ``count`` versions."""
     successes = dict[str, dict[str, tuple[str, ...]]]()
     for name, machines_by_key in record.successes.items():
-        # A key is either the absolute path of a folder, or a version.
         of_folders = {key: machines for key, machines in machines_by_key.items() if key in folders}
-        of_versions = {key: machines for key, machines in machines_by_key.items() if key[0] != "/"}
+        of_versions = {
+            key: machines for key, machines in machines_by_key.items() if not _is_folder(key)
+        }
         if of_folders or of_versions:
             successes[name] = of_folders | _latest(of_versions, count)
 
     return _latest(successes, _JOBS_MAX)
 
 
+def _is_folder(key: str) -> bool:
+    """Return True if the key of a success is the absolute path of a folder, and not a version."""
+    return key[0] == "/"
+
+
 def _latest(values: dict[str, _T], count: int) -> dict[str, _T]:
+    """Return the last ``count`` items of a dictionary."""
     return dict(list(values.items())[-count:])

@@ -3,6 +3,10 @@
 A machine always changes first, and the record follows. If the power fails in between, a program is
 newer than the record, which never stops it. The one exception is a program with data, which the
 record takes off its old machines before it starts on a new one.
+
+A *placement* says which version of a program a machine runs. It is *retired* when the program must
+stop there. A *departure* tells the registry to end the token of such a program. A machine is
+*absent*, or left out, if the record has it but this deploy does not.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -49,7 +53,8 @@ class RecordWriter:
         self._stored_number = stored_number
         self._now = now
 
-        # With the time, the number is also above those of a record that was lost with its copies.
+        # The number must be above those of all earlier deploys. The current time ensures that even
+        # if the record and all its copies were lost.
         self.number = max(plan.record.deploy + 1, fleet.lead_survey.time_ms)
         self.record = replace(
             plan.record,
@@ -61,7 +66,9 @@ class RecordWriter:
         self.stopping = stopping
 
         self._departures = list[Departure]()
+        """The departures that the next write sends to the registry."""
         self._written_s = 0.0
+        """The time of the latest attempt to write to the registry."""
 
     # The whole deploy
 
@@ -127,7 +134,7 @@ class RecordWriter:
 
     def accept(self, step: Step, machine: str, accepted: AcceptedVersion) -> None:
         """Record that a machine has accepted a version, or that a job has succeeded there."""
-        before = self._program_of(step).machines.get(machine)
+        before = self._ensure_program(step).machines.get(machine)
         is_successor = before is None or before.version != accepted.version
         self._place(step, machine, accepted)
         self._change(step.name, relocations=step.relocations)
@@ -151,7 +158,9 @@ class RecordWriter:
 
     def take_off(self, step: Step) -> None:
         """Forbid a program on all machines but its new ones, even if they boot or return."""
-        leaving = [name for name in self._program_of(step).machines if name not in step.versions]
+        leaving = [
+            name for name in self._ensure_program(step).machines if name not in step.versions
+        ]
 
         # Even if none leaves, a machine may have accepted the program without the record's write.
         self._supersede(step.name, leaving)
@@ -165,7 +174,7 @@ class RecordWriter:
     def settle(self, step: Step) -> None:
         """Record that a program has left the machines that the file no longer names."""
         before = self.record
-        program = self._program_of(step)
+        program = self._ensure_program(step)
         if step.spec is None:
             self._supersede(step.name, self._absent_machines(step.name))
 
@@ -183,7 +192,8 @@ class RecordWriter:
 
     # Changing the record in memory
 
-    def _program_of(self, step: Step) -> RecordedProgram:
+    def _ensure_program(self, step: Step) -> RecordedProgram:
+        """Return a step's program in the record, and add it first if it is missing."""
         if step.name not in self.record.programs:
             program = RecordedProgram(service=step.service, kind=step.kind)
             self.record = replace(self.record, programs=self.record.programs | {step.name: program})
@@ -194,6 +204,7 @@ class RecordWriter:
         self.record = replace(self.record, programs=self.record.programs | {name: program})
 
     def _place(self, step: Step, machine: str, accepted: AcceptedVersion) -> None:
+        """Record that a machine runs a version, which becomes the latest in the history."""
         placement = Placement(
             version=accepted.version,
             folder=accepted.folder,
@@ -203,7 +214,7 @@ class RecordWriter:
             holder=self._fleet.surveys[machine].holder,
         )
 
-        program = self._program_of(step)
+        program = self._ensure_program(step)
         history = [version for version in program.history if version != accepted.version]
 
         keeps_data_here = accepted.has_data and step.has_data
@@ -226,6 +237,7 @@ class RecordWriter:
         )
 
     def _forget(self, name: str, machine: str) -> None:
+        """Remove a program's placement on a machine, whether it is current or retired."""
         machines = dict(self.record.programs[name].machines)
         machines.pop(machine, None)
         retired = dict(self.record.programs[name].retired)
@@ -242,6 +254,7 @@ class RecordWriter:
         self._retire(name, machines)
 
     def _retire(self, name: str, machines: Collection[str]) -> None:
+        """Retire some placements, and end the tokens on absent machines that need not drain."""
         for machine in machines:
             placement = self.record.programs[name].machines[machine]
             self._forget(name, machine)

@@ -1,4 +1,11 @@
-"""The requests of a deploy to the registry, which a machine with a node sends as an admin."""
+"""The requests of a deploy to the registry, which a machine with a node sends as an admin.
+
+An *entry* is one declaration of the application's file, such as a service or an identity. The
+registry stores each entry under a *source*, which is the application's name.
+
+A deploy calls ``check``, and then ``prepare``, which adds the entries that the new programs need.
+It ends with ``finish`` after a success, ``withdraw`` after a failure, or ``clear`` for a removal.
+"""
 
 import asyncio
 import hmac
@@ -64,10 +71,12 @@ class DeployRegistry:
         self._release = release
         self._declared_names = release.declared_names
         self._by_identity = self._identities_of(release.declared_names)
+        """The declared name of each program, by the name of its identity."""
 
         self._file = {key: written.entry for key, written in release.configuration.entries.items()}
+        """The entries of the release's file."""
         self._stored: Entries = {}
-        """The entries of the file's source before the deploy."""
+        """The entries of the file's source before the deploy, which ``check`` reads."""
 
     async def check(
         self, versions: Mapping[str, Sequence[str]], without_mtls: Collection[str]
@@ -199,7 +208,7 @@ class DeployRegistry:
     async def withdraw(self, kept: Collection[str]) -> None:
         """Undo ``prepare``, except for the programs that are already new."""
         programs = self._identities_of(kept)
-        await self._remove_access(stages.with_programs(self._stored, self._file, programs))
+        await self._apply_with_retries(stages.with_programs(self._stored, self._file, programs))
 
     async def finish(self, versions: Mapping[str, Sequence[str]]) -> Outcome:
         """Apply the exact file. ``versions`` has the jobs' versions whose failures remain."""
@@ -209,7 +218,7 @@ class DeployRegistry:
         entries = self._file
         warnings: tuple[str, ...] = ()
         try:
-            await self._remove_access(stages.unenforced(entries))
+            await self._apply_with_retries(stages.unenforced(entries))
         except Rejected as error:
             entries = stages.with_old_access(self._stored, entries)
             await self._send("apply", stages.unenforced(entries))
@@ -225,7 +234,7 @@ class DeployRegistry:
             request = ConfigurationRequest("apply", self._command({}), anyway=True)
             await request_configuration(self._server, request)
         else:
-            await self._remove_access({})
+            await self._apply_with_retries({})
 
     async def _retire_services(self) -> None:
         """End the mutual TLS, rollouts, splits and crashes, which would outlast a declaration."""
@@ -286,6 +295,7 @@ class DeployRegistry:
         for source in sorted(sources):
             environment = environment_of(source)
             if source == source_in(self._release.source, environment):
+                # The result is not needed. The conversion raises the error for such a grant.
                 in_environment(self._release.configuration, environment)
 
     async def _export(self) -> ConfigurationResult:
@@ -336,7 +346,9 @@ class DeployRegistry:
             if doubtful and job.name in accepted and doubtful.isdisjoint(accepted[job.name]):
                 abandoned.append(job.name)
 
-        if abandoned:  # A job's records end with its declaration, which the next request restores.
+        # The registry forgets a job's runs when its declaration is removed. ``finish`` then
+        # applies the whole file, which declares the job again.
+        if abandoned:
             entries = stages.with_programs(self._stored, self._file, self._by_identity)
             for name in abandoned:
                 del entries["jobs", name]
@@ -368,7 +380,8 @@ class DeployRegistry:
             return f"Some instances of {', '.join(unconfirmed)} have not confirmed it."
         return ""
 
-    async def _remove_access(self, entries: Entries) -> None:
+    async def _apply_with_retries(self, entries: Entries) -> None:
+        """Apply entries that take access away, and retry for a while if the registry refuses."""
         deadline_s = time.monotonic() + _IN_USE_S
         while time.monotonic() < deadline_s:
             with suppress(Rejected):
@@ -391,6 +404,7 @@ class DeployRegistry:
             raise with_file(error, self._release.configuration.entries) from None
 
     def _command(self, entries: Entries) -> Apply:
+        """Return the command that makes ``entries`` the source's only entries."""
         header = Apply(self._release.source, prunes=True, namespace=self._release.namespace)
         return header.with_entries(entries)
 
@@ -401,15 +415,17 @@ class DeployRegistry:
 async def _verdict_on(
     registry: "waypost.Registry", service: str, version: str, ids: Sequence[str]
 ) -> Verdict:
+    """Combine the readiness of some instances, or of any instance if ``ids`` is empty."""
     states = set[str]()
-    for instance_id in ids or [""]:
+    for instance_id in ids or [""]:  # An empty id stands for any instance of the version.
         readiness = await core_of(registry).readiness(ReadyRequest(service, version, instance_id))
         if readiness.state in ("canary", "ready", "rejected"):
             states.add(readiness.state)
         elif not await _is_drained_but_working(registry, service, version, instance_id):
             return Verdict("unhealthy", await _obstacle(registry, service, instance_id))
 
-    if not states:
+    are_all_drained = not states
+    if are_all_drained:
         return Verdict("accepted", "It is drained, so it only had to pass its checks.")
 
     rollout = await _rollout_of(registry, service, version)
@@ -421,7 +437,7 @@ async def _verdict_on(
     # A rollout that an earlier attempt has canceled does not explain the acceptance.
     if rollout is None or rollout.state != "completed":
         return Verdict("accepted")
-    return Verdict("accepted", rollout.why, rollout.label)
+    return Verdict("accepted", why=rollout.why, phase=rollout.label)
 
 
 async def _is_drained_but_working(
@@ -451,6 +467,7 @@ async def _is_drained_but_working(
 async def _rollout_of(
     registry: "waypost.Registry", service: str, version: str
 ) -> RolloutStatus | None:
+    """Return a service's latest rollout if it is that of ``version``, or else None."""
     with suppress(UnknownRollout, UnknownService):
         rollout = await registry.rollout(service)
         if rollout.version == version:
@@ -498,6 +515,7 @@ async def _await_departure(registry: "waypost.Registry", service: str, version: 
 
 
 async def _loopback_host(registry: "waypost.Registry", service: str, ids: Sequence[str]) -> str:
+    """Return the host of one of some instances that has a loopback address, or ""."""
     for instance in await _instances_of(registry, service):
         if instance.id in ids and is_loopback(instance.host):
             return instance.host
@@ -505,6 +523,7 @@ async def _loopback_host(registry: "waypost.Registry", service: str, ids: Sequen
 
 
 async def _obstacle(registry: "waypost.Registry", service: str, instance_id: str) -> str:
+    """Return a sentence that says why an instance is not ready. An empty id stands for any."""
     with suppress(UnknownService):
         for check in (await registry.checks(service)).checks:
             if instance_id in ("", check.id) and check.status == "critical":

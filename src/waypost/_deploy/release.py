@@ -1,9 +1,13 @@
 """Releases one program on all its machines, with one procedure for each kind of program.
 
-Machine by machine, a new caller would meet another machine's old callee, and a good release would
-be rejected.
+A deploy finishes one program on all machines, rather than one machine with all programs. Otherwise,
+a new caller would meet another machine's old callee, and a good release would be rejected.
 
 Each procedure yields whenever it has to wait, so that ``schedule`` can give other steps a turn.
+
+A *trial* is a new version that runs on a machine, but is not accepted yet. A *verdict* is the
+registry's view of its instances. ``plan.Step`` defines the groups of machines, such as
+``changing``, ``leaving`` and ``superseded``.
 """
 
 import time
@@ -44,7 +48,11 @@ class Clock(NamedTuple):
 
 
 class Failed(Exception):
-    """A new version must go. ``machine`` has the log that explains it, if any."""
+    """A new version has failed, and must be withdrawn.
+
+    ``result`` is "rejected" if the registry has rejected the version, and otherwise "failed".
+    ``machine`` is the one whose log explains the failure, or "" if there is none.
+    """
 
     def __init__(self, result: str, why: str, version: str, machine: str = "") -> None:
         self.result = result
@@ -225,7 +233,7 @@ class Releaser:
             instance_ids = self._start(step, batch)
             verdict = yield from self._await_verdict(step, version, instance_ids)
             verdicts.append(verdict)
-        self._trial_states(step, step.changing)  # An earlier batch may have crashed meanwhile.
+        self._require_no_crash(step)
 
         # Nothing yields until the report, so no other step's failure can split the acceptance.
         if step.has_data:  # Remove it first, so that an interruption cannot make it run twice.
@@ -256,7 +264,7 @@ class Releaser:
         for batch in step.batches:
             self._start(step, batch)
             yield from self._await_uptime(step, batch)
-        self._trial_states(step, step.changing)  # An earlier batch may have crashed meanwhile.
+        self._require_no_crash(step)
 
         self._remove_from_old_machines(step)
         self._accept_everywhere(step)
@@ -330,7 +338,10 @@ class Releaser:
             self._lift_stop(step, machine)
 
     def _lift_stop(self, step: Step, machine: str) -> None:
-        """Let a machine run the version that an earlier deploy has stopped, if that one stays."""
+        """Start an installed version again that an earlier deploy has stopped on a machine.
+
+        Nothing happens unless this release wants exactly that version there.
+        """
         if machine in step.superseded and step.old[machine].version == step.versions[machine]:
             self._fleet.machines[machine].resume([step.name])
             self._writer.accept(step, machine, step.old[machine])
@@ -356,8 +367,11 @@ class Releaser:
             return
 
         self._writer.take_off(step)
-        is_starting = step.batches or step.superseded
-        if not (is_starting and self._writer.stopping):
+
+        # The program may also still run on a machine that this deploy leaves out. It must stop
+        # there before it starts anywhere else.
+        will_start = bool(step.batches or step.superseded)
+        if not (will_start and self._writer.stopping):
             return
 
         late = yield from self.await_stop([step.name])
@@ -388,7 +402,11 @@ class Releaser:
     # Checking an unchanged version
 
     def _check_unchanged(self, step: Step) -> Waiting[None]:
-        """Report the replicas that stay, or put that off. A later step may repair their callee."""
+        """Report the unchanged replicas if they are healthy, or leave them to ``check_doubtful``.
+
+        Unhealthy replicas are no failure yet, because a later step may repair a service that they
+        call. The deploy waits for them now only if a later step needs them, and they may recover.
+        """
         if not step.unchanged:
             return
 
@@ -436,6 +454,7 @@ class Releaser:
         return ""
 
     def _report_kept(self, step: Step) -> None:
+        """Report that a program keeps its version, unless the step has changed some machine."""
         if step.batches:
             return
 
@@ -462,7 +481,11 @@ class Releaser:
     def _await_verdict(
         self, step: Step, version: str, instance_ids: Mapping[str, list[str]]
     ) -> Waiting[Verdict]:
-        """Return the acceptance of a service's new instances, or raise ``Failed``."""
+        """Return the acceptance of a service's new instances, or raise ``Failed``.
+
+        The timeout limits only how long the instances are unhealthy or unknown without a break.
+        There is no deadline while they wait for their start, or while their canary runs.
+        """
         subject = f"{step.name} {version}"
         deadline_s: float | None = None
 
@@ -532,7 +555,8 @@ class Releaser:
         deadline_s = self._clock.now() + BOOT_S
 
         while True:
-            verdict = self._fleet.lead.verdict(step.name, version, [])
+            any_instance = list[str]()
+            verdict = self._fleet.lead.verdict(step.name, version, any_instance)
             if verdict.state not in ("unknown", "unhealthy"):
                 return
 
@@ -544,6 +568,10 @@ class Releaser:
 
     def _is_starting(self, step: Step, machines: Iterable[str]) -> bool:
         return any(self._fleet.machines[name].is_starting(step.name) for name in machines)
+
+    def _require_no_crash(self, step: Step) -> None:
+        """Raise ``Failed`` if a new replica has ended, as an early batch may during a later one."""
+        self._trial_states(step, step.changing)
 
     def _trial_states(self, step: Step, machines: Iterable[str]) -> set[str]:
         """Return the states of the new replicas, or raise ``Failed`` if one has ended."""

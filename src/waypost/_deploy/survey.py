@@ -124,7 +124,15 @@ def read_release(
             programs[name] = _checked(written, configuration, variables, port_owners)
 
     declared_names = {name: full_name for full_name, name in names.items()}
-    return ReleaseFolder(folder, text, configuration, specs, declared_names, programs, env_file)
+    return ReleaseFolder(
+        path=folder,
+        text=text,
+        configuration=configuration,
+        specs=specs,
+        declared_names=declared_names,
+        programs=programs,
+        env_file=env_file,
+    )
 
 
 def _names_in_record(configuration: Configuration) -> dict[str, str]:
@@ -329,6 +337,7 @@ def _checked(
     environment: Environment,
     port_owners: dict[int, str],
 ) -> LocalProgram:
+    """Return a program with this machine's variables, or raise an error if it cannot run here."""
     for service, key in order.called_by(written, environment).items():
         if service in configuration.excluded and key != "calls":
             raise written.invalid(

@@ -39,7 +39,7 @@ _RESTRICTIONS: Final = (
 
 
 class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The owner of a unit."""
+    """The line in a unit's file that names its application, program and version."""
 
     source: str
     program: str
@@ -48,9 +48,9 @@ class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
     runs_to_end: bool = False
     """Whether the unit is a job's process, which a deploy never interrupts once it runs."""
     accepted: AcceptedVersion | None = None
-    """The record in a target."""
+    """The accepted version if the unit is a target, and otherwise None."""
     job_key: str = ""
-    """As in ``AcceptedVersion``."""
+    """The key under which the record has a one-time job's success, or ""."""
     namespace: str = ""
     """The namespace of the application, or "" for the default one."""
 
@@ -73,6 +73,7 @@ class UnitSpec(msgspec.Struct, frozen=True, kw_only=True):
     saved_files: dict[str, str]
     """The copy that the process sees in place of each file of the release."""
     after: tuple[str, ...]
+    """The units that start before this one, and stop after it."""
     stop_s: float
     volume_user: str = ""
     """The user of the program's volumes, which runs the process in place of its own, or ""."""
@@ -155,7 +156,9 @@ def service_text(spec: UnitSpec, *, is_trial: bool, rivals: Sequence[str] = ()) 
 
 
 def _lifecycle(spec: UnitSpec, *, is_trial: bool) -> list[str]:
-    if spec.kind == "job":  # The unit remembers a success that an interrupted deploy has missed.
+    if spec.kind == "job":
+        # A one-time job's unit stays active after a success. The next deploy can then see that
+        # success, even if this one is interrupted before it records it.
         return ["Type=oneshot", f"RemainAfterExit={'no' if spec.is_scheduled else 'yes'}"]
     return ["Type=exec", f"Restart={'no' if is_trial else 'always'}", f"RestartSec={_RESTART_S}"]
 

@@ -7,6 +7,9 @@ or leaves, or in a rollback.
 A program controls everything inside these folders, so root never opens a path inside one. Each
 folder is directly below one that only root can enter, and is filled before any unit mounts it.
 ``cp``, ``chmod``, ``chown`` and ``rm`` follow no link with the options that this module passes.
+
+A *volume* is a writable path that outlives releases, and a *temporary* path belongs to one replica.
+Volumes are *linked* if a program names several of them, so that they need the same user.
 """
 
 import hashlib
@@ -43,6 +46,7 @@ class Volumes:
         private = root / "var/lib" / STATE_NAME / release.source
         self._temporary = private / "temporary"
         self._users = private / "volume-users"
+        """The folder with one file for each volume, which holds the name of its user."""
 
     # Reading
 
@@ -63,6 +67,9 @@ class Volumes:
     def user_of(self, name: str) -> str:
         """Return the user of a program's volumes, or "" if it has none.
 
+        The first choice is a stored user that owns one of the linked volumes. The second is any
+        stored user of these volumes, and the last is a new name.
+
         Raises:
             Invalid: The release links volumes that have different users.
         """
@@ -74,7 +81,8 @@ class Volumes:
         linked = linked_volumes(program.table.volumes, tables)
 
         paths = [path for path in self._local_volumes() if path in linked]
-        known_users = {self._stored_user_of(path) for path in paths} - {""}
+        known_users = {self._stored_user_of(path) for path in paths}
+        known_users.discard("")  # A new volume has no stored user.
 
         paths_by_owner = dict[str, str]()
         for path in paths:
@@ -151,6 +159,7 @@ class Volumes:
                 _delete(folder)
 
     def _provide(self, path: str, user: str) -> None:
+        """Store a volume's user, and create its folder or give the existing one to that user."""
         host.ensure_user(user, f"volumes of {self._release.source}", str(units.cache_folder(user)))
         self._users.mkdir(0o700, exist_ok=True)
         host.write_file(self._users / units.folder_name_of(path), user, 0o600)
@@ -193,6 +202,7 @@ class Volumes:
         return file.read_text("utf-8") if file.exists() else ""
 
     def _new_user(self, path: str) -> str:
+        """Return the name for the user of a new volume."""
         source = self._release.source
         digest = hashlib.sha256(f"{source}/{path}".encode()).hexdigest()
         return f"{source[:_SOURCE_CHARS]}-vol-{digest[:_HASH_DIGITS]}"

@@ -94,9 +94,11 @@ class _SupervisedProgram:
         self._goes_on = goes_on
         self._descendants_s = descendants_s
         self._stop_signal = 0
-        """The latest signal that ``end`` has sent."""
+        """The latest signal that ``end`` has sent, or 0 if it has sent none."""
         self._stop_requests = set[int]()
+        """All signals that ``end`` has sent."""
         self._forwarded = set[int]()
+        """The other signals that this process has received and passed on."""
         self.why_killed = ""
         self.ended = asyncio.create_task(self._follow())
         """Its result is the exit status, or the negated number of the signal that killed it."""
@@ -105,8 +107,9 @@ class _SupervisedProgram:
     def exit_code(self) -> int:
         status = self.ended.result()
 
-        # Servers such as uvicorn raise the stop signal again after a clean shutdown. As PID 1, they
-        # would survive that and exit with 0.
+        # Servers such as uvicorn raise the stop signal again after a clean shutdown. If such a
+        # server were PID 1, it would survive that and exit with 0. A wrapper that is PID 1 in its
+        # place reports the same code.
         has_obeyed = status == -self._stop_signal and status != -signal.SIGKILL
         if has_obeyed and os.getpid() == 1:
             return 0
@@ -150,6 +153,8 @@ class _SupervisedProgram:
         for number in signal.valid_signals() - own_signals:
             if number not in but:
                 loop.add_signal_handler(number, self._pass_on, number)
+
+        # ``fork_supervisor`` has blocked all signals until these handlers exist.
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
     def end(self, number: int) -> None:
@@ -184,7 +189,7 @@ class _SupervisedProgram:
             kill_children()
             return -signal.SIGKILL
 
-        _, status_field, left_field = line.split()
+        _, status_field, left_field = line.split()  # The line is "ended STATUS LEFT".
         status = int(status_field)
         are_others_left = bool(int(left_field))
 
@@ -198,6 +203,7 @@ class _SupervisedProgram:
                 async with asyncio.timeout(self._descendants_s):
                     await self._reader.read()
         elif are_others_left and status == 0 and await self._goes_on():
+            # The program has become a daemon. The supervisor closes the socket when that has ended.
             await self._reader.read()
         return status
 
@@ -245,6 +251,7 @@ async def follow_unregistered(
 
     Unless ``stop_signal`` is 0, the program gets it in place of SIGTERM and SIGINT. A job ends when
     its command exits, while any other program lives on in a daemon that listens on a port.
+    ``on_stop`` is called before each request to stop is sent to the program.
     """
 
     def stop(number: int) -> None:
@@ -265,9 +272,9 @@ async def follow_unregistered(
     except OSError as error:
         return error
 
-    ends = {*signals.STOP, stop_signal or signal.SIGTERM}
-    signals.on_signals(ends, guard(program, stop))
-    program.pass_signals_on(but=ends)
+    stop_signals = {*signals.STOP, stop_signal or signal.SIGTERM}
+    signals.on_signals(stop_signals, guard(program, stop))
+    program.pass_signals_on(but=stop_signals)
     notify_systemd("READY=1")  # systemd ignores the program's own message, which is from a child.
 
     await program.ended

@@ -3,6 +3,9 @@
 The proxy listens only while the program does and a certificate exists. Otherwise, a caller that has
 not heard of a stop would send requests that nobody receives. It has a thread and a registry client
 of its own, so that a flood of handshakes cannot delay the instance's lease.
+
+A *bypass* is a port of the program that other machines can reach directly, without mutual TLS. A
+*route* is the source address and the destination with which the proxy connects to the program.
 """
 
 import asyncio
@@ -39,6 +42,8 @@ from waypost.errors import Invalid, Rejected, WaypostError
 from waypost.model import MTLS_KEY, Instance
 
 _T = TypeVar("_T")
+_ANY_SOURCE: Final = ""
+"""Lets the system choose a connection's source, which is loopback for a loopback destination."""
 _LOOK_S: Final = 0.5
 """How often to check that the program still listens. Until then, callers are sent elsewhere."""
 _SCAN_S: Final = 60.0
@@ -55,7 +60,16 @@ class _Inbound(NamedTuple):
 
 
 class ProtectedServer(ProgramServer):
-    """A program whose instance has the address of an inbound proxy."""
+    """A program whose instance has the address of an inbound proxy.
+
+    The task in ``_protecting`` runs on the main event loop, and makes the proxy start and stop
+    listening as the program does. The proxy itself runs on ``_loop`` in another thread, to which
+    ``_on_thread`` sends its coroutines.
+
+    ``_is_listening`` says whether the proxy listens now. Each time that it begins to listen,
+    ``_served`` records the program's address and checks. If either changes, the instance is not
+    registrable until the proxy has stopped and listens again.
+    """
 
     def __init__(
         self,
@@ -67,26 +81,34 @@ class ProtectedServer(ProgramServer):
         open_paths: Sequence[str],
         expects_enforcement: bool,
     ) -> None:
-        """``port`` is that of ``--mtls-port``, or None for the number of the program's port."""
+        """Prepare the proxy, which ``watch`` starts.
+
+        ``port`` is that of ``--mtls-port``: 0 for any free port, or None for the same number as the
+        program's port. ``open_paths`` are the paths that callers may use without a certificate.
+        """
         super().__init__(settings, listener, secret, load_from)
         self._port = port
         self._open_paths = open_paths
         self._may_be_bypassed = port is not None
+        """Whether a bypass on the program's main port causes only a warning, and not an error."""
         self._expects_enforcement = expects_enforcement
 
         self._loop = new_event_loop()
         self._loop.set_exception_handler(LoopErrors())
         self._running: _Inbound | None = None
+        """The proxy and its registry client, or None until ``_open`` has created them."""
 
         self._is_due = asyncio.Event()
         """Wakes the task that follows the program before its next regular look."""
         self._is_listening = False
         self._has_stopped_proxy = False
+        """Whether ``stop`` was called, after which the proxy never listens again."""
         self._served: tuple[Listening, object] | None = None
         """The program's address and its checks, when the proxy last began to listen."""
         self._public: dict[str, Any] = {}
         """The arguments of the registration that lead to the proxy."""
         self._probes: dict[bytes, Probe] = {}
+        """The program's checks that the proxy runs when a node asks for them."""
         self._registration: Registration | None = None
         self._protecting: asyncio.Task[None] | None = None
 
@@ -166,7 +188,7 @@ class ProtectedServer(ProgramServer):
             core, proxy = await self._on_thread(self._open())
             while True:
                 if loop.time() >= next_scan_s or not self.is_registrable:
-                    await self._find_bypasses(proxy)
+                    await self._report_bypasses(proxy)
                     next_scan_s = loop.time() + scan_pause_s
                     scan_pause_s = min(2 * scan_pause_s, _SCAN_S)
 
@@ -180,7 +202,8 @@ class ProtectedServer(ProgramServer):
         program = self.listening
         assert program is not None
         error = proxy.error
-        if isinstance(error, Rejected) and self._served is None:
+        has_never_listened = self._served is None
+        if isinstance(error, Rejected) and has_never_listened:
             raise error
 
         can_serve = error is None and not is_closed(program)
@@ -266,7 +289,8 @@ class ProtectedServer(ProgramServer):
 
     def _bind(self, host: str, program_port: int) -> socket.socket:
         """Return the proxy's listening socket, or raise ``Invalid`` if that is impossible."""
-        if self._port is None and is_loopback(host):  # The program has its own port there.
+        if self._port is None and is_loopback(host):
+            # The program already uses its port number on loopback, so take any free port.
             self._port = 0
         port = program_port if self._port is None else self._port
 
@@ -279,12 +303,15 @@ class ProtectedServer(ProgramServer):
                 f"({reason}). Pass a free port with --mtls-port."
             ) from None
 
-        if self._port == 0:  # A free port is chosen only once.
+        if self._port == 0:  # Keep the port that the system chose, for the next time.
             self._port = listener.getsockname()[1]
         return listener
 
-    async def _find_bypasses(self, proxy: InboundProxy) -> None:
-        """Report the program's public ports, or raise ``Invalid`` if its main one is unexpected."""
+    async def _report_bypasses(self, proxy: InboundProxy) -> None:
+        """Warn about new bypasses, and give the list of all to the proxy's authorizer.
+
+        Raise ``Invalid`` if the program's main port is a bypass, unless ``--mtls-port`` was passed.
+        """
         program = self.listening
         assert program is not None
 
@@ -312,6 +339,9 @@ class ProtectedServer(ProgramServer):
 async def _route_to(program: Listening, local: str, towards_registry: str) -> LocalRoute | None:
     """Return the route from an inbound proxy at ``local``, or None if the program is unreachable.
 
+    A program may trust connections from loopback. A proxy that remote callers can reach therefore
+    connects from ``local``, or else from another address of this machine that is not loopback.
+
     Raises:
         Invalid: Remote callers could reach the program only from a loopback address.
     """
@@ -320,7 +350,7 @@ async def _route_to(program: Listening, local: str, towards_registry: str) -> Lo
     other_loopback = "127.0.0.1" if ":" in local else "::1"
     hosts = [program.host] if program.host else [loopback, other_loopback]
     if is_loopback(local):
-        return await find_route([""], hosts, port)
+        return await find_route([_ANY_SOURCE], hosts, port)
 
     route = await find_route([local], hosts, port)
     if route is not None:
@@ -332,8 +362,9 @@ async def _route_to(program: Listening, local: str, towards_registry: str) -> Lo
     own_hosts = (towards_registry, *own_addresses())
     other_sources = [host for host in own_hosts if not is_loopback(host)]
 
-    # In this order, a program that is just starting or stopping cannot cause the error.
-    loopback_route = await find_route([""], hosts, port)
+    # The error below needs a route from loopback both before and after the other sources have
+    # failed. Otherwise, a program that starts or stops between the attempts could cause it.
+    loopback_route = await find_route([_ANY_SOURCE], hosts, port)
     route = await find_route([local, *other_sources], hosts, port)
     if route is not None:
         if route.source != local:
@@ -342,7 +373,7 @@ async def _route_to(program: Listening, local: str, towards_registry: str) -> Lo
             )
         return route
 
-    if loopback_route is not None and await find_route([""], hosts, port):
+    if loopback_route is not None and await find_route([_ANY_SOURCE], hosts, port):
         raise Invalid(
             f"The inbound proxy at {local} can reach the program at "
             f"{join_host_port(loopback_route.host, port)} only from a loopback address, so remote "

@@ -1,9 +1,19 @@
-"""The program of ``waypost run`` as a server, whether or not a hook observes it.
+"""Finds the address on which the program of ``waypost run`` serves.
 
-A chosen port wins, and a program of a file always has one. If the program does not listen on it,
-the port belongs to a proxy or a port mapping. Without a chosen port, the order is the address of a
-hook in the code, ``$PORT`` once the program opens it, the address of a hook that the command has
-added, and the program's only open port.
+A *hook* is Waypost's code inside the program's server library. It *states* the server's address in
+a message. The user may have put the hook into the program's code, the command may have added it, or
+there may be none. A *scan* lists the listening sockets of all the program's processes.
+
+A *chosen* port comes from ``--port`` or from the application's file, whose programs always have
+one. It is always the registered port. If the program listens on another one, the chosen port
+belongs to a proxy or a port mapping in front of the program.
+
+Without a chosen port, the first of these addresses is used:
+
+1. The address from a hook in the program's code.
+2. ``$PORT``, once the program opens it.
+3. The address from a hook that the command has added.
+4. The program's only open port.
 """
 
 import asyncio
@@ -43,7 +53,7 @@ from waypost.model import LoadReport
 _PROBE_S: Final = 0.05
 """How often to test a known port. The instance is registered only after a test has succeeded."""
 _GUESS_S: Final = 0.3
-"""The time between two looks, which must agree, because a program opens its ports one by one."""
+"""The time between the two scans of a guess. They must agree, as ports open one by one."""
 _WATCH_S: Final = 2.0
 """How often to check that a server without a hook still listens, which is cheap."""
 _SCAN_S_MAX: Final = 60.0
@@ -81,6 +91,11 @@ class _Clues(NamedTuple):
 class ProgramServer(ObservedServer):
     """Searches for the program's address while no hook states the right one.
 
+    Every update calls ``_locate``, which collects the current clues. If they have changed, it
+    cancels the task in ``_search``, and starts another unless a hook confirms the chosen port. The
+    task looks for an address, stores it in ``_found``, and then watches it. When the socket closes
+    or a better one opens, the task clears ``_found`` and looks again.
+
     Attributes:
         stop_program: The function that ends the program after the drain.
         on_error: The function that stops the program, and ends the command with an error.
@@ -97,17 +112,21 @@ class ProgramServer(ObservedServer):
         super().__init__(settings, listener, secret)
 
         self._found: Listening | None = None
+        """The program's address, or None while it is unknown."""
         self._search: asyncio.Task[None] | None = None
         self._clues: _Clues | None = None
+        """The clues of the latest search, or None before the first one."""
         self._was_port_open: bool | None = None
-        """Whether the chosen port accepted connections at the first look."""
+        """Whether the chosen port accepted connections at the first look, or None before it."""
         self._is_hidden = False
-        """Whether the chosen port was found without any socket of the program."""
+        """Whether the chosen port is open although scans miss its socket, as with a container."""
 
         self._candidate = Listening("", 0)
         """The address at which the metrics are read, even before the model is loaded."""
         self._metrics = ModelMetrics(load_from, lambda: self._candidate) if load_from else None
+        """The reader of a model server's metrics, or None if the program is not one."""
         self._reporting: asyncio.Task[None] | None = None
+        """The task that sends the load from those metrics to the registry."""
 
     async def watch(self) -> None:
         self.update()
@@ -121,7 +140,8 @@ class ProgramServer(ObservedServer):
     def _locate(self, stated: Listening | None) -> Listening | None:
         """Return the address that is known so far, and search again if the clues have changed."""
         serves_no_port = stated is not None and stated.port == PLACEHOLDER_PORT
-        if serves_no_port and self.port_source == "$PORT":  # Celery's hook says so, for example.
+        if serves_no_port and self.port_source == "$PORT":
+            # A program such as a Celery worker never opens $PORT, so do not wait for that port.
             self.settings.options.pop("port", None)
 
         is_starting = stated is None and bool(self.in_phase("starting"))
@@ -153,13 +173,15 @@ class ProgramServer(ObservedServer):
         stated = clues.stated
         port = clues.port
 
-        is_stated = stated is not None and stated.port != 0 and port in (None, stated.port)
+        # Port 0 stands for a Unix socket, which cannot be registered.
+        is_usable = stated is not None and stated.port != 0 and port in (None, stated.port)
+        # A model server listens before it has loaded its model. The search waits for the model.
         may_be_loading = self._metrics is not None and self.listening != stated
-        if is_stated and not may_be_loading:
+        if is_usable and not may_be_loading:
             self._found = stated
             self._is_hidden = False
 
-        hook_confirms_port = is_stated and bool(port)
+        hook_confirms_port = is_usable and bool(port)
         if self._found is None or not hook_confirms_port:
             self._search = start_task("search", partial(self._keep_searching, clues))
 
@@ -183,7 +205,8 @@ class ProgramServer(ObservedServer):
 
         may_open_port = port is None or not starting.ports or port in starting.ports
         if may_open_port:
-            # The hook should state the address, unless its patch does not fit this version.
+            # The hook's message normally cancels this search during the sleep. If the hook does
+            # not work with this version of the library, the search goes on without it.
             await asyncio.sleep(WARN_S)
 
     async def _search_once(self, clues: _Clues) -> None:
@@ -218,18 +241,18 @@ class ProgramServer(ObservedServer):
         return monotonic() > self._began_s + WARN_S
 
     async def _guess(self, stated: Listening | None) -> Listening | str:
-        """Return the address in ``$PORT`` or the program's only one, or else the obstacle."""
+        """Return the program's address if no port is chosen, or the reason why there is none."""
         if stated is not None and stated.port:
-            return await self._stated_or_named(stated)
+            return await self._stated_or_port_variable(stated)
 
         before = await self._open_addresses(stated)
         await asyncio.sleep(_GUESS_S)
         addresses = await self._open_addresses(stated) if before else set[Listening]()
 
         ports = sorted({address.port for address in addresses})
-        named = {address for address in addresses if address.port == _port_variable()}
-        if named:
-            candidates = named
+        on_port_variable = {address for address in addresses if address.port == _port_variable()}
+        if on_port_variable:
+            candidates = on_port_variable
         elif self.listening and self.listening in addresses:  # The server has restarted.
             candidates = {self.listening}
         elif len(ports) > 1:
@@ -245,10 +268,10 @@ class ProgramServer(ObservedServer):
                 return best
         return UNIX_ONLY if stated else f"{_NO_PORT} {_NO_PORT_FIX}"
 
-    async def _stated_or_named(self, stated: Listening) -> Listening:
+    async def _stated_or_port_variable(self, stated: Listening) -> Listening:
         """Return a hook's address, unless it is uncertain and the program serves on ``$PORT``."""
         port = _port_variable()
-        if port is None or self._is_certain(stated, stated, None):
+        if port is None or self._is_certain(current=stated, stated=stated, port=None):
             return stated
 
         best = preferred({stated, *await program_addresses()}, port)
@@ -256,7 +279,11 @@ class ProgramServer(ObservedServer):
         return best if is_serving else stated
 
     async def _find_port(self, stated: Listening | None, port: int) -> Listening | str:
-        """Return the address that serves the chosen port, or the reason why there is none."""
+        """Return the address that serves the chosen port, or the reason why there is none.
+
+        The result has another port if the program is behind a proxy or a port mapping. A host is
+        *published* if it is registered but is not an address of this machine, as in a container.
+        """
         if stated is not None and stated.port == port:
             return stated
 
@@ -265,22 +292,25 @@ class ProgramServer(ObservedServer):
         local = Listening("" if is_published else host, port)
         is_open = await accepts(local)
         if self._was_port_open is None:
-            self._was_port_open = is_open and not is_closed(local)  # A UDP port is no proxy's.
+            # ``accepts`` is also true for a UDP port, but only a TCP port suggests a proxy.
+            self._was_port_open = is_open and not is_closed(local)
 
         addresses = await self._open_addresses(stated)
-        inner = preferred(addresses, port) if addresses else None
-        if inner is not None and inner.port == port:
-            is_serving = is_open or await accepts(inner)
-            return inner if is_serving else self._closed_port_text(local, set())
+        scanned = preferred(addresses, port) if addresses else None
+        if scanned is not None and scanned.port == port:
+            is_serving = is_open or await accepts(scanned)
+            return scanned if is_serving else self._closed_port_text(local, set())
 
-        # A port mapping needs a fixed port, so a program must open $PORT itself.
+        # The program does not listen on the chosen port, so a proxy or a mapping must lead to it.
+        # A mapping on another host cannot be tested from here. It needs a port that is known in
+        # advance, so none is assumed for $PORT.
         may_be_mapped = is_published and self.port_source != "$PORT"
         if not is_open and not may_be_mapped:
             return self._closed_port_text(local, addresses)
         if stated is not None:
             return stated
-        if inner is not None and await accepts(inner):
-            return inner
+        if scanned is not None and await accepts(scanned):
+            return scanned
 
         if is_open and self._may_have_hidden_socket():
             self._is_hidden = True
@@ -298,7 +328,7 @@ class ProgramServer(ObservedServer):
         return f"{problem} {_PORT_FIXES[self.port_source]}"
 
     def _may_have_hidden_socket(self) -> bool:
-        """Return True if the open port may be the program's, although no look finds its socket."""
+        """Return True if the open port may be the program's, although no scan finds its socket."""
         # The socket may be hidden from us, as that of a container is. A port that was open from the
         # beginning more likely belongs to a proxy, whose server is still starting.
         is_likely_proxy = self._was_port_open and not self._is_late
@@ -316,7 +346,11 @@ class ProgramServer(ObservedServer):
         return addresses
 
     async def _follow(self, current: Listening, stated: Listening | None, port: int | None) -> None:
-        """Return when the server has closed its socket, or has opened a better one."""
+        """Return when the server has closed its socket, or has opened a better one.
+
+        The better socket is the one on the chosen port, or else on ``$PORT``. If ``current`` is
+        hidden, any socket that a scan finds is better. Scans are slow, so their pauses double.
+        """
         is_certain = self._is_certain(current, stated, port)
         is_visible = not is_closed(current)
         scan_pause_s = _WATCH_S
@@ -394,6 +428,7 @@ class ProgramServer(ObservedServer):
         count = await self._metrics.count()
         has_stopped_responding = count is None and self._metrics.last_count is not None
         if count or has_stopped_responding:
+            # Requests may still run, but the metrics give no details. One entry stands for all.
             await asyncio.sleep(SCRAPE_S)
             return [InFlight(inf)]
 

@@ -65,7 +65,12 @@ class _Link(NamedTuple):
 
 
 class Recorder:
-    """Keeps the record of one process, from its start to its end."""
+    """Keeps the record of one process, from its start to its end.
+
+    ``open`` creates ``_link``, which stays None if there is no registry to tell. The channel then
+    calls ``connected`` for each new connection, which starts ``_task`` to keep the program recorded
+    as running. ``end`` cancels that task, and writes the final record.
+    """
 
     def __init__(
         self, name: str, kind: str, options: Mapping[str, Any], due_in_s: float | None = None
@@ -88,17 +93,21 @@ class Recorder:
 
         self._has_warned = False
         self._is_stopping = False
+        """Whether the program was asked to stop."""
         self._has_ended = False
+        """Whether ``end`` has begun, after which the program is never recorded as running."""
         self._task: asyncio.Task[None] | None = None
         self._link: _Link | None = None
         self._opened_s = 0.0
+        """The event loop's time at which the link was created."""
 
     async def follow(self, start: Start, stop_signal: int, guard: Guard) -> Program | OSError | int:
         """Do the work of ``follow_unregistered``, and record the program's start and end.
 
         Return ``TIMED_OUT`` for a job that has exceeded its timeout, however it has then ended.
         """
-        # The proxy's client, which has its own thread, already reports its connections.
+        # Hide the informational messages of this thread's client. The proxy's client, which has its
+        # own thread, already reports its connections.
         thread = threading.get_ident()
 
         def is_worth_logging(record: logging.LogRecord) -> bool:
@@ -162,7 +171,7 @@ class Recorder:
 
         channel = Channel(options)
         writes = WriteSender(channel)
-        writes.on_unattached = self._reconnect
+        writes.on_unattached = self._abort_connection
         self._link = _Link(channel, writes)
 
         channel.hurry(LEASE_MS // 3)
@@ -177,7 +186,8 @@ class Recorder:
         self._has_ended = True
         self._cancel()
 
-        # A registry that has not responded since the start is unlikely to respond now.
+        # A registry that has not responded since the start is unlikely to respond now. In that
+        # case, the wait counts from the start, so it is usually over already.
         since_s = asyncio.get_running_loop().time() if channel.has_connected else self._opened_s
         try:
             async with asyncio.timeout_at(since_s + PATIENCE_S):
@@ -190,7 +200,7 @@ class Recorder:
             if expects_registry:
                 slow = Unavailable("The registry did not respond in time.")
                 self._warn(error if isinstance(error, WaypostError) else slow)
-            self._reconnect()  # An orderly close would wait for the registry again.
+            self._abort_connection()  # An orderly close would wait for the registry again.
 
         await channel.close()
         writes.close()
@@ -227,7 +237,8 @@ class Recorder:
                     await self._attach(connection)
                     is_attached = True
 
-                # A refused write also enters the log, so it is not repeated blindly.
+                # Even a refused write takes an entry in the registry's log. After the first
+                # attempt, the task therefore reads first, and writes only if that can succeed.
                 if not has_tried or await self._lacks_record(connection):
                     has_tried = True
                     await _write(writes, self._running_record())
@@ -273,7 +284,7 @@ class Recorder:
         if self._task is not None:
             self._task.cancel()
 
-    def _reconnect(self) -> None:
+    def _abort_connection(self) -> None:
         """Abort the current connection, which the channel replaces unless it is closed."""
         if self._link is None:
             return

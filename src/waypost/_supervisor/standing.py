@@ -3,9 +3,11 @@
 The deploy writes a ``Confirmation`` to a file when it accepts the program's version, and replaces
 the file when it confirms the version again. Nothing stops a program that has no such file.
 
-All nodes are asked, because the nearest one may be stale. A stale node cannot invent a later
-deploy, so "stop" counts from any node. "Go" counts only from a node that has caught up. A verdict
-is final for the confirmation that was asked about, and says nothing about another one.
+The program asks the registry for its *standing*: whether a later deploy forbids it to run with this
+confirmation. It asks all nodes, because the nearest one may be stale. A stale node cannot invent a
+later deploy, so "stop" counts from any node. "Go" counts only from a *fresh* node, which has caught
+up with the others. A "stop" is called a *verdict*. It is final for the confirmation that was asked
+about, and says nothing about another one.
 """
 
 import asyncio
@@ -77,9 +79,12 @@ class _Inquiry:
         self._own = own
         self._server = server
         self._wants_fresh = wants_fresh
+        """Whether a start waits for a fresh node's answer, so that the nodes are asked often."""
         self._tasks: list[asyncio.Task[None]] = []
         self._decided = asyncio.Event()
+        """Set once any node has said "stop", or a fresh node has said "go"."""
         self.verdict: _Verdict | None = None
+        """The latest "stop" of a node, or None if there was none."""
 
     def __enter__(self) -> Self:
         try:
@@ -159,11 +164,11 @@ async def may_start(path: Path, server: str, *, is_job: bool) -> bool:
     while own := _read(path, Confirmation):
         with _Inquiry(own, server, wants_fresh=True) as inquiry:
             await inquiry.wait(START_WAIT_S)
-            if _read(path, Confirmation) != own:
+            if _read(path, Confirmation) != own:  # A deploy has changed the file meanwhile.
                 continue
 
             verdict = inquiry.verdict or _remembered(own)
-            if verdict is None:
+            if verdict is None:  # The program also starts if no node has responded.
                 return True
 
             _remember(verdict)
@@ -204,7 +209,9 @@ class StandingGuard:
         self._server = server
         self._stop_s = stop_s
         self._is_superseded = False
+        """Whether this guard has begun to stop the program because of a verdict."""
         self._has_signal = False
+        """Whether a stop signal has arrived."""
 
     def watch(self, program: Program, stop: Stop) -> Stop:
         """Start asking, and return the handler for the stop signals."""
@@ -261,6 +268,7 @@ def _remember(verdict: _Verdict) -> None:
 
 
 def _remembered(own: Confirmation) -> _Verdict | None:
+    """Return the verdict in the cache file if it is about this confirmation, or else None."""
     file = _verdict_file()
     if file is None:
         return None
