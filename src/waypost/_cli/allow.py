@@ -2,6 +2,9 @@
 
 Tokens are generated locally and printed once. The registry receives only their hashes, so a token
 cannot be retrieved later.
+
+An identity is a named client of the registry, and its grants are its permissions. The special
+identities in ``WITHOUT_TOKEN`` stand for clients that present no token.
 """
 
 import functools
@@ -47,6 +50,7 @@ MODES: Final = {
     "mixed": "mixed (nodes authenticate each other, but clients do not need a token yet)",
     "enforced": "enforced (every client needs a token)",
 }
+"""The description of each authentication mode of a registry."""
 _GRANT_OPTIONS: Final = {
     "calls": ("SERVICE", "Allow calling this service, which includes resolving it."),
     "register": (
@@ -87,6 +91,7 @@ def grant_options(command: Callable[..., int | None]) -> Callable[..., int | Non
 
         return command(grants=grants, **options)
 
+    # Apply the options as decorators would. The help lists the last one first, hence reversed().
     click.option(
         "--namespace",
         default="",
@@ -231,12 +236,14 @@ def allow(
 
     token = "" if name in WITHOUT_TOKEN else _token_from(token_file)
     sha256 = sha256_of(token) if token else b""
-    lifetime_ms = round((expires or 0) * 1000)
-    request = AccessRequest("allow", name, grants, sha256, lifetime_ms, replace, anyway)
+    lifetime_ms = round((expires or 0) * 1000)  # With 0, the token never expires.
+    request = AccessRequest(
+        "allow", name, grants=grants, sha256=sha256, ms=lifetime_ms, replaces=replace, anyway=anyway
+    )
 
-    is_new = not token_file
+    delivery = _Delivery(file=file, is_token_only=token_only)
     return run(
-        _allow(server, request, token, _Delivery(file, token_only), is_new=is_new),
+        _allow(server, request, token, delivery, is_generated=not token_file),
         f"{'change' if replace else 'create'} the identity {name}",
         server,
     )
@@ -287,7 +294,8 @@ def rotate(
         "rotate", name, sha256=sha256_of(token), ms=round(old * 1000), anyway=anyway
     )
 
-    work = _rotate(server, request, token, _Delivery(file, token_only), is_new=token_file is None)
+    delivery = _Delivery(file=file, is_token_only=token_only)
+    work = _rotate(server, request, token, delivery, is_generated=token_file is None)
     return run(work, f"rotate the token of {name}", server)
 
 
@@ -302,6 +310,7 @@ def revoke(name: str, yes: bool, server: str) -> int | None:
 
 
 def _token_from(file: Path | None) -> str:
+    """Return the token in ``file``, or generate one if there is no file."""
     if file is None:
         return token_of(secrets.token_bytes(SECRET_BYTES))
 
@@ -332,6 +341,7 @@ def _combined(grants: Grants, more: Grants) -> Grants:
 
 
 async def _add(server: str, name: str, more: Grants) -> int:
+    """Add permissions to an existing identity, unless someone else changes it meanwhile."""
     existing = (await request_access(server, AccessRequest("list", name))).identities
     if not existing:
         raise Rejected(
@@ -345,22 +355,32 @@ async def _add(server: str, name: str, more: Grants) -> int:
     if state.warning:
         warn(state.warning)
 
+    has_changed = bool(state.outcome)
     output.print_event(
         f"Identity {name} may {grants_text(state.identities[0].grants)}. Its tokens are unchanged.",
-        "allowed" if state.outcome else "unchanged",
+        "allowed" if has_changed else "unchanged",
         name=name,
     )
     return exits.OK
 
 
 async def _allow(
-    server: str, request: AccessRequest, token: str, delivery: _Delivery, *, is_new: bool
+    server: str, request: AccessRequest, token: str, delivery: _Delivery, *, is_generated: bool
 ) -> int:
+    """Create or change an identity, and deliver its token if there is one to deliver.
+
+    Args:
+        server: The registry's connection string.
+        request: The request, with the hash of ``token``.
+        token: The token, or "" for a special identity that has none.
+        delivery: Where and how to output the token.
+        is_generated: Whether this command generated the token, instead of reading ``--token-file``.
+    """
     existing = (await request_access(server, AccessRequest("list", request.name))).identities
     if request.replaces and existing:
         require_namespace_option(existing[0].grants)
 
-    if is_new and existing:  # The identity already exists, so do not replace its tokens.
+    if is_generated and existing:  # The identity already exists, so do not replace its tokens.
         request = msgspec.structs.replace(request, sha256=b"")
         token = ""
         if delivery.file is not None and not delivery.file.exists():
@@ -375,17 +395,19 @@ async def _allow(
 
     if existing and state.identities:
         had_expiry = existing[0].ends_in_ms > 0 or existing[0].is_expired
-        if had_expiry and state.identities[0].ends_in_ms < 0:
+        never_expires = state.identities[0].ends_in_ms < 0
+        if had_expiry and never_expires:
             warn(f"Identity {request.name} no longer expires. To change that, add --expires.")
 
-    must_deliver = is_new or delivery.file or delivery.is_token_only
+    # A user who supplied the token has it already, so output it only on request.
+    must_deliver = is_generated or delivery.file or delivery.is_token_only
     if token and must_deliver:
         _deliver_token(request.name, token, server, state, delivery)
         if delivery.file and output.is_for_people():
             echo(f"Identity {request.name} may {grants_text(request.grants)}.")
         return exits.OK
 
-    _report_without_token(server, request, state, token, delivery, is_new=is_new)
+    _report_without_token(server, request, state, token, delivery, is_generated=is_generated)
     return exits.OK
 
 
@@ -396,11 +418,13 @@ def _report_without_token(
     token: str,
     delivery: _Delivery,
     *,
-    is_new: bool,
+    is_generated: bool,
 ) -> None:
     """Print the result of ``waypost allow`` if it has no token to deliver."""
-    changed = "allowed" if state.outcome else "unchanged"
-    is_hidden = is_new and request.name not in WITHOUT_TOKEN
+    has_changed = bool(state.outcome)
+    event = "allowed" if has_changed else "unchanged"
+    # A generated token is not delivered if the identity exists already and keeps its own tokens.
+    is_hidden = is_generated and request.name not in WITHOUT_TOKEN
     more = ""
     namespace = request.grants.namespace
     if is_hidden:
@@ -411,8 +435,8 @@ def _report_without_token(
         more = f" Its clients connect with WAYPOST={text}"
 
     output.print_event(
-        f"Identity {request.name} is {changed}.{more}",
-        changed,
+        f"Identity {request.name} is {event}.{more}",
+        event,
         name=request.name,
         registry=connection_string_for("", server, state, namespace),
     )
@@ -425,13 +449,14 @@ def _report_without_token(
 
 
 async def _rotate(
-    server: str, request: AccessRequest, token: str, delivery: _Delivery, *, is_new: bool
+    server: str, request: AccessRequest, token: str, delivery: _Delivery, *, is_generated: bool
 ) -> int:
     try:
         state = await request_access(server, request)
     except (Unavailable, Unauthenticated):
-        # Ending an admin's own token closes the connection, and the new token must not be lost.
-        confirmed = await _state_with(token, server, request.name) if is_new else None
+        # An admin who ends their own token loses the connection, although the rotation succeeded.
+        # If the generated token works, deliver it anyway, because it cannot be retrieved later.
+        confirmed = await _state_with(token, server, request.name) if is_generated else None
         if confirmed is None:
             raise
         state = confirmed
@@ -448,7 +473,8 @@ async def _state_with(token: str, server: str, name: str) -> AccessState | None:
     with suppress(WaypostError):
         other = connection_text(token, registry.addresses, registry.fingerprint, "")
         state = await request_access(other, AccessRequest("list", name))
-        return state if state.mode == "enforced" else None  # Other modes need no valid token.
+        # In the other modes, the request succeeds without a valid token, so it proves nothing.
+        return state if state.mode == "enforced" else None
     return None
 
 
@@ -460,11 +486,12 @@ async def _revoke(server: str, name: str, *, confirm: bool) -> int:
         click.confirm(f"Revoking {name} also deregisters its {instances}. Continue?", abort=True)
 
     state = await request_access(server, AccessRequest("revoke", name))
+    deregistered = state.outcome
     output.print_event(
-        f"Revoked {name} and deregistered {output.count_text(state.outcome, 'instance')}.",
+        f"Revoked {name} and deregistered {output.count_text(deregistered, 'instance')}.",
         "revoked",
         name=name,
-        instances=state.outcome,
+        instances=deregistered,
     )
     return exits.OK
 

@@ -4,6 +4,9 @@ The node compares a file's entries with its catalog (``plan`` in ``catalog/decla
 gives the output of ``diff``. ``apply`` writes one command, for which the catalog plans again and
 makes all changes or none.
 
+An entry is one declared service, worker, job, identity or trust rule. A source is the name under
+which a set of files is applied. It owns its entries, so ``--prune`` removes only those.
+
 The commands print text even in a pipe, because CI jobs log it.
 """
 
@@ -47,6 +50,7 @@ from waypost.model import qualified
 from waypost.model._limits import REQUEST_BYTES_MAX
 
 _COLORS: Final = {"+": "green", "-": "red", "~": "yellow"}
+"""The color of a line of changes, by its first character: added, removed or changed."""
 
 _file_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_options(
     click.argument("path", type=click.Path(exists=True, path_type=Path)),
@@ -117,10 +121,12 @@ async def _send(
     take_over: bool,
     namespace: str | None,
 ) -> int:
+    """Send the files to the registry, print the changes, and return the exit code."""
     try:
         default = await default_namespace(server, namespace)
     except Unavailable:
-        # An invalid file is reported even without a registry.
+        # Report an invalid file even without a registry. The default namespace is unknown, so
+        # validate the file with a placeholder.
         read_configuration(path, "any", os.environ)
         raise
 
@@ -164,7 +170,8 @@ def _configuration_at(path: Path, option: str | None, default: str) -> Configura
         refuse_ambient(default, own_namespace)
 
     configuration = read_configuration(path, default, os.environ)
-    is_application = bool(configuration.programs) and configuration.source != str(path.resolve())
+    has_named_source = configuration.source != str(path.resolve())  # The path is the default.
+    is_application = bool(configuration.programs) and has_named_source
     if option and (own_namespace or is_application):
         return in_environment(read_configuration(path, "", os.environ), option)
     return configuration
@@ -219,7 +226,7 @@ async def _wait_for_enforcement(server: str, services: Sequence[str]) -> bool:
 
 async def _export(server: str, namespace: str | None) -> int:
     namespace = await default_namespace(server, namespace)
-    request = ConfigurationRequest("export", Apply("", namespace=namespace))
+    request = ConfigurationRequest("export", Apply(source="", namespace=namespace))
     result = await request_configuration(server, request)
 
     if is_json_chosen():
@@ -254,7 +261,7 @@ def _export_toml(result: ConfigurationResult, namespace: str) -> None:
 
     entries = result.stored.entries()
     for change in sorted(result.changes, key=_export_position):
-        # A file has only one source, so the entries of several get comments instead.
+        # A file can name only one source. If there are several, name each entry's in a comment.
         if source is None and change.owner is not None:
             echo(f"# Source: {change.owner.name}")
 
@@ -287,5 +294,7 @@ def _written_name(change: EntryChange, namespace: str) -> str:
     if change.kind not in NAMED_KINDS:
         return full_name
 
+    # Try the name without the namespace, then the full name. A leading slash is the last resort,
+    # for a name that has no namespace and would otherwise be put in the default one.
     candidates = full_name.removeprefix(f"{namespace}/"), full_name, f"/{full_name}"
     return next(name for name in candidates if qualified(name, namespace) == full_name)

@@ -1,6 +1,9 @@
 """The ``waypost cluster`` commands, which inspect and reconfigure a running cluster.
 
 Commands that change the membership wait for the change to complete and then print the members.
+
+A learner is a node that receives the log but does not vote. An invite is a token with which one new
+node can join. The fingerprint, at the end of a connection string, identifies the cluster's secret.
 """
 
 import shlex
@@ -253,6 +256,7 @@ async def _confirm_rotation(
     """Show what will happen to each node, and abort unless the user agrees."""
     state = await request_cluster(server, ClusterRequest("status"))
     for member in state.members:
+        # A voter stays unless --without names it. A learner stays only if --with names it.
         stays = member.name not in without if member.votes else member.name in learners
         outcome = "get the secret" if stays else "be excluded"
         warn(f"Node {member.name} at {member.address} will {outcome}.")
@@ -402,10 +406,17 @@ def upgrade(server: str) -> int | None:
 def _run_operation(
     server: str, what: str, operation: ClusterOperation, **details: Any
 ) -> int | None:
+    """Send a ``ClusterRequest`` with the fields in ``details``, and print the resulting members.
+
+    ``what`` describes the operation for error messages, as in "transfer leadership".
+    """
+
     async def send_request() -> int:
         state = await request_cluster(server, ClusterRequest(operation, **details))
         _print(state)
-        return exits.NOT_AS_WANTED if operation == "status" and state.unready_reason else exits.OK
+        if operation == "status" and state.unready_reason:
+            return exits.NOT_AS_WANTED
+        return exits.OK
 
     return run(send_request(), what, server)
 
@@ -429,8 +440,10 @@ def _print(state: ClusterState) -> None:
     output.print_warning(state.unready_reason)
 
 
-def _row(member: MemberView, last: int) -> list[Any]:
-    if member.last_contact_ms == 0:
+def _row(member: MemberView, last_index: int) -> list[Any]:
+    """Return a member's row. ``last_index`` is the end of the responding node's log."""
+    is_responding_node = member.last_contact_ms == 0
+    if is_responding_node:
         last_contact = "-"
     elif member.last_contact_ms == UNREACHABLE:
         last_contact = "unreachable"
@@ -439,12 +452,15 @@ def _row(member: MemberView, last: int) -> list[Any]:
     else:
         last_contact = f"{member.last_contact_ms / 1000:.1f} s ago"
 
+    # `held` is the last entry that the member is known to have. Only the leader knows it for all.
+    lag = str(max(0, last_index - member.held)) if member.held else "-"
+
     return [
         member.name,
         member.address,
         output.styled(member.role, _STYLES[member.role]),
         "yes" if member.votes else "no",
-        str(max(0, last - member.held)) if member.held else "-",
+        lag,
         last_contact,
         f"{member.nid:08x}",
     ]

@@ -1,4 +1,11 @@
-"""The ``waypost describe`` command."""
+"""The ``waypost describe`` command.
+
+``_collect`` reads everything about a service into a ``_Description``, which is then printed as JSON
+or as text. The text consists of facts, each of which is a label with a few lines.
+
+The traffic figures come from the reports of consumers (callers) and providers (instances). Their
+sources say how the calls were observed. The source "tcp" sees only connections, not single calls.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -46,18 +53,23 @@ _ROWS_MAX: Final = 5
 _CHANGES_MAX: Final = 20
 """The number of changes in the JSON, which is the default of ``waypost history``."""
 _REJECTIONS: Final = STATUSES - FAILURES
+"""The reported statuses that do not count as errors. They are shown beside the error rate."""
 _HIDDEN: Final = {
     "checks": "The token may not see the checks, which needs the register or the operate grant.",
     "callers": "The token may not see the callers, which needs the operate grant.",
     "routes": "The token may not see the failing routes, which needs the operate grant.",
     "actors": "The token may not see who made the changes, which needs the operate grant.",
 }
+"""The explanation for each part of a description that a token may not be allowed to see."""
 
 
 class _Description(msgspec.Struct, frozen=True):
+    """Everything that the registry reports about one service."""
+
     details: ServiceDetails
     records: list[Record]
     checks: Sequence[CheckState] | None
+    """The health checks, or None if the token may not see them."""
     overrides: list[InstanceOverride]
     split: Split | None
     rollout: RolloutStatus | None
@@ -121,11 +133,13 @@ async def _records_of(registry: "waypost.Registry", name: str) -> list[Record]:
 async def _collect(registry: "waypost.Registry", name: str) -> _Description:
     core = core_of(registry)
     details = await details_of(registry, name)
-    checks = rollout = None
+
+    checks = None
     with suppress(Denied):
         checks = (await registry.checks(name)).checks
 
     splits = (await registry.splits(name)).splits
+    rollout = None
     with suppress(UnknownRollout):
         rollout = await registry.rollout(name)
 
@@ -253,6 +267,7 @@ def _problem_lines(shown: _Description) -> "list[Text]":
 
 
 def _guessed_ports(records: list[Record]) -> list[str]:
+    """Return a warning for each instance that listens on several ports and was not given one."""
     warnings: list[str] = []
     for record in records:
         instance = record.instance
@@ -317,6 +332,7 @@ def _rejected_routes(shown: _Description) -> list[str]:
 
 
 def _route_lines(traffic: ServiceTraffic) -> list[str]:
+    """Describe the failing routes, or explain that the token may not see them."""
     if traffic.routes is None:
         return [_HIDDEN["routes"]] if traffic.current and traffic.current.errors else []
 
@@ -341,6 +357,7 @@ def _traffic_text(traffic: ServiceTraffic) -> str:
 
 
 def _report_lines(traffic: ServiceTraffic, shares: Sequence[VersionShare]) -> list[str]:
+    """Return the lines below the traffic's summary: its sources, statuses and oddities."""
     now = traffic.current
     if now is None:
         return []
@@ -380,6 +397,7 @@ def _ranked(rows: Iterable[tuple[str, TrafficFigures]]) -> list[str]:
 
 
 def _caller_lines(traffic: ServiceTraffic, called_by: str) -> list[str]:
+    """Describe the callers. ``called_by`` is an identity to name if no caller has reported."""
     if traffic.consumers is None:
         return [_HIDDEN["callers"]]
     if traffic.consumers:

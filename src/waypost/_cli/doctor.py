@@ -96,12 +96,14 @@ HTTPS certificates are backdated by one day. A machine whose clock is more than 
 a new certificate as not yet valid.
 """
 _NAPS: Final = 50
+"""The number of sleeps in the test that measures scheduling delays."""
 _NAP_S: Final = 0.005
 """The duration of each sleep in the test that measures scheduling delays.
 
 With this duration, the whole test takes about a quarter of a second.
 """
 _VOLATILE: Final = ("tmpfs", "ramfs")
+"""The file systems that keep their data only in memory."""
 _STYLES: Final = {"good": "green", "note": "cyan", "poor": "yellow", "bad": "red"}
 
 State = Literal["good", "note", "poor", "bad"]
@@ -116,8 +118,10 @@ class Finding(msgspec.Struct, frozen=True):
     """The result of one check."""
 
     check: str
+    """The name of the check."""
     state: State
     what: str
+    """What the check has found."""
     remedy: str = ""
     """The suggested fix, or empty if there is none."""
 
@@ -162,6 +166,8 @@ def doctor(
     if data_dir is not None:
         require_server()
 
+    # `members` lists the nodes to query, and `registry` supplies the credentials for them. Without
+    # a list in --cluster, the nodes are those of the connection string.
     registry = _registry(data_dir)
     is_connection_string = members is not None and ("@" in members or "#" in members)
     if members and is_connection_string:
@@ -341,6 +347,7 @@ def time_fsyncs(directory: Path) -> list[float]:
     try:
         path.unlink()
         block = os.urandom(FSYNC_BYTES)
+        # Write the whole file first, so that the timed writes do not have to extend it.
         write_at(file, (bytes(FSYNC_BYTES * FSYNCS),), 0)
         sync_file(file)
         for turn in range(FSYNCS):
@@ -360,6 +367,8 @@ def file_system_of(path: Path, mounts: Path = Path("/proc/mounts")) -> str:
     except OSError:
         return ""
 
+    # The path belongs to the deepest mount point that contains it. If several file systems are
+    # mounted there, the last one hides the others.
     where = path.resolve()
     longest_mount = -1
     kind = ""
@@ -420,9 +429,13 @@ class Seen(msgspec.Struct, frozen=True):
     address: str
     status: NodeStatus | None = None
     cluster: ClusterState | None = None
+    """The member's view of the cluster, or None if it did not give one."""
     ms: float = 0.0
+    """The response time of the status request."""
     unready_reason: str = ""
+    """Why the member could not be queried, if ``status`` is None."""
     security: tuple[Finding, ...] = ()
+    """The findings about our token, and about the member's clock and HTTPS certificate."""
 
 
 def parse_members(text: str) -> dict[str, Address]:
@@ -526,7 +539,14 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
     finally:
         connection.abort("The check is complete.")
 
-    return Seen(status.node, str(address), status, cluster, ms, security=tuple(security))
+    return Seen(
+        name=status.node,
+        address=str(address),
+        status=status,
+        cluster=cluster,
+        ms=ms,
+        security=tuple(security),
+    )
 
 
 async def _member_list(connection: NodeConnection) -> ClusterState | None:
@@ -547,7 +567,8 @@ async def _check_security(
 
     findings = [judge_clock(status.node, status.wall_ms / 1000 - time.time())]
     left_ms = connection.welcome.token_left_ms
-    if 0 < left_ms < WARN_OF_END_MS:
+    expires_soon = 0 < left_ms < WARN_OF_END_MS
+    if expires_soon:
         text = f"The token expires in {format_time_left(left_ms)}."
         findings.append(Finding("token", "poor", text, "Issue a new token with 'waypost rotate'."))
     elif registry is not None and registry.token:
@@ -581,6 +602,7 @@ def judge_clock(name: str, ahead_s: float) -> Finding:
 
 
 async def _check_https(host: str, status: NodeStatus, tls: ssl.SSLContext) -> Finding:
+    """Check that a member's HTTPS port is reachable, and that ``tls`` accepts its certificate."""
     check = f"certificate of {status.node}"
     try:
         _, writer = await try_each(
@@ -603,6 +625,7 @@ async def _check_https(host: str, status: NodeStatus, tls: ssl.SSLContext) -> Fi
 
 
 def _judge_one(seen: Seen) -> Finding:
+    """Rate a member by whether it responded, and how fast."""
     name = f"member {seen.name}"
     status = seen.status
     if status is None:
@@ -632,12 +655,16 @@ def judge_together(seen: Sequence[Seen]) -> list[Finding]:
     if not statuses:
         return []
 
-    def compare(what: str, state: State, remedy: str) -> Finding:
-        values = {name: str(getattr(status, what)) for name, status in statuses.items()}
-        if len(set(values.values())) == 1:
-            return Finding(what, "good", next(iter(values.values())) or "none")
+    def compare(field: str, state_if_different: State, remedy: str) -> Finding:
+        """Check that all members report the same value for a field of ``NodeStatus``."""
+        values = {name: str(getattr(status, field)) for name, status in statuses.items()}
+        distinct_values = set(values.values())
+        if len(distinct_values) == 1:
+            (common_value,) = distinct_values
+            return Finding(field, "good", common_value or "none")
+
         text = ", ".join(f"{name} reports {value or 'none'}" for name, value in values.items())
-        return Finding(what, state, text, remedy)
+        return Finding(field, state_if_different, text, remedy)
 
     findings = [
         compare("cluster", "bad", "The nodes belong to different clusters. Check the addresses."),

@@ -1,4 +1,9 @@
-"""The ``waypost exec`` command. ``_deploy/one_off_unit.py`` has an overview."""
+"""The ``waypost exec`` command. ``_deploy/one_off_unit.py`` has an overview.
+
+This module is the user's side. It opens a channel to a machine, and enters a deployed program,
+which makes the machine start a systemd unit with that program's surroundings. It then sends the
+command, and relays the standard streams until the command exits.
+"""
 
 import io
 import os
@@ -42,7 +47,10 @@ from waypost._os.terminal import warn
 from waypost.errors import WaypostError
 
 _INPUTS_IN_FLIGHT: Final = 32
-"""With full chunks, this is 2 MiB, which is also the window of ssh."""
+"""The number of input chunks that may be sent before the machine has confirmed any of them.
+
+With full chunks, this is 2 MiB, which is also the window of ssh.
+"""
 
 
 class _ExecCommand(click.Command):
@@ -96,7 +104,8 @@ def exec_command(
     if not selection.name:
         raise click.UsageError(f"Name one program, as in {program}api.")
 
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # The terminal must be restored.
+    # Treat SIGTERM like Ctrl-C, whose exception lets _raw_terminal() restore the terminal.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     with _entered(selection, targets_in(targets)) as channel:
         try:
             return _run(channel, command)
@@ -165,6 +174,7 @@ def _run(channel: Channel, command: Sequence[str]) -> int:
 
 
 def _exchange(channel: Channel) -> int:
+    """Relay the command's input and output until it exits, and return its exit code."""
     stdout = io.FileIO(1, "w", closefd=False)
     stderr = io.FileIO(2, "w", closefd=False)
     window = threading.Semaphore(_INPUTS_IN_FLIGHT)
@@ -179,10 +189,11 @@ def _exchange(channel: Channel) -> int:
 
 
 def _send_input(channel: Channel, window: threading.Semaphore) -> None:
+    """Send stdin to the command. Each chunk takes a slot of ``window`` until it is confirmed."""
     with suppress(OSError):  # Under nohup, the input cannot be read.
         while window.acquire() and (data := os.read(0, CHUNK_BYTES)):
             channel.send(Input(data))
-    channel.send(Input(b""))
+    channel.send(Input(b""))  # An empty chunk marks the end of the input.
 
 
 def _window_size() -> WindowSize:
@@ -207,6 +218,7 @@ def _raw_terminal(channel: Channel) -> Generator[None]:
         yield
     finally:
         signal.signal(signal.SIGWINCH, signal.SIG_DFL)
-        # The flush keeps the terminal's replies to the command's escapes from the user's shell.
+        # The terminal may have replied to escape sequences of the command. TCSAFLUSH discards that
+        # unread input, which would otherwise appear in the user's shell.
         with suppress(termios.error):
             termios.tcsetattr(0, termios.TCSAFLUSH, settings)

@@ -1,4 +1,12 @@
-"""The commands that take instances out of service: ``waypost drain`` and ``deregister``."""
+"""The commands that take instances out of service: ``waypost drain`` and ``deregister``.
+
+A drained instance stays registered, but gets no new calls. The registry stores an operator's drain
+as an override of the instance, with ``enabled`` set to False.
+
+Draining a host has two parts. Each instance that is registered there gets its own drain. In
+addition, a ``HostDrain`` makes the arrivals, which are the instances that register there later,
+start drained. Undoing the drain of a host ends both parts.
+"""
 
 from contextlib import suppress
 from typing import Any
@@ -63,6 +71,7 @@ async def deregister(
 
 
 async def _forget_service(registry: "waypost.Registry", name: str) -> int:
+    """Forget the last crash of a service without instances, and return the exit code."""
     details = await details_of(registry, name)
     service = details.health.service
     if details.health.instances:
@@ -150,7 +159,11 @@ async def drain(
 
 
 def _warn_of_namespace(registry: "waypost.Registry") -> None:
-    """Warn that a host may have other instances. The client must have connected."""
+    """Warn that a host may have more instances outside the namespace that was searched.
+
+    Call this function after a request, because the namespace may be unknown until the client has
+    connected.
+    """
     for note in namespace_notes(registry, "searched for this host"):
         warn(note)
 
@@ -168,11 +181,15 @@ async def _drain_host(registry: "waypost.Registry", host: str, deadline: float, 
 
     # Search again, because an instance may have arrived just before the host was drained.
     keys = await _registered_at(registry, host)
-    codes = [await _drain(registry, *key, deadline, reason) for key in keys]
-    return max(codes, default=exits.OK)
+    codes = [
+        await _drain(registry, service, instance_id, deadline, reason)
+        for service, instance_id in keys
+    ]
+    return max(codes, default=exits.OK)  # OK is 0, so any failure outweighs it.
 
 
 async def _registered_at(registry: "waypost.Registry", host: str) -> list[InstanceKey]:
+    """Return the instances at a host in the client's namespace, except those of other sites."""
     listed = await registry.services()
     keys: list[InstanceKey] = []
     for summary in in_namespace(registry, listed.services):
@@ -188,7 +205,7 @@ async def _drain_arrivals(
     """Make a host's new instances start drained, for as many services as the token allows."""
     namespace = core_of(registry).namespace.name
     try:
-        await _write_host_drain(registry, DrainHost(host, namespace, why=reason))
+        await _write_host_drain(registry, DrainHost(host, namespace=namespace, why=reason))
     except Denied:
         for service in sorted(services):
             with suppress(Denied):
@@ -228,6 +245,7 @@ async def _undrain_host(registry: "waypost.Registry", host: str) -> None:
         with suppress(UnknownService, UnknownInstance):  # Its drain has ended with the instance.
             await _undrain(registry, override.service, override.id)
 
+    # `listed` was read after the attempts to end the host's drains, so it shows those that remain.
     is_still_drained = any(override.is_host_drained for override in drained)
     if is_still_drained or any(drain in listed.hosts for drain in drains):
         warn(
@@ -244,14 +262,20 @@ async def _all_overrides(registry: "waypost.Registry") -> OverrideList:
 
 
 async def _undrain_arrivals(registry: "waypost.Registry", drain: HostDrain) -> None:
-    """End the drain of a host, unless it covers more than the namespace or the token does."""
+    """End the drain of a host's new instances, if this client is entitled to.
+
+    A drain of all services stays if the client is limited to a namespace. Any drain stays if the
+    token may not end it.
+    """
     core = core_of(registry)
     if drain.covers_all and core.namespace.name:
         return
 
     with suppress(Denied):
         await core.drain_host(
-            DrainHost(drain.host, drain.namespace, drain.service, is_drained=False)
+            DrainHost(
+                drain.host, namespace=drain.namespace, service=drain.service, is_drained=False
+            )
         )
         words = f"Ended the drain of new instances at {drain.host}."
         output.print_event(words, "host-undrained", host=drain.host)
@@ -266,6 +290,7 @@ async def _undrain(registry: "waypost.Registry", name: str, instance_id: str) ->
 async def _drain(
     registry: "waypost.Registry", name: str, instance_id: str, deadline: float, reason: str
 ) -> int:
+    """Drain one instance, print who has confirmed that, and return the exit code."""
     drained = await registry.drain(name, instance_id, deadline, why=reason)
     confirmation = output.confirmation_text(drained.watchers, drained.unseen, drained.unreached)
     undo = instance_command(UNDO_DRAIN, await core_of(registry).full_name(name), instance_id)
@@ -305,6 +330,7 @@ async def _drain(
         )
 
     with suppress(WaypostError):  # A failed lookup must not leave a host partly drained.
-        if not any(map(is_pickable, (await registry.resolve(name)).records)):
+        remaining = await registry.resolve(name)
+        if not any(map(is_pickable, remaining.records)):
             warn(f"{name} has no healthy instance left. Start another one, or undo the drain.")
     return exits.NOT_AS_WANTED if drained.unseen or drained.unreached else exits.OK

@@ -1,4 +1,9 @@
-"""The ``waypost logs`` command. It prints text even in a pipe, because people search it there."""
+"""The ``waypost logs`` command. It prints text even in a pipe, because people search it there.
+
+The command opens a channel to each machine, where it runs again with ``is_machine`` set and reads
+systemd's journal. A machine sends its inventory, which lists its deployed programs. It then sends
+the earlier lines, and with ``--follow`` the new ones.
+"""
 
 import heapq
 import queue
@@ -49,7 +54,10 @@ class _Line(NamedTuple):
 
 
 class _Journal:
-    """The log of one machine. A failure ends it with a warning."""
+    """The log of one machine. A failure ends it with a warning.
+
+    The target is the machine's name for ssh, or "" for this machine.
+    """
 
     def __init__(self, target: str) -> None:
         self._target = target
@@ -156,7 +164,14 @@ def logs(
     if lines is None and since_ms is None:
         lines = _DEFAULT_LINES
     selection = chosen_programs(program, namespace)
-    query = LogQuery(selection, lines, since_ms, until_ms, pattern or "", follow)
+    query = LogQuery(
+        selection,
+        lines=lines,
+        since_ms=since_ms,
+        until_ms=until_ms,
+        pattern=pattern or "",
+        follows=follow,
+    )
     journals = [_Journal(target) for target in targets_in(targets)]
 
     with ExitStack() as stack:
@@ -187,7 +202,7 @@ def logs(
 def _print_earlier(journals: Sequence[_Journal], query: LogQuery) -> None:
     lines: Iterable[_Line] = heapq.merge(*(machine.lines() for machine in journals), key=_time_of)
     if query.lines is not None:
-        lines = deque(lines, query.lines)
+        lines = deque(lines, maxlen=query.lines)  # Keep only the last lines of all machines.
 
     is_empty = True
     for line in lines:
@@ -239,6 +254,7 @@ def _print(line: _Line) -> None:
         return
 
     origin = f"{moment:%Y-%m-%d %H:%M:%S} {line.machine} {logged.program} {logged.version}"
-    if logged.is_from_systemd:  # The word stands before the bar, where no program can put it.
+    if logged.is_from_systemd:
+        # The mark goes before the "|", so that a program cannot imitate it in its own output.
         origin += " systemd"
     click.echo(f"{click.style(visible(origin), dim=True)} | {visible(logged.text.expandtabs())}")

@@ -93,7 +93,8 @@ GROUPS: Final = {
 }
 """The subcommands of the core, in the groups and the order of ``--help``.
 
-Their modules are relative to this package. The summaries are here so that the help imports none.
+Their modules are relative to this package. The summaries are kept here, so that ``--help`` does not
+have to import those modules.
 """
 _GC_YOUNG: Final = 2_000
 """The garbage collector's threshold for the youngest generation.
@@ -109,6 +110,7 @@ _REMEDIES: Final = {
     errno.EROFS: "Use a path on a writable file system.",
     errno.ENOSPC: "Free up disk space, or use another path.",
 }
+"""The fix to suggest for each number of an OS error."""
 
 
 @cache
@@ -232,7 +234,9 @@ def commands() -> None:
     3 registry unavailable, 4 request rejected, 64 usage error.
     Run 'waypost COMMAND --help' for command-specific exit codes.
     """
-    if not gc.isenabled():  # The subcommand has been imported.
+    # main() disabled the garbage collector for the import of the subcommand, which is now done.
+    # Exclude the imported objects from future collections, and enable the collector again.
+    if not gc.isenabled():
         gc.freeze()
         gc.enable()
     warn_of_misspelled_variables()
@@ -306,7 +310,8 @@ def _format_usage_error(error: click.UsageError) -> str:
         return problem
 
     shown = without_misplaced_secret(redacted(problem))
-    return problem if shown == problem else f"{shown} Pass the name of a file, not a secret."
+    has_secret = shown != problem
+    return f"{shown} Pass the name of a file, not a secret." if has_secret else problem
 
 
 def _format_os_error(error: OSError) -> str:
@@ -317,4 +322,6 @@ def _format_os_error(error: OSError) -> str:
         problem = f"Cannot use {without_misplaced_secret(str(path))} ({problem.lower()})."
         if error.errno == errno.ENOENT and os.path.isdir(path.parent):  # noqa: PTH112  (never raises)
             return f"{problem} Check the name of the file."
-    return f"{sentence(problem)} {_REMEDIES.get(error.errno or 0, '')}".rstrip()
+
+    remedy = _REMEDIES.get(error.errno or 0, "")
+    return f"{sentence(problem)} {remedy}".rstrip()

@@ -94,7 +94,7 @@ def with_rules(*rules: Rule) -> Callable[[click.Command], click.Command]:
     """Return a decorator that gives a command rules in addition to those in ``RULES``."""
 
     def add(command: click.Command) -> click.Command:
-        vars(command)["rules"] = rules
+        vars(command)["rules"] = rules  # Click's class does not declare this attribute.
         return command
 
     return add
@@ -107,6 +107,7 @@ def rules_of(command: click.Command, path: str) -> tuple[Rule, ...]:
 
 def enforce_rules(command: click.Command, path: str) -> None:
     """Make a command and its subcommands check their options. A second call has no effect."""
+    # The check replaces parse_args on the command object itself, which also marks it as done.
     if "parse_args" in vars(command):
         return
 
@@ -116,7 +117,8 @@ def enforce_rules(command: click.Command, path: str) -> None:
 
     parse = command.parse_args
     rules = rules_of(command, path)
-    if {"server", "data_dir", "secret_file"} <= {parameter.name for parameter in command.params}:
+    parameter_names = {parameter.name for parameter in command.params}
+    if parameter_names.issuperset({"server", "data_dir", "secret_file"}):
         rules = (*rules, _CONNECTING)
 
     def parse_and_check(context: click.Context, arguments: list[str]) -> list[str]:
@@ -136,6 +138,7 @@ def names_of(parameter: click.Parameter) -> list[str]:
 
 
 def _problems(context: click.Context, rules: tuple[Rule, ...]) -> Iterator[str]:
+    """Yield an error message for each violation of a rule."""
     given = _given(context)
 
     def holding(terms: str) -> list[str]:
@@ -167,6 +170,7 @@ def _given(context: click.Context) -> dict[str, object]:
 
 
 def _holds(term: str, given: dict[str, object]) -> bool:
+    """Return True if the user has set a term's option, to its value if the term has one."""
     name, equals, wanted = term.partition("=")
     if not equals or name not in given:
         return name in given

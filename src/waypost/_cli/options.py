@@ -15,6 +15,7 @@ from waypost.errors import Invalid, Unavailable, none_of
 
 SERVER_DEFAULT: Final = "127.0.0.1:8300"
 _JSON: Final = "waypost.json"
+"""The key under which click's context stores the value of ``--json``."""
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 # Choice cannot be subscripted at run time before click 8.2, so use Choice[str] only for type
@@ -27,20 +28,26 @@ else:
 
 PORT: Final = click.IntRange(0, 65_535)
 TLS_PORT: Final = click.IntRange(0, 65_535)
-"""A separate object, by which ``serve`` recognizes the ports that can use ``--tls-cert``."""
+"""The type of a port that can use ``--tls-cert``.
+
+It has the same range as ``PORT``, but is a separate object, because ``serve`` recognizes these
+options by the identity of their type.
+"""
 
 
 class GroupedCommand(click.Command):
     """A command whose help lists its options under headings.
 
     Attributes:
-        groups: The names of the options under each heading. The remaining options come first.
+        groups: The names of the options under each heading, separated by spaces. The remaining
+            options come first.
     """
 
     groups: Mapping[str, str] = {}
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         records = {option.opts[-1]: option.get_help_record(ctx) for option in self.get_params(ctx)}
+        # Each group takes its options out of `records`, which leaves those without a group.
         groups = {
             title: [records.pop(name) for name in names.split()]
             for title, names in self.groups.items()
@@ -94,8 +101,10 @@ def pair(value: str) -> tuple[str, str]:
 def distinct_keys(
     _context: click.Context, _option: click.Parameter, pairs: tuple[tuple[str, str], ...]
 ) -> tuple[tuple[str, str], ...]:
-    """Refuse ``KEY=VALUE`` pairs of which a dict would lose one."""
-    if len(dict(pairs)) < len(set(pairs)):
+    """Refuse a key that has two different values. Repeating the same pair is allowed."""
+    key_count = len(dict(pairs))
+    distinct_pair_count = len(set(pairs))
+    if key_count < distinct_pair_count:
         raise click.BadParameter("A key has two values. Name each key once.")
     return pairs
 
@@ -140,7 +149,8 @@ def _validate_namespace(_: click.Context, _option: click.Parameter, text: str | 
         return None
     from waypost._client.settings.namespace import chosen_namespace
 
-    # An unset shell variable must not select the services outside all namespaces.
+    # '--namespace "$NS"' gives an empty text if the variable is unset. That mistake must not select
+    # the services outside all namespaces.
     if text == "":
         raise click.BadParameter("The namespace is empty. Pass a name, or '/' for no namespace.")
 

@@ -58,7 +58,9 @@ _COLUMNS: Final = (
     "META",
     "REASON",
 )
+"""The columns of a table of instances, in the order of ``_instance_row``."""
 _ALWAYS_SHOWN: Final = 3
+"""The number of leading columns that are shown even if they are empty."""
 _WHOLE: Final = frozenset({"ID", "ADDRESS", "SERVICE", "INSTANCE", "NAME", "DIRECTORY", "NODE ID"})
 """The columns that are never wrapped, because users copy their values into other commands."""
 _FOLDED_CHARS_MIN: Final = 10
@@ -66,6 +68,7 @@ _FOLDED_CHARS_MIN: Final = 10
 _WORD_CHARS_MAX: Final = 48
 """The length up to which a word is never broken. It fits "id=" and a UUID, but not a long URL."""
 _GAP_CHARS: Final = 3
+"""The space that ``rich`` leaves between two columns."""
 
 
 def is_for_people() -> bool:
@@ -105,7 +108,11 @@ def print_list(
     *notes: str,
     if_empty: str,
 ) -> None:
-    """Print a table or JSON. Styled rows should be an iterator, so that JSON needs no ``rich``."""
+    """Print a table for people, or ``as_json`` for a program. ``if_empty`` replaces an empty table.
+
+    Pass styled rows as a lazy iterator. They are then never built for JSON, which avoids the import
+    of ``rich``.
+    """
     if not is_for_people():
         print_json(as_json)
     elif listed := list(rows):
@@ -154,6 +161,7 @@ def print_table(
         _print_paragraphs(console, headings, cells)
     else:
         table = Table(box=box.SIMPLE_HEAD, header_style="bold", pad_edge=False, show_edge=False)
+        # Without widths, each column gets the width None, which lets rich choose it.
         for heading, width in zip_longest(headings, widths or ()):
             table.add_column(heading, width=width, no_wrap=heading in _WHOLE, overflow="fold")
         for row in cells:
@@ -174,6 +182,7 @@ def _widths(
     """Return column widths that break no word, or None if the terminal is too narrow for that."""
     from rich.cells import cell_len
 
+    # A column's full width needs no wrapping. Its actual width begins at the least that it needs.
     full_widths = list[int]()
     widths = list[int]()
     for column, heading in enumerate(headings):
@@ -286,7 +295,7 @@ def freshness_text(revision: int, age_ms: int, source: str) -> str:
 def expiry_text(left_ms: int) -> str:
     """Describe the time until a token expires. 0 means that there is no token, and -1 never."""
     if left_ms <= 0:
-        return "never" if left_ms else "no token"
+        return "no token" if left_ms == 0 else "never"
     return f"in {format_time_left(left_ms)}"
 
 
@@ -298,7 +307,13 @@ def count_text(count: int, noun: str, plural: str = "") -> str:
 
 
 def confirmation_text(watchers: int, unseen: int, unreached: tuple[str, ...]) -> str:
-    """Describe how many watchers confirmed a drain, and which nodes could not be asked."""
+    """Describe how many watchers confirmed a drain, and which nodes could not be asked.
+
+    Args:
+        watchers: The number of clients that watch the service.
+        unseen: The number of those that have not confirmed the drain.
+        unreached: The names of the nodes that could not be asked.
+    """
     confirmed = f"confirmed by {watchers - unseen} of {count_text(watchers, 'watcher')}"
     if unreached:
         return f"{confirmed}, not counting those on unreachable nodes ({', '.join(unreached)})"
@@ -336,6 +351,9 @@ def time_text(at_ms: int) -> str:
 
 def _instance_row(record: Record, roles: Mapping[InstanceKey, Role]) -> "list[str | Text]":
     view = instance_view(record)
+    meta = [
+        f"{key}={value}" for key, value in view.meta.items() if key not in (SITE_KEY, AS_OF_KEY)
+    ]
     return [
         view.id,
         join_host_port(view.host, view.port),
@@ -346,9 +364,7 @@ def _instance_row(record: Record, roles: Mapping[InstanceKey, Role]) -> "list[st
         view.zone,
         view.version,
         " ".join(view.tags),
-        " ".join(
-            f"{key}={value}" for key, value in view.meta.items() if key not in (SITE_KEY, AS_OF_KEY)
-        ),
+        " ".join(meta),
         reason_text(view),
     ]
 

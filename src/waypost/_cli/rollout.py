@@ -1,4 +1,9 @@
-"""The ``waypost rollout`` commands, which start, follow and control the rollout of a version."""
+"""The ``waypost rollout`` commands, which start, follow and control the rollout of a version.
+
+A canary is a new version that gets a limited share of the calls. Each step raises that limit, and
+lasts for at least its hold time. The verdict is the registry's decision to accept or reject the
+canary.
+"""
 
 import asyncio
 import math
@@ -36,6 +41,7 @@ if TYPE_CHECKING:
     from rich.text import Text
 
 _PLAN: Final = RolloutPlan()
+"""The default plan, which provides the defaults of the options."""
 _REPEAT_S: Final = 30.0
 """The longest pause between two lines in a pipe, so that a pipeline's log shows progress."""
 _BAR_CELLS: Final = 30
@@ -142,6 +148,7 @@ async def start(
     Exit codes: 0 accepted, 5 rejected or canceled, 6 paused after a failure.
     """
     context = click.get_current_context()
+    # Send only the options that the user gave, so that a declared plan applies to the others.
     source_of = context.get_parameter_source
     chosen = {
         key: value for key, value in plan.items() if source_of(key) != ParameterSource.DEFAULT
@@ -154,6 +161,7 @@ async def start(
     try:
         started = await registry.start_rollout(name, version, **chosen)
     except Invalid as error:
+        # Name the option in the error, if the invalid field has one. Durations end in "_ms".
         for option in context.command.params:
             if option.name == error.field.removesuffix("_ms"):
                 raise click.BadParameter(error.message, context, option) from None
@@ -228,7 +236,15 @@ async def promote(registry: "waypost.Registry", name: str, version: str) -> None
 
 
 class _Display:
-    """Shows the statuses of one rollout: in place on a terminal, and as JSON lines in a pipe."""
+    """Shows the statuses of one rollout: in place on a terminal, and as JSON lines in a pipe.
+
+    Attributes:
+        _live: The area of the terminal that shows the status, or None while none is shown.
+        _warnings: The warnings that have been printed, so that none is repeated.
+        _phase: The main fields of the last status that was printed to a pipe. The next line is
+            printed when one of them changes, or after ``_REPEAT_S``.
+        _printed_s: When the last line was printed to a pipe.
+    """
 
     def __init__(self) -> None:
         self._live: Live | None = None
@@ -281,7 +297,9 @@ class _Display:
             self._live = None
 
     def _warn_of(self, current: RolloutStatus) -> None:
-        # The version may be misspelled, and the stdout of a pipeline is often not logged.
+        """Print the warnings of a status that have not been printed yet."""
+        # A rollout that has not begun may be waiting for a misspelled version. The stdout of a
+        # pipeline is often not logged, so also print to stderr what the rollout is waiting for.
         is_missing = not current.has_begun and not output.is_for_people()
         messages = [current.warning, current.waiting] if is_missing else [current.warning]
         for message in messages:
@@ -316,7 +334,9 @@ async def _show(registry: "waypost.Registry", current: RolloutStatus, *, follows
 
     if current.needs_operator:
         return exits.PAUSED
-    return exits.OK if current.is_active or current.state == "completed" else exits.NOT_AS_WANTED
+    if current.is_active or current.state == "completed":
+        return exits.OK
+    return exits.NOT_AS_WANTED
 
 
 def _explain(current: RolloutStatus) -> None:
@@ -326,6 +346,7 @@ def _explain(current: RolloutStatus) -> None:
 
 
 def _reason(current: RolloutStatus) -> str:
+    """Explain the state of a rollout, and say what the user can do next."""
     parts = [current.why or current.waiting]
     if current.decided_by:
         parts.append(f"Decided by: {', '.join(current.decided_by)}.")
@@ -355,6 +376,7 @@ def _row(current: RolloutStatus) -> "list[str | Text]":
 
 
 def _render(current: RolloutStatus) -> "RenderableType":
+    """Lay out a status for a terminal: title, progress, figures of the versions, and reason."""
     from rich.console import Group
     from rich.table import Table
     from rich.text import Text
@@ -368,8 +390,11 @@ def _render(current: RolloutStatus) -> "RenderableType":
     facts.add_row("Shares", styled(shares, ""))
 
     if current.state == "running" and current.hold_left_ms and current.step_hold_ms:
-        left = min(_BAR_CELLS, round(_BAR_CELLS * current.hold_left_ms / current.step_hold_ms))
-        bar = Text().append("━" * (_BAR_CELLS - left), color).append("─" * left, "dim")
+        exact_cells_left = _BAR_CELLS * current.hold_left_ms / current.step_hold_ms
+        cells_left = min(_BAR_CELLS, round(exact_cells_left))
+        bar = Text()
+        bar.append("━" * (_BAR_CELLS - cells_left), color)
+        bar.append("─" * cells_left, "dim")
         facts.add_row("Hold", bar.append(f" {_time_text(current.hold_left_ms)} left"))
     if current.witnesses:
         facts.add_row("Witnesses", styled(", ".join(current.witnesses), ""))
@@ -401,10 +426,13 @@ def _steps_text(current: RolloutStatus, color: str) -> "Text":
 
 def _time_text(left_ms: int) -> str:
     whole_seconds = math.ceil(left_ms / 1000)
-    return format_duration(whole_seconds * 10**9)
+    left_ns = whole_seconds * 10**9
+    return format_duration(left_ns)
 
 
 def _cells(figures: VersionFigures) -> list[str]:
+    """Return the cells from CALLS to SOURCES for one version."""
+    # The calls inside a TCP connection cannot be seen, so a count of 0 errors would mislead.
     can_see_errors = figures.errors or figures.sources != ("tcp",)
     is_known = figures.requests and can_see_errors
     errors = f"{figures.errors / figures.requests:.1%}" if is_known else "-"

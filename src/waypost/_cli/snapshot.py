@@ -1,4 +1,8 @@
-"""The ``waypost snapshot`` commands, which save, inspect and restore backups."""
+"""The ``waypost snapshot`` commands, which save, inspect and restore backups.
+
+A snapshot is the registry's state at one index of the log. A data directory holds snapshots and the
+log. An epoch is a period in which the cluster has the same members and the same consensus engine.
+"""
 
 import asyncio
 import contextlib
@@ -57,6 +61,7 @@ def save(file: Path, server: str, stale: bool) -> int:
 
     consistency: Consistency = "default" if stale else "linearizable"
     chunks = read_backup(server, consistency)
+    # Download to a temporary file, which gets its final name only after it has been verified.
     part = file.with_name(f".{file.name}.part")
 
     try:
@@ -73,7 +78,7 @@ def save(file: Path, server: str, stale: bool) -> int:
     except WaypostError as error:
         return report_failure(error, f"save a snapshot to {file}", server)
     except OSError as error:
-        error.filename = str(file)
+        error.filename = str(file)  # Name the user's file in the message, not the temporary one.
         raise
     finally:
         with contextlib.suppress(OSError):
@@ -169,12 +174,14 @@ def restore(
     secret = read_cluster_secret(secret_file).text if secret_file else ""
     restored = restore_into(file, data_dir, name=name, secret=secret, revoke_all=revoke_all)
 
+    # The saved fingerprint is empty if the original cluster had no secret.
+    had_other_secret = restored.saved_fingerprint not in ("", restored.fingerprint)
     if restored.has_new_secret:
         warn(
             "The restored registry has a new cluster secret, so existing connection strings no "
             "longer work. To keep them, restore again with --secret-file."
         )
-    elif secret and restored.saved_fingerprint not in ("", restored.fingerprint):
+    elif secret and had_other_secret:
         warn(
             f"The cluster had a different secret than {secret_file} when the snapshot was saved. "
             "Unless you have rotated the secret since then, restore again with the current one."
@@ -261,7 +268,9 @@ def _snapshot_rows(found: "SnapshotFile", contents: "Contents | None") -> list[t
 def _epoch_rows(title: str, epoch: "EpochReport | None") -> list[tuple[str, str]]:
     if epoch is None:
         return []
-    members = " ".join(f"{name}={at}" if at else name for name, at in epoch.members.items())
+    members = " ".join(
+        f"{name}={address}" if address else name for name, address in epoch.members.items()
+    )
     return [
         (title, f"{epoch.number} ({epoch.engine}, lineage {epoch.lineage})"),
         ("members", members),
@@ -275,6 +284,7 @@ def _contents_rows(title: str, contents: "Contents | None") -> list[tuple[str, s
 
 
 def _contents_text(contents: "Contents") -> str:
+    """List the counts of a registry's contents. The rarer kinds are omitted if there are none."""
     usual = {
         "service": contents.services,
         "instance": contents.instances,

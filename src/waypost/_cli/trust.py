@@ -1,4 +1,8 @@
-"""The ``waypost trust`` commands, which let workloads log in with a JWT."""
+"""The ``waypost trust`` commands, which let workloads log in with a JWT.
+
+A workload is a program whose platform, such as Kubernetes, gives it a JWT. A trust rule names the
+issuer, the audience and the claims that such a JWT must have, and the grants that a login gets.
+"""
 
 import click
 import msgspec
@@ -111,17 +115,18 @@ def add(
     Without --calls or --resolve, the workloads get --resolve '*', unless --agent is the only grant.
     The command warns if the node cannot load the issuer's keys, but still adds the rule.
     """
-    is_agent = grants.agent and grants == Grants(agent=grants.agent, namespace=grants.namespace)
-    if not (is_agent or grants.lookups):
+    agent_grants = Grants(agent=grants.agent, namespace=grants.namespace)
+    is_only_agent = grants.agent and grants == agent_grants
+    if not (is_only_agent or grants.lookups):
         grants = msgspec.structs.replace(grants, resolve=("*",))
 
     required = {("sub", glob) for glob in subjects} | set(claims)
     rule = TrustRule(
-        name,
-        issuer,
-        audience,
-        tuple(sorted(required)),
-        grants,
+        name=name,
+        issuer=issuer,
+        audience=audience,
+        claims=tuple(sorted(required)),
+        grants=grants,
         lifetime_ms=round(lifetime * 1000),
         jwks_url=jwks_url,
         jwks_file=jwks_file,
@@ -155,19 +160,21 @@ def remove(name: str, server: str) -> int | None:
 async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) -> int:
     if replaces:
         # The name only shortens the list of identities. The response still has all rules.
-        for existing in (await request_access(server, AccessRequest("list", rule.name))).rules:
+        listed = await request_access(server, AccessRequest("list", rule.name))
+        for existing in listed.rules:
             if existing.name == rule.name:
                 require_namespace_option(existing.grants)
 
     request = AccessRequest("trust", rule.name, replaces=replaces, anyway=anyway, rule=rule)
     state = await request_access(server, request)
 
-    # A namespace that depends on the claims is known only after the login.
+    # A namespace that contains "{name}" depends on the claims, and is known only after the login.
     namespace = "" if NAME in rule.grants.namespace else rule.grants.namespace
     text = connection_string_for("jwt:FILE", server, state, namespace)
 
     if output.is_for_people():
-        if state.ended != Ended():
+        has_ended_anything = state.ended != Ended()
+        if has_ended_anything:
             echo(f"The change ended {_ended_text(state.ended)}.")
         if not state.keys_failure:
             echo("The node has loaded the issuer's keys.")
@@ -175,8 +182,13 @@ async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) ->
     else:
         event = "trusted" if state.outcome else "unchanged"
         output.print_json(
-            {"event": event, "name": rule.name, "waypost": text, "keys_failure": state.keys_failure}
-            | {"ended": msgspec.structs.asdict(state.ended)}
+            {
+                "event": event,
+                "name": rule.name,
+                "waypost": text,
+                "keys_failure": state.keys_failure,
+                "ended": msgspec.structs.asdict(state.ended),
+            }
         )
 
     if state.keys_failure:

@@ -34,7 +34,9 @@ from waypost.errors import Unavailable, WaypostError
 
 KEY_HEADER: Final = "X-Waypost-Key"
 _PASSED_BACK: Final = ("content-type", "content-security-policy", "x-content-type-options")
+"""The headers of the registry's responses that the proxy passes on to the browser."""
 _FILES: Final = re.compile(r"/|/console/[a-z0-9_.-]+\.(js|css)")
+"""The paths of the console's static files."""
 _TIMEOUT_S: Final = 30.0
 """The socket timeout for requests to the registry.
 
@@ -77,6 +79,7 @@ class RegistryHttp:
         self._node = asyncio.run(self._find_node())
 
     async def _find_node(self) -> tuple[str, int, ssl.SSLContext | None]:
+        """Return a reachable node's host and port, and the TLS context or None for HTTP."""
         status, address = await read_status(self._server)
         if not status.https_port or status.mode == "open":
             if status.mode != "open" and not is_loopback(address.host):
@@ -136,6 +139,7 @@ class PageServer(ThreadingHTTPServer):
         self.link = f"http://{self.host}/#code={code}"
         self.key = secrets.token_urlsafe()
         self.key_by_code = {code: self.key}
+        """The link's code. The first request for the key removes it, so it works only once."""
         self.actions: dict[str, Callable[[], object]] = {}
         """The POST requests that the proxy handles itself, as a map from URL path to handler.
 

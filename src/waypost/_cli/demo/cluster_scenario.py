@@ -34,7 +34,7 @@ WATCHED_S: Final = 2.0
 
 The consumer makes hundreds of calls in this time.
 """
-LOOK_S: Final = 0.02
+LAST_RESPONSES_S: Final = 0.02
 """The time after the leader is killed during which its last responses may still arrive.
 
 Writes that are acknowledged within this time do not show that the cluster has recovered.
@@ -79,6 +79,19 @@ async def run_cluster_scenario(
 
 
 class _ClusterScenario:
+    """The steps of the demo, and the state that they share.
+
+    Each node's name is one letter, so a string such as "abc" lists several nodes. Nodes a, b and c
+    form the cluster, and node d later replaces one of them. ``go_on`` sets the attributes that need
+    a running cluster.
+
+    Attributes:
+        _members: The process of each node that has been started and not replaced.
+        _traffic: The consumer's continuous calls.
+        _writer: Registers instances of the service ``LEDGER``, and notes which were acknowledged.
+        _watcher: Receives those writes through a watch.
+    """
+
     def __init__(
         self, screen: DemoScreen, processes: DemoProcesses, addresses: dict[str, str]
     ) -> None:
@@ -154,7 +167,7 @@ class _ClusterScenario:
     async def _kill_the_leader(self) -> None:
         screen = self._screen
         writer = self._writer
-        before = await self._wait_for_leader(but="")
+        before = await self._wait_for_leader()
         victim = self._members[before.leader]
         pid = victim.process.pid
         screen.act(f"2. Kill the leader, node {before.leader}, under load (kill -9 {pid})")
@@ -162,7 +175,9 @@ class _ClusterScenario:
         killed = time.monotonic()
         self._processes.kill(victim)
         state = await self._wait_for_leader(but=before.leader)
-        await until(lambda: writer.has_response_since(killed + LOOK_S), "an acknowledged write")
+        await until(
+            lambda: writer.has_response_since(killed + LAST_RESPONSES_S), "an acknowledged write"
+        )
         await asyncio.sleep(WATCHED_S)
         gap_s = writer.longest_gap_s(killed)
 
@@ -183,7 +198,7 @@ class _ClusterScenario:
     async def _switch(self, engine: str) -> None:
         screen = self._screen
         writer = self._writer
-        before = await self._wait_for_leader(but="")
+        before = await self._wait_for_leader()
         number = {"paxos": 3, "raft": 4}[engine]
         screen.act(f"{number}. Switch the running cluster from {before.engine} to {engine}")
 
@@ -213,7 +228,7 @@ class _ClusterScenario:
     async def _replace_a_lost_disk(self) -> None:
         screen = self._screen
         processes = self._processes
-        before = await self._wait_for_leader(but="")
+        before = await self._wait_for_leader()
         lost = next(name for name in sorted(self._members) if name != before.leader)
         screen.act(f"5. Kill node {lost}, delete its data, and replace it with node d")
 
@@ -251,7 +266,8 @@ class _ClusterScenario:
         await until(lambda: watcher.has_seen(acknowledged), "the watcher to receive all writes")
 
         ids_by_node = [await self._ids_at(name) for name in sorted(self._members)]
-        lost = acknowledged - acknowledged.intersection(*ids_by_node)
+        on_every_node = acknowledged.intersection(*ids_by_node)
+        lost = acknowledged - on_every_node
         screen.check(
             f"All {len(acknowledged)} acknowledged writes are readable on each of the three nodes",
             not lost,
@@ -283,11 +299,13 @@ class _ClusterScenario:
         self._screen.check_no_failure(self._traffic, "during this step", began)
 
     async def _ids_at(self, name: str) -> set[str]:
+        """Return the ids of the writer's instances, as read through one node."""
         async with waypost.connect(self._addresses[name], cache_dir=None) as registry:
             result = await registry.resolve(LEDGER, health="any", consistency="linearizable")
         return {record.instance.id for record in result.records}
 
     async def _start_member(self, name: str, *join_options: str) -> None:
+        """Start a node with ``join_options``, or else as one of the initial members."""
         port = str(split_host_port(self._addresses[name])[1])
         options = ["--port", port, *(join_options or ("--cluster", self._initial_members))]
         self._members[name] = await self._processes.start_registry(*options, name=name)
@@ -299,13 +317,14 @@ class _ClusterScenario:
     async def _fetch_status(self) -> ClusterState:
         return await request_cluster(self._server, ClusterRequest("status"))
 
-    async def _wait_for_leader(self, but: str) -> ClusterState:
+    async def _wait_for_leader(self, but: str = "") -> ClusterState:
         """Wait until a node other than ``but`` is the leader."""
 
         async def look() -> ClusterState | None:
             with suppress(Unavailable):
                 state = await self._fetch_status()
-                return None if state.leader in ("", but) else state
+                if state.leader and state.leader != but:
+                    return state
             return None
 
         return await until_given(look, "a leader")
@@ -319,7 +338,7 @@ class _ClusterScenario:
         async def look() -> ClusterState | None:
             with suppress(Unavailable):
                 return await request_cluster(
-                    self._server, ClusterRequest("replace", lost, newcomer)
+                    self._server, ClusterRequest("replace", name=lost, other=newcomer)
                 )
             return None
 
@@ -329,10 +348,10 @@ class _ClusterScenario:
         """Wait until the cluster has a leader and exactly these voting members, all caught up."""
 
         async def look() -> ClusterState | None:
-            state = await self._wait_for_leader(but="")
+            state = await self._wait_for_leader()
             voting = [member for member in state.members if member.votes]
             is_settled = (
-                state.released
+                state.released  # The epoch is no longer starting.
                 and [member.name for member in voting] == list(names)
                 and all(member.role != "away" for member in voting)
                 and all(state.commit - member.held <= LAG_MAX for member in voting)

@@ -61,6 +61,8 @@ ROLLBACK_S_MAX: Final = 60.0
 """How long to wait for the rollback, which usually takes about ten seconds."""
 PROXY_CALLS: Final = 50
 """The number of calls through the proxy, which is enough to reach every instance that it uses."""
+_IDLE_S: Final = 0.1
+"""How long after its last call a drained provider is taken to have no calls in flight."""
 NEXT: Final = """
 Next steps:
   waypost serve --data-dir ./registry          Start your own registry
@@ -81,6 +83,18 @@ async def run_scenario(screen: DemoScreen, processes: DemoProcesses, directory: 
 
 
 class _Scenario:
+    """The steps of the demo, and the state that they share.
+
+    ``begin`` starts the registry's process. ``go_on`` gets a client of that registry, and sets the
+    attributes that depend on it. Times such as ``began`` are values of ``time.monotonic()``.
+
+    Attributes:
+        server: The registry's address, once it has started.
+        _providers: The providers in the order of their starts, without the one that step 2 kills.
+        _service: The consumer's view of the providers.
+        _traffic: The consumer's continuous calls, with a sample for each call.
+    """
+
     def __init__(self, screen: DemoScreen, processes: DemoProcesses) -> None:
         self._screen = screen
         self._processes = processes
@@ -270,13 +284,12 @@ class _Scenario:
         screen.measured("Time until all watchers confirmed the drain", duration)
 
         done = time.monotonic()
-        await until(
-            lambda: all(
-                sample.ended < time.monotonic() - 0.1
-                for sample in _calls_to(traffic, leaving, began)
-            ),
-            "the calls in flight to finish",
-        )
+
+        def is_idle() -> bool:
+            calls = _calls_to(traffic, leaving, began)
+            return all(sample.ended < time.monotonic() - _IDLE_S for sample in calls)
+
+        await until(is_idle, "the calls in flight to finish")
 
         code = await self._processes.dismiss(leaving)
         await until(lambda: leaving.name not in self._known(), "the provider to be deregistered")
@@ -368,9 +381,11 @@ class _Scenario:
         return provider
 
     def _usable(self) -> set[str]:
+        """Return the ids of the instances that the consumer may call."""
         return {instance.id for instance in self._service.instances}
 
     def _known(self) -> set[str]:
+        """Return the ids of all instances that the consumer knows, whatever their health."""
         return {record.instance.id for record in self._service.records}
 
     async def _instances(self) -> set[tuple[str, int, int]]:
@@ -383,6 +398,7 @@ class _Scenario:
         }
 
     async def _are_all_connected(self) -> bool:
+        """Return True if the registry has a connection for each provider and for the consumer."""
         try:
             return (await self._registry.status()).connections > len(self._providers)
         except Unavailable:

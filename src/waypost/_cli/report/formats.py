@@ -1,5 +1,8 @@
 """Parse the JSON access logs of Traefik and nginx. The fields of a line decide its format.
 
+A line describes one request. An attempt is one try of that request on one instance, so a request
+that the gateway has retried has several.
+
 Sources: Traefik's "Logs and Access Logs", and the variables of ``ngx_http_upstream_module``.
 """
 
@@ -41,6 +44,13 @@ class LoggedAttempt(NamedTuple):
 
 
 class _Line(msgspec.Struct, gc=False):
+    """The fields of both formats, under their names in the log.
+
+    The capitalized fields are Traefik's. Its durations are in nanoseconds, "origin" is the
+    instance, and "downstream" is the client. The others are nginx's, which logs times in seconds
+    and writes "-" or nothing for a missing value.
+    """
+
     StartUTC: datetime | None = None
     Duration: float = 0
     RouterName: str = ""
@@ -68,6 +78,7 @@ class LogParser:
 
     def __init__(self) -> None:
         self._services_by_router: dict[str, str] = {}
+        """The service that each of Traefik's routers last used, for lines that name no service."""
 
     def parse(self, text: bytes) -> tuple[float, list[LoggedAttempt]]:
         """Return the Unix time at which a request ended, and its attempts on Waypost's services.
@@ -118,7 +129,8 @@ class LogParser:
         if 0 < len(line.RouterName) <= NAME_CHARS_MAX and len(service) <= NAME_CHARS_MAX:
             routers[line.RouterName] = service
 
-        # Traefik logs no origin if either side ends the body early, and no status after an upgrade.
+        # OriginStatus is 0 if either side ends the body early, so use the client's status then.
+        # Both are 0 after an upgrade to a WebSocket. Neither case has a meaningful latency.
         status = line.OriginStatus or line.DownstreamStatus or _UPGRADED
         is_timed = line.OriginStatus not in (0, _UPGRADED)
         seconds = line.OriginDuration / 1e9 if is_timed and line.OriginDuration else None
@@ -143,6 +155,8 @@ def _nginx(line: _Line) -> list[LoggedAttempt]:
     )
 
     # Each field lists one value per attempt, with commas. An internal redirect starts a new group.
+    # For example, the addresses "a:80, b:80 : c:80" and the statuses "502, 404 : 200" have two
+    # groups. The first gives the rows (a:80, 502) and (b:80, 404), and the second (c:80, 200).
     groups_by_field = (_NGINX_GROUPS.split("" if field is None else str(field)) for field in fields)
     attempts: list[LoggedAttempt] = []
     for group in zip_longest(*groups_by_field, fillvalue=""):
@@ -164,7 +178,16 @@ def _nginx(line: _Line) -> list[LoggedAttempt]:
 def _nginx_result(
     code: str, connected: str, header: str, total: str
 ) -> tuple[int | str, float | None]:
-    """Return the status and the latency of one of nginx's attempts. "-" marks a missing step."""
+    """Return the status and the latency of one of nginx's attempts.
+
+    Each argument is a logged value, in which "-" marks a step that did not happen.
+
+    Args:
+        code: The HTTP status.
+        connected: The seconds until the connection was established.
+        header: The seconds until the response's header arrived.
+        total: The seconds until the attempt ended.
+    """
     time = header if header not in ("", "-") else total
     seconds = None if time in ("", "-") else max(_number(time, "time"), _NGINX_SECONDS_MIN)
 
@@ -172,7 +195,8 @@ def _nginx_result(
         return CANCELED, seconds
 
     status = int(_number(code, "upstream_status"))
-    if header == "-" and status in (502, 504):  # nginx has invented the status.
+    if header == "-" and status in (502, 504):
+        # No response arrived, so the status is nginx's own and not the instance's.
         if connected == "-":
             return CONNECT, seconds
         if status == 504:

@@ -3,7 +3,18 @@
 Every Python process of the program is instrumented through ``sitecustomize``. With a service name
 or an upstream, the command stays as the program's parent. Otherwise, the program replaces it.
 
-The time before the program starts prolongs every restart, so the client is imported afterward.
+Any time that passes before the program starts prolongs every restart. Many imports are therefore
+inside functions, and the client is imported only after the program has been started.
+
+Terms:
+
+- A provider is a program that is registered as an instance. A caller is any other program.
+- An upstream is a local port on which this command's proxy forwards calls to a service.
+- A ``FileProgram`` is a program as it is written in ``--file``. A ``LocalProgram`` is the same
+  program with this machine's variables filled in.
+- A confirmation is the file that a deploy writes when it accepts the program's version. Until that
+  file exists, the program is on trial. See ``waypost._supervisor.standing``.
+- A one-off is a command of ``waypost exec``, which runs with a program's variables and upstreams.
 """
 
 import os
@@ -64,7 +75,11 @@ if TYPE_CHECKING:
     from waypost._supervisor.child import Guard, Program, Start, Stop
 
     _Follow = Coroutine[Any, Any, Program | OSError | int]
-    """Returns the ended program, the error of its start, or an exit code that replaces its own."""
+    """A coroutine that accompanies a program until it ends.
+
+    The result is the ended program, the ``OSError`` that kept it from starting, or an exit code to
+    use instead of the program's own.
+    """
 
 _T = TypeVar("_T")
 _Sockets = Iterable[socket.socket]
@@ -92,7 +107,8 @@ class _RunCommand(GroupedCommand):
         command = tuple(args[end + 1 :])
         ctx.params["command"] = command
 
-        has_program = any(command[:1]) or ctx.params.get("file") is not None
+        has_command = bool(command) and command[0] != ""
+        has_program = has_command or ctx.params.get("file") is not None
         is_malformed = bool(rest) or not has_program
         if is_malformed and not ctx.resilient_parsing:
             ctx.fail("Put the program after --, as in 'waypost run orders -- uvicorn orders:app'.")
@@ -179,7 +195,8 @@ def _read_program(file: Path, name: str, namespace: str | None) -> "FileProgram"
 
     program = read_program(file, name)
     if program.namespace and namespace is None:
-        environments.refuse_ambient(chosen_namespace()[0] or "", program.namespace)
+        shell_namespace = chosen_namespace()[0] or ""
+        environments.refuse_ambient(shell_namespace, program.namespace)
     return environments.program_in(program, namespace or "")
 
 
@@ -244,7 +261,9 @@ def _run(
 
     status = result.ended.result()
     if sys.platform != "win32" and status < 0:
-        die_of(-status)  # Shells and systemd treat an exit code differently.
+        # A negative status is the signal that killed the program. End with the same signal, because
+        # shells and systemd treat a signal differently from an exit code.
+        die_of(-status)
     return result.exit_code
 
 
@@ -258,10 +277,11 @@ def _surroundings_of(
     options = {**program.options, **connection}
     env = _environment(options) | _variables_of(program) | {"WAYPOST_SERVICE": program.name}
 
-    # A replica that runs already offers its fixed ports, and the command uses those.
+    # A running replica of the program may already listen on the fixed ports of its upstreams. The
+    # command then calls through those ports, so skip the upstreams that end in such a ":PORT".
     ports = [int(key) for key in program.table.upstreams if key.isdecimal()]
-    taken = tuple(f":{port}" for port in ports if is_offered_by_replica(port))
-    texts = [text for text in value_of(options, "upstream") if not text.endswith(taken)]
+    taken_suffixes = tuple(f":{port}" for port in ports if is_offered_by_replica(port))
+    texts = [text for text in value_of(options, "upstream") if not text.endswith(taken_suffixes)]
 
     upstreams = _open_upstreams(texts, env)
     launch = _launch_of((), program, env, has_upstreams=bool(upstreams))
@@ -303,7 +323,10 @@ def _guard_of(program: "LocalProgram | None", confirmation: Path | None, server:
 
 
 def _on_this_machine(written: "FileProgram", flags: OptionValues) -> "LocalProgram":
-    """Fill in a program's variables. A service also gets ``$PORT``, and must listen there."""
+    """Fill in a program's variables. A service also gets ``$PORT``, and must listen there.
+
+    The port is set in ``os.environ``, so that the program's variables can refer to it.
+    """
     from waypost._application.local_programs import fixed_port, on_this_machine
 
     if written.kind != "service":
@@ -319,6 +342,7 @@ def _on_this_machine(written: "FileProgram", flags: OptionValues) -> "LocalProgr
 
 
 def _offered_port() -> str:
+    """Return the port for a service without a fixed one: ``$PORT``, or else a free port."""
     from waypost._net.free_ports import free_ports
 
     return os.environ.get("PORT") or str(free_ports(1)[0])
@@ -333,7 +357,7 @@ def _record_error(program: "FileProgram", options: Mapping[str, Any]) -> None:
 
 
 def _stop_signal_of(options: OptionValues) -> int:
-    """Return the number of ``--stop-signal``, or 0."""
+    """Return the number of ``--stop-signal``, or 0 if the option is not set."""
     name = options.get("stop_signal")
     if name not in (None, "TERM") and sys.platform == "win32":
         raise click.UsageError(
@@ -368,7 +392,10 @@ def _launch_of(
     *,
     has_upstreams: bool,
 ) -> _Launch:
-    """Complete the command and ``env``, which may use the addresses of the proxy's ports."""
+    """Expand the variables in a file's command and environment, and update ``env`` in place.
+
+    The upstreams must already be open, because the variables may refer to their addresses.
+    """
     directory = None
     if program is not None:
         env |= program.expanded_env(os.environ | env)
@@ -396,7 +423,13 @@ async def _follow_beside(proxy_ended: "Future[None]", follow: Awaitable[_T]) -> 
 
 
 def _open_upstreams(texts: Sequence[str], env: dict[str, str]) -> list[Upstream]:
-    """Open the proxy's ports, and add the variables that lead to them to ``env``."""
+    """Open the proxy's ports, and add the variables that lead to them to ``env``.
+
+    Args:
+        texts: The values of ``--upstream``. Each is ``SERVICE:PORT`` or the name of a variable. If
+            the next variable holds a number, the two variables are a host and its port.
+        env: The variables to add to the program's environment.
+    """
     if texts:
         require_proxy()
 
@@ -456,7 +489,8 @@ def _start_caller(
     from waypost._supervisor.records import Recorder
 
     guard = _guard_of(program, confirmation, options["server"])
-    has_timer = program.times and confirmation is not None  # A run by hand holds nothing up.
+    # Only a deployed job is started by a timer, so a run by hand has no next run that it delays.
+    has_timer = program.times and confirmation is not None
     due_in_s = seconds_until_next_run(program.times) if has_timer else None
     return Recorder(program.name, program.kind, options, due_in_s).follow(start, stop_signal, guard)
 
@@ -472,13 +506,17 @@ def _start_provider(
 ) -> "_Follow":
     """Start a program, which the returned coroutine keeps registered."""
     load_from = options.get("load_from", "")
-    if load_from:  # The streams of a model server end, so they get the whole drain.
+    if load_from:
+        # The program is a model server. Its streamed responses end by themselves, so give them the
+        # whole drain time to finish.
         settings.options.setdefault("drain", DRAIN_S)
 
     ready_port = settings.ready_port()
     ready_socket = open_ready_port(ready_port) if ready_port else None
+    # This process serves the ready port, so the program must not open it too.
     os.environ.pop(READY_PORT_VARIABLE, None)
 
+    # The hooks in the program report to this process through the channel.
     listener, address = channel.listen()
     launch.env.update({"WAYPOST_SERVICE": settings.name, RUN_VARIABLE: settings.name})
     launch.env.update(channel.variable_for(hook_key(settings.name), address))
@@ -507,6 +545,7 @@ def _start_provider(
     if program is not None and not is_given("port"):
         from waypost._application.local_programs import fixed_port
 
+        # The server's error messages name the setting that has chosen the port.
         server.port_source = "port" if fixed_port(program, os.environ) else "$PORT"
 
     guard = _guard_of(program, confirmation, options["server"])
@@ -524,27 +563,37 @@ def _start(launch: _Launch, sockets: _Sockets, *, is_of_file: bool) -> "Start":
 
     from waypost._supervisor.child import DESCENDANTS_S, follow_program
 
-    # In a file, drain limits the stop, also of a program that a shell script has started.
-    return partial(follow_program, supervisor, None if is_of_file else DESCENDANTS_S)
+    # A stop also waits for the program's child processes, such as a server behind a shell script.
+    # For a program of a file, its setting "drain" limits that wait, so no other limit applies.
+    descendants_s = None if is_of_file else DESCENDANTS_S
+    return partial(follow_program, supervisor, descendants_s)
 
 
 def _environment(options: Mapping[str, Any]) -> dict[str, str]:
     """Return the variables to add to the program's environment."""
     env = {variable: options[key] for key, variable in _VARIABLES.items() if key in options}
-    if options["namespace"] is not None:  # The program finds any other source by itself.
+
+    # Pass on only --namespace. The program reads the other sources of a namespace by itself.
+    if options["namespace"] is not None:
         env[NAMESPACE_VARIABLE] = options["namespace"] or NO_NAMESPACE
-    if is_given("server"):  # The default would take precedence over the program's .env file.
+    # Do not pass on the default server, which would take precedence over the program's .env file.
+    if is_given("server"):
         env[ADDRESS_VARIABLE] = _without_secret(options["server"].strip())
     if "no_patch" in options:
         env[NO_PATCH_VARIABLE] = ",".join(options["no_patch"])
 
-    # An enclosing 'waypost run' may have set these variables.
+    # An enclosing 'waypost run' may have set these variables, so reset them. A space stands for a
+    # program that only calls. For a provider, _start_provider() sets both variables again.
     env |= {RUN_VARIABLE: " ", channel.CHANNEL_VARIABLE: ""}
     return env | {"PYTHONPATH": python_path(os.environ.get("PYTHONPATH", ""))}
 
 
 def _without_secret(server: str) -> str:
-    """Return the program's ``$WAYPOST``. Debug pages and error reports show the environment."""
+    """Return the program's ``$WAYPOST``, which must not contain a token.
+
+    Debug pages and error reports show the environment, so a connection string with a token is
+    passed in a private file.
+    """
     if server.startswith("@"):
         return f"@{Path(server[1:]).absolute()}"  # The program may change its directory.
     return in_private_file(server) if may_have_token(server) else server
@@ -558,7 +607,8 @@ def _replace(command: Sequence[str], env: Mapping[str, str]) -> int:
 
             return run_in_foreground(command, env)
 
-        for number in signal.SIGPIPE, signal.SIGXFSZ:  # Python ignores them, which is inherited.
+        # Python ignores these signals, and the program would inherit that.
+        for number in signal.SIGPIPE, signal.SIGXFSZ:
             signal.signal(number, signal.SIG_DFL)
         os.execvpe(command[0], list(command), {**os.environ, **env})
     except OSError as error:

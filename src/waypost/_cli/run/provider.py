@@ -4,6 +4,10 @@ On SIGTERM or SIGINT, ``waypost run`` drains the instance, forwards the signal, 
 way as the program. A second signal skips the drain, and a signal during the program's own shutdown
 kills it. All other signals are forwarded immediately, because programs give them their own
 meanings. For example, many servers reload on SIGHUP, and a JVM dumps its threads on SIGQUIT.
+
+The ``Lifecycle`` registers, drains and deregisters the instance. It reports each step by calling a
+method of ``Events``, which the classes in this module override. A hook is Waypost's code inside a
+Python program, which reports the state of the program's server.
 """
 
 import asyncio
@@ -54,13 +58,16 @@ class _Command(Events):
     def __init__(self, server: Server, ready_socket: socket.socket | None) -> None:
         self._lifecycle = Lifecycle(server, self, ready_socket)
         self._has_program = isinstance(server, ProgramServer)
+        # A program owns stdout, so 'waypost run' prints JSON there only if --json asks for it.
         self._is_json = is_json_chosen() if self._has_program else not output.is_for_people()
         self._has_started = False
+        """Whether systemd has been told that the command is ready."""
         self._signal = 0
-        """The latest stop signal."""
+        """The latest stop signal, or 0 if none has arrived."""
 
     def updated(self) -> None:
-        # A unit must also start during an outage of the registry, and a verdict can take minutes.
+        # Tell systemd at the first update, even if the instance is not ready yet. A unit must also
+        # start during an outage of the registry, and the verdict on a version can take minutes.
         if not self._has_started:
             self._has_started = True
             notify_systemd("READY=1")
@@ -94,6 +101,7 @@ class RegisterCommand(_Command):
         server = Server(settings, Listening("", settings.get("port")))
         super().__init__(server, ready_socket)
         self._is_permanent = settings.get("ttl") == 0
+        """Whether the instance has no lease, so that the command can exit after registering it."""
         self._error: WaypostError | None = None
 
     async def run(self) -> None:
@@ -129,7 +137,12 @@ class RegisterCommand(_Command):
 
 
 class RunCommand(_Command):
-    """Keeps a program registered. Problems with the registry never stop the program."""
+    """Keeps a program registered. Problems with the registry never stop the program.
+
+    A stop has two phases. The first signal sets ``_signal`` and begins the drain. After the drain,
+    the lifecycle calls ``_stop_program``, which sets ``_is_program_stopping`` and signals the
+    program.
+    """
 
     _program: child.Program
 
@@ -154,9 +167,10 @@ class RunCommand(_Command):
             return error
         self._program = program
 
-        ends = {*signals.STOP, self._stop_signal or signal.SIGTERM}
-        signals.on_signals(ends, guard(program, self._on_signal))
-        program.pass_signals_on(but=ends)
+        # The guard can also begin a stop, if a later deploy has superseded the program.
+        stop_signals = {*signals.STOP, self._stop_signal or signal.SIGTERM}
+        signals.on_signals(stop_signals, guard(program, self._on_signal))
+        program.pass_signals_on(but=stop_signals)
         program.ended.add_done_callback(self._on_exit)
 
         try:
@@ -188,9 +202,9 @@ class RunCommand(_Command):
         """Deregister at once, because the program has exited."""
         if self._program.why_killed:
             self._server.crash = f"the program {self._program.why_killed}"
-        elif not self._signal:
+        elif not self._signal:  # Nobody asked the program to stop.
             self._server.crash = self._program.crash
-        elif not self._is_program_stopping:
+        elif not self._is_program_stopping:  # The drain was still in progress.
             warn(_ENDED_EARLY)
         self._lifecycle.stop("leave")
 
@@ -207,7 +221,8 @@ class RunCommand(_Command):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while True:
-                    await asyncio.sleep(LOOK_S)  # The process's own hook may still be connected.
+                    # Sleep first, because the exited process's hook may still look connected.
+                    await asyncio.sleep(LOOK_S)
                     if await self._is_serving():
                         return True
         return False

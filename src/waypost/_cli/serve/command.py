@@ -75,6 +75,7 @@ def _members(text: str) -> dict[str, str]:
 
 
 def _address_text(text: str) -> str:
+    """Validate ``HOST:PORT`` and return it unchanged. An empty text is accepted."""
     if text:
         read_address(text)
     return text
@@ -238,17 +239,19 @@ def serve(
     if others.pop("install"):
         raise click.UsageError("--install works only on the command line. Pass it there.")
 
+    # Take out the options that are handled here. What remains in `others` configures the APIs.
     del others["secured"]  # must_be_secured() reads it from the context.
-    etcd = {name: others.pop(name) for name in list(others) if name.startswith("etcd")}
+    etcd_options = {key: others.pop(key) for key in list(others) if key.startswith("etcd")}
     backup_dir = others.pop("backup_dir")
     backup_every_s = others.pop("backup_every")
     silent_hold_ms = round(others.pop("silent_hold") * 1000)
-    access = etcd_settings(**etcd)
+    etcd = etcd_settings(**etcd_options)
     apis = api_arguments(**others)
 
     options = click.get_current_context().params
     _validate_values(options)
 
+    # This node's entry in --cluster provides the defaults for its addresses.
     if members:
         own_host, own_port = read_address(members[name])
         advertise = advertise or members[name]
@@ -267,7 +270,9 @@ def serve(
     _end_on_signals()
     log_to_stderr(verbose=verbose, quiet=quiet)
 
-    if not advertise and host in ("0.0.0.0", "::") and native_port:
+    # Nobody can connect to a wildcard address, so advertise the name of this machine instead.
+    listens_everywhere = host in ("0.0.0.0", "::")
+    if not advertise and listens_everywhere and native_port:
         advertise = join_host_port(default_advertised_host(), native_port)
 
     node = NodeConfig(
@@ -282,7 +287,7 @@ def serve(
         invite=invite,
         follows_only=learner,
         engine=engine,
-        etcd=access,
+        etcd=etcd,
     )
 
     config = ServerConfig(
@@ -315,7 +320,8 @@ def default_advertised_host() -> str:
 def _default_name(host: str, data_dir: str | None) -> str:
     """Return the stored name of a node, or its host name if other machines can reach it.
 
-    Consul clients on this machine take the node's name for the machine's host name.
+    The host name is preferred to "local", because Consul clients on this machine assume that the
+    node's name is the machine's host name. The result is "" if neither name applies.
     """
     if (identity := member_identity(data_dir or "")) is not None:
         return identity.node
@@ -324,8 +330,9 @@ def _default_name(host: str, data_dir: str | None) -> str:
 
 
 def _serve(config: ServerConfig, *, is_insecure: bool) -> int:
+    """Run the node in a new event loop, and return the exit code."""
     server = Server(config, on_fatal=_die)
-    gc.disable()
+    gc.disable()  # tune_gc() enables collections again after the data is loaded.
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
             return runner.run(_run(server, config.node.data_dir, is_insecure=is_insecure))
@@ -373,11 +380,12 @@ def _end_on_signals() -> None:
 
 
 async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
+    """Start the node, serve until a signal arrives, and shut down gracefully."""
     stopping = asyncio.Event()
 
     def stop(number: int) -> None:
         if stopping.is_set():
-            os._exit(128 + number)
+            os._exit(128 + number)  # Shells report a death by signal with this code.
         stopping.set()
 
     raise_files_max()
@@ -391,7 +399,7 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
     _warn_of_ignored_options(server, is_insecure=is_insecure)
     await _print_ready(server, data_dir)
     connections = server.registry.connection_tracker.present
-    Collector(lambda: len(connections))
+    Collector(lambda: len(connections))  # It registers itself with the scheduler.
     notify_systemd("READY=1")
 
     await stopping.wait()
@@ -410,7 +418,9 @@ def _warn_of_ignored_options(server: Server, *, is_insecure: bool) -> None:
     node = server.node
     if is_insecure and node.catalog.mode != "open":
         warn("Ignoring --insecure because this registry is already secured.")
-    if node.keys.given is not None and not node.fingerprint:
+
+    has_unused_secret = node.keys.given is not None and not node.fingerprint
+    if has_unused_secret:
         warn("This registry does not use --secret-file yet. Run 'waypost secure' to enable it.")
     elif server.config.node.secret_file and node.catalog.mode == "open" and not is_insecure:
         warn(
@@ -427,6 +437,7 @@ def _warn_of_ignored_options(server: Server, *, is_insecure: bool) -> None:
 
 
 async def _print_ready(server: Server, data_dir: str) -> None:
+    """Print the node's addresses, as text on a terminal and as one line of JSON otherwise."""
     status = server.registry.status()
     addresses = server.addresses
     if not sys.stdout.isatty():

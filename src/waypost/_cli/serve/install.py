@@ -104,6 +104,7 @@ def install(command: click.Command, given: dict[str, Any]) -> int:
     host.require_systemd()
     require_usable_python()
 
+    # Keep the current contents of the files, so that a failed start can restore them.
     earlier = {
         file: file.read_text("utf-8-sig") for file in (CONFIG_FILE, SECRET_FILE) if file.exists()
     }
@@ -112,7 +113,7 @@ def install(command: click.Command, given: dict[str, Any]) -> int:
     options = _validated(command, settings, join)
 
     state = _cluster_state()
-    is_running = _property("MainPID") != "0"
+    is_running = _property("MainPID") != "0"  # systemd reports 0 for a unit without a process.
     if state is not None and not is_running:
         raise Rejected(f"A node outside systemd uses {USUAL_DATA_DIR}. Stop it, and try again.")
     _, invite = read_join(join)
@@ -122,10 +123,12 @@ def install(command: click.Command, given: dict[str, Any]) -> int:
     host.ensure_user(host.NODE_USER, "Waypost node", USUAL_DATA_DIR.parent)
     digest = _write_config(before, settings)
 
+    # Start or restart the node only to join, or if its build or configuration is out of date.
     is_started = bool(join) or not _runs_with(digest)
     try:
         if is_started:
             _restart(join)
+        # A node with --cluster but without an identity on disk is forming a new cluster.
         is_forming = bool(options["members"]) and member_identity(str(USUAL_DATA_DIR)) is None
         state = _wait(must_vote=bool(join) and not options["learner"], is_forming=is_forming)
     except Rejected as error:
@@ -180,6 +183,7 @@ def merged_settings(before: str, given: dict[str, Any]) -> dict[str, Any]:
 
 
 def _parsed(text: str) -> dict[str, Any]:
+    """Parse a configuration file, and spell its keys with hyphens, like the options."""
     try:
         return {key.replace("_", "-"): value for key, value in tomllib.loads(text).items()}
     except ValueError as error:
@@ -243,18 +247,20 @@ def _write_config(before: str, settings: dict[str, Any]) -> str:
         CONFIG_FILE.parent.mkdir()
         CONFIG_FILE.parent.chmod(0o755)
 
-    # The node's user cannot read root's file, which may also be a temporary one.
+    # Copy the secret, because the given file may be temporary, or readable only by root.
     if settings.get("secret-file"):
         secret = Path(settings["secret-file"]).read_text()
         host.write_file(SECRET_FILE, secret, 0o640, host.NODE_USER)
         settings = settings | {"secret-file": str(SECRET_FILE)}
 
-    text = before if settings == _parsed(before) else config_text(settings)  # Keep the comments.
+    # If no setting has changed, keep the file's text with the user's comments.
+    text = before if settings == _parsed(before) else config_text(settings)
     host.write_file(CONFIG_FILE, text, 0o640, host.NODE_USER)
     return _write_unit(settings)
 
 
 def _write_unit(settings: dict[str, Any]) -> str:
+    """Write the unit, and return the digest of its text, the settings and Waypost's files."""
     digest = hashlib.sha256(f"{unit_text('')}{sorted(settings.items())}".encode())
     # The version number is not enough, because builds between releases share it.
     for file in sorted(Path(waypost.__file__).parent.rglob("*")):
@@ -269,10 +275,12 @@ def _write_unit(settings: dict[str, Any]) -> str:
 
 
 def _property(name: str) -> str:
+    """Return a property of the node's unit, as systemd reports it."""
     return host.run("systemctl", "show", "-P", name, UNIT).stdout.strip()
 
 
 def _runs_with(digest: str) -> bool:
+    """Return True if the node is running, and was started by a unit with this digest."""
     with contextlib.suppress(OSError):
         environment = Path(f"/proc/{_property('MainPID')}/environ").read_bytes()
         return f"INSTALLED_DIGEST={digest}".encode() in environment.split(b"\0")
@@ -280,6 +288,7 @@ def _runs_with(digest: str) -> bool:
 
 
 def _restart(join: str) -> None:
+    """Restart the node without waiting for it. ``join`` is the value of ``--join``, or empty."""
     host.run("systemctl", "stop", UNIT, check=False)
     JOIN_FILE.unlink(missing_ok=True)
 
@@ -289,10 +298,14 @@ def _restart(join: str) -> None:
         fingerprint = invite.fingerprint if invite else ""
         value = connection_text(token, seeds, fingerprint)
         host.write_file(JOIN_FILE, f'WAYPOST_SERVE_JOIN="{value}"\n', 0o600)
-        if member_identity(str(USUAL_DATA_DIR)) is None:  # This may replace an erased node.
+        if member_identity(str(USUAL_DATA_DIR)) is None:
+            # The unit may still be enabled for an earlier node whose data was erased. A reboot
+            # before the join would then create a second registry.
             host.run("systemctl", "disable", UNIT)
-    # Root may have restored a backup. systemd safely gives the whole state directory to the node's
-    # user, but only if the directory itself has another owner.
+
+    # If root has restored a backup, the node's user does not own the data. systemd gives the whole
+    # state directory to that user, but only if the directory itself has another owner. Give the
+    # directory to root to trigger that.
     if USUAL_DATA_DIR.exists() and USUAL_DATA_DIR.stat().st_uid == 0:
         os.chown(USUAL_DATA_DIR.parent, 0, 0)
 
@@ -304,10 +317,16 @@ def _restart(join: str) -> None:
 def _wait(*, must_vote: bool, is_forming: bool) -> ClusterState | None:
     """Return the state of the ready node, or None if it waits for the rest of a new cluster.
 
+    Args:
+        must_vote: Whether the node is ready only once it is a voting member.
+        is_forming: Whether the node belongs to a new cluster, whose other members may be missing.
+
     Raises:
         Rejected: The node has exited, or is not ready in time.
     """
     deadline = time.monotonic() + (_FORMING_S if is_forming else READY_S)
+    # The unit is in "start" until the node reports that it is ready, and then in "running". It is
+    # in "failed" or "auto-restart" after the node has exited with an error.
     while (step := _property("SubState")) not in ("failed", "auto-restart"):
         state = _cluster_state() if step == "running" else None
         if state is not None and _has_joined(state, is_learner=not must_vote):
@@ -327,7 +346,8 @@ def _wait(*, must_vote: bool, is_forming: bool) -> ClusterState | None:
 
 def _undo(earlier: dict[Path, str], *, was_running: bool) -> str:
     """Return to the earlier configuration after a failed start, and describe the result."""
-    # Without its data, the node would return as a new registry.
+    # Restart a node that was running before, but only if it has its data. Without the data, it
+    # would start as a new registry.
     must_return = was_running and member_identity(str(USUAL_DATA_DIR)) is not None
     if must_return and _property("SubState") == "start":
         return "It is still starting, so watch 'journalctl -fu waypost'."
@@ -355,6 +375,7 @@ def _cluster_state() -> ClusterState | None:
 
 
 def _has_joined(state: ClusterState, *, is_learner: bool) -> bool:
+    """Return True if this node is a voting member. A learner has joined as soon as it responds."""
     # Compare the ids, because a replacement has the name of a lost member.
     identity = member_identity(str(USUAL_DATA_DIR))
     voters = [member.nid for member in state.members if member.votes]
@@ -362,6 +383,13 @@ def _has_joined(state: ClusterState, *, is_learner: bool) -> bool:
 
 
 def _report(name: str, state: ClusterState | None, *, is_started: bool) -> None:
+    """Print the result of the installation.
+
+    Args:
+        name: The node's name.
+        state: The state of the cluster, or None if the node waits for the rest of a new cluster.
+        is_started: Whether this command has started or restarted the node.
+    """
     if state is None:
         echo("The node is installed, and waits for the other members. Install them too.")
         return

@@ -27,6 +27,8 @@ DNS_PORT: Final = 8600
 _LABEL: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9])?")
 _HOST_NAME: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_.])?")
 _FILE: Final = click.Path(exists=True, dir_okay=False)
+_LIMIT_END: Final = 1 << 53
+"""Every limit must be below this number, up to which a float represents all integers exactly."""
 
 
 def read_address(text: str) -> tuple[str, int]:
@@ -44,6 +46,7 @@ def _names(text: str) -> tuple[str, ...]:
 
 
 def _with(text: str) -> set[str]:
+    """Parse ``--with``, which names the APIs of extensions. They are disabled by default."""
     names = set(_names(text))
     if always := sorted(names.intersection(OPTIONAL_APIS)):
         raise click.BadParameter(f"{always[0]!r} is enabled by default. Remove it from --with.")
@@ -51,6 +54,7 @@ def _with(text: str) -> set[str]:
 
 
 def _without(text: str) -> set[str]:
+    """Parse ``--without``, which names built-in APIs. They are enabled by default."""
     names = set(_names(text))
     if never := sorted(names.intersection(_extensions.apis())):
         raise click.BadParameter(
@@ -89,12 +93,13 @@ def _networks(text: str) -> list[str]:
 
 
 def _limits(_context: click.Context, _option: click.Parameter, items: tuple[str, ...]) -> Limits:
+    """Parse the values of ``--limit``, each of which has the form ``NAME=N[,NAME=N]``."""
     limits: dict[str, int] = {}
     for item in filter(None, ",".join(items).split(",")):
         name, _, number = item.partition("=")
         if name not in Limits.__struct_fields__:
             raise click.BadParameter(none_of(name, Limits.__struct_fields__))
-        if not number.isdecimal() or not 0 < int(number) < 1 << 53:
+        if not number.isdecimal() or not 0 < int(number) < _LIMIT_END:
             raise click.BadParameter(
                 f"{item!r} is not a valid limit. Use a positive integer, as in {name}=50000."
             )
@@ -140,14 +145,15 @@ def _dns_server(text: str) -> tuple[str, int]:
 
 def _label(text: str) -> str:
     """Validate a single DNS label and return it in lowercase."""
-    return _labels(text, 1)
+    return _labels(text, most=1)
 
 
 def _domain(text: str) -> str:
-    return _labels(text.strip("."), 8) if text else ""
+    return _labels(text.strip("."), most=8) if text else ""
 
 
 def _labels(text: str, most: int) -> str:
+    """Validate a DNS name of at most ``most`` labels, and return it in lowercase."""
     labels = text.split(".")
     if len(labels) > most or not all(map(_LABEL.fullmatch, labels)):
         raise click.BadParameter(
@@ -156,6 +162,8 @@ def _labels(text: str, most: int) -> str:
         )
     return text.lower()
 
+
+_DEFAULT_LIMITS_TEXT: Final = repr(Limits()).removeprefix("Limits(").removesuffix(")")
 
 API_OPTIONS: Final = (
     click.option(
@@ -268,8 +276,8 @@ API_OPTIONS: Final = (
         multiple=True,
         callback=_limits,
         metavar="NAME=N[,NAME=N]",
-        help="Override the limits of each tenant. The write limit is per second. [default: "
-        + repr(Limits()).removeprefix("Limits(").replace(")", "]"),
+        help="Override the limits of each tenant. The write limit is per second. "
+        f"[default: {_DEFAULT_LIMITS_TEXT}]",
     ),
     click.option(
         "--check-allow",
@@ -315,6 +323,7 @@ _EXTENSION_OPTIONS: Final[dict[str, Sequence[click.Option]]] = {
     for name, api in _extensions.apis().items()
     if api.options
 }
+"""The options that each extension adds to ``serve``, by the name of its API."""
 
 
 def with_extensions(command: click.Command) -> click.Command:
@@ -329,7 +338,8 @@ def with_extensions(command: click.Command) -> click.Command:
         groups[f"The {_extensions.apis()[name].title} API"] = flags
         rules.append(Needs(flags, f"--with={name}"))
 
-    # A node opens the default TLS ports only if other machines can reach it.
+    # A certificate is useless without a TLS port. Either an option sets one, or --host or --cluster
+    # lets other machines reach the node, which then opens the default TLS ports.
     tls_ports = " ".join(option.opts[-1] for option in command.params if option.type is TLS_PORT)
     command.groups = groups
     return with_rules(*rules, Needs("--tls-cert", f"{tls_ports} --host --cluster"))(command)
@@ -357,9 +367,10 @@ def api_arguments(
         for option in options:
             api_options[str(option.name)] = others.pop(str(option.name))
 
+    default_ttl_s = dns_ttl.pop("", 0)  # The entries that remain are those of single services.
     return {
         "dns_port": None if "dns" in without else dns_port,
-        "dns": DnsSettings(dns_ttl.pop("", 0), dns_ttl, dns_forward, domains, datacenter),
+        "dns": DnsSettings(default_ttl_s, dns_ttl, dns_forward, domains, datacenter),
         "datacenter": datacenter,
         "sites": _sites(sites, datacenter),
         "keys_bytes_max": keys_max << 20,
@@ -385,6 +396,7 @@ def _sites(given: tuple[str, ...], own_name: str) -> dict[str, str]:
     for text in texts:
         name, _, address = text.partition("=")
         try:
+            # "@" follows the token in a connection string, but a leading "@" introduces a file.
             has_token = "@" in name or ("@" in address and not address.startswith("@"))
             if has_token:
                 raise ValueError(

@@ -1,4 +1,9 @@
-"""Starts the programs of a file in the order of their calls, and stops them in reverse."""
+"""Starts the programs of a file in the order of their calls, and stops them in reverse.
+
+A replica is one process of a program. A program's prerequisites are the programs that must be
+ready, or have succeeded, before it starts. A left-out program is one that ``--without`` names, and
+that the user runs in a second terminal. The foreground is the command after ``--``.
+"""
 
 import asyncio
 import logging
@@ -42,6 +47,8 @@ from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance
 
 FAILED: Final = 1
+"""The exit code if a program has failed or was never ready."""
+
 _BUSY_POLL_S: Final = 0.02
 """How often to look at the replicas while they start or stop."""
 
@@ -78,7 +85,8 @@ class _UpCommand(click.Command):
         command = tuple(args[end + 1 :])
         ctx.params["command"] = command
 
-        lacks_command = "--" in args and not any(command[:1])
+        has_command = bool(command) and command[0] != ""
+        lacks_command = "--" in args and not has_command
         if lacks_command and not ctx.resilient_parsing:
             ctx.fail("Put a command after --, as in 'waypost up -- pytest'.")
         return rest
@@ -131,7 +139,8 @@ def up(
     configuration = read_configuration(file, "", os.environ, "up")
     selection = select(file, configuration, names, without)
 
-    # A command gets the variables of all programs.
+    # Refuse upstreams that lead outside Waypost. CMD gets the variables of all programs, so with
+    # CMD, the programs that do not start are checked too.
     guarded = configuration.programs if command else selection.started | selection.left_out
     if not allow_outside:
         for program in guarded.values():
@@ -141,14 +150,15 @@ def up(
     foreground = Foreground(command, configuration.programs.values()) if command else None
 
     with Workspace() as workspace:
-        # A replica forks, so it must not inherit the registry's thread and keys, or the log format.
+        # Creating a replica forks this process. Do that first, so that no replica inherits the
+        # registry's thread and keys, or the log format.
         replicas = [
             Replica(service, program, number + 1, workspace)
             for service, program in programs.items()
             for number in range(program.replicas)
         ]
 
-        # The node would report every service as down until it has started.
+        # Hide the node's warnings, which would report each service as down until it has started.
         logging.basicConfig(level=logging.ERROR, format="registry | %(message)s")
         with LocalRegistry(workspace.folder) as registry:
             application = _Application(file.absolute(), selection, replicas, workspace, registry)
@@ -160,6 +170,20 @@ def up(
 
 
 class _Application:
+    """The replicas of one run of ``waypost up``.
+
+    A run has three phases, each of which polls the replicas. ``_start`` starts them in order.
+    ``_serve`` or ``_run_command`` then watches them, and ``_stop`` stops them.
+
+    Attributes:
+        _announced: The left-out programs whose commands have been printed.
+        _prefix: The label of this command's own lines among the output of the replicas.
+        _ports: A free port for each replica, which it gets unless its program has a fixed one.
+        _signals: The stop signals that have arrived. The handler only records them. The first one
+            begins an orderly stop, and a further one kills the processes.
+        _reminded_s: When the pause before the next "Waiting for" line began.
+    """
+
     def __init__(
         self,
         file: Path,
@@ -215,8 +239,19 @@ class _Application:
         return code
 
     def _start(self, *, awaits_all_jobs: bool) -> Replica | None:
-        """Start all replicas, and return one whose end keeps the application from starting."""
-        awaited = set[str]().union(*self._prerequisites.values())
+        """Start each replica once its prerequisites are ready, until all replicas are ready.
+
+        A job is awaited if it is a prerequisite, or if ``awaits_all_jobs`` is set. An awaited job
+        is ready when it has succeeded, and any other job as soon as it has started.
+
+        Returns:
+            The replica whose end keeps the application from starting. The result is None if all
+            replicas are ready, or if a signal has arrived.
+        """
+        awaited = set[str]()
+        for names in self._prerequisites.values():
+            awaited |= names
+
         while not self._signals:
             missing = {name for name in self._left_out if not self._registry.is_ready(name)}
             unready = {replica.service for replica in self._replicas if not replica.is_ready}
@@ -226,19 +261,19 @@ class _Application:
 
             for replica in self._replicas:
                 is_awaited = awaits_all_jobs or replica.service in awaited
-                if replica.pid is None:
+                if replica.pid is None:  # It has not been started.
                     is_blocked = self._prerequisites[replica.service] & (unready | missing)
                     if not is_blocked:
                         self._start_replica(replica)
                         replica.is_ready = replica.program.kind == "job" and not is_awaited
-                elif replica.poll():
+                elif replica.poll():  # It has just ended.
                     self._report_end(replica)
                     has_failed_job = replica.status and is_awaited
                     if replica.program.kind != "job" or has_failed_job:
                         return replica
                     replica.is_ready = True
                 elif not replica.is_ready:
-                    self._look_at(replica)
+                    self._update_readiness(replica)
 
             self._remind_of_start(unready, missing)
             time.sleep(_BUSY_POLL_S)
@@ -253,9 +288,12 @@ class _Application:
         slow = [
             replica for replica in self._replicas if replica.is_running and not replica.is_ready
         ]
-        self._remind("Waiting for {}.", slow, needed & missing & self._announced)
+        # Ask the user for a left-out program only after its command has been printed.
+        needed_from_user = needed & missing & self._announced
+        self._remind("Waiting for {}.", slow, needed_from_user)
 
     def _login_of(self, program: FileProgram) -> str:
+        """Return the ``$WAYPOST`` with which a program connects to the registry."""
         identity, _ = program.identity(program.namespace)
         return self._registry.login_of(identity)
 
@@ -278,9 +316,12 @@ class _Application:
                 say(self._prefix, f"{text}\n\n    {self._command_of(name)}\n")
 
     def _command_of(self, name: str) -> str:
+        """Return the shell command that runs a left-out program."""
         program = self._left_out[name]
         values = {"WAYPOST": self._login_of(program)}
-        if not outside_addresses(program, os.environ):  # The other shell, or .env, might have one.
+        if not outside_addresses(program, os.environ):
+            # The second terminal or a .env file might point an upstream outside Waypost. Clear
+            # those variables, so that the program calls the same services as it would here.
             values |= dict.fromkeys(replaceable_variables(program), "")
 
         words = "waypost", "run", "--file", str(self._file), program.name
@@ -295,7 +336,8 @@ class _Application:
         replica.wait_for_output(_IDLE_POLL_S)
         say(self._prefix, f"{replica.name} {replica.ending}.")
 
-    def _look_at(self, replica: Replica) -> None:
+    def _update_readiness(self, replica: Replica) -> None:
+        """Mark a running worker or service as ready, or note what keeps a service from that."""
         if replica.program.kind == "worker":
             replica.is_ready = replica.age_s > _WORKER_START_S
         elif replica.program.kind == "service":
@@ -329,6 +371,7 @@ class _Application:
         return any(replica.is_running for replica in self._replicas)
 
     def _run_command(self, foreground: Foreground) -> int:
+        """Run the command after ``--`` to its end, and return its exit code."""
         if names := ", ".join(foreground.withheld):
             say(self._prefix, f"The command does not get {names}, for lack of a single value.")
         say(self._prefix, f"The application is ready. Running {shlex.join(foreground.command)}")
@@ -350,6 +393,7 @@ class _Application:
         return code
 
     def _watch(self) -> None:
+        """Sleep for one polling interval, and report the replicas that have ended."""
         time.sleep(_IDLE_POLL_S)
         for replica in filter(Replica.poll, self._replicas):
             self._report_end(replica)
@@ -395,6 +439,7 @@ class _Application:
 
     def _stop(self) -> None:
         """Stop each program once its callers have exited. A further signal kills the rest."""
+        # The first signal, if there was one, asked for this stop. Only the ones after it kill.
         signals_before = min(len(self._signals), 1)
         self._reminded_s = time.monotonic()
         if self._is_any_running():
@@ -428,6 +473,7 @@ class _Application:
             replica.wait_for_output(END_S_MAX + 1)
 
     def _remind(self, text: str, replicas: Iterable[Replica], left_out: Iterable[str] = ()) -> None:
+        """Print ``text`` with the names in place of "{}", at most once in ``_REMINDER_S``."""
         if time.monotonic() - self._reminded_s > _REMINDER_S:
             self._reminded_s = time.monotonic()
             names = [

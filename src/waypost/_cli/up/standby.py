@@ -46,7 +46,8 @@ SHARED_MODULES: Final = (
 _Order = tuple[list[bytes], dict[bytes, bytes]]
 """The arguments and the variables with which a waiting child runs."""
 
-# The process of the workspace, which is the first fork, then shares these modules too.
+# Import them now, before any fork. The workspace's process, which is forked first, then shares
+# them too.
 for _module in SHARED_MODULES if sys.platform == "linux" else ():
     with suppress(ImportError):  # A replica that needs the module reports the error.
         importlib.import_module(_module)
@@ -84,6 +85,7 @@ class Standby:
         variables = {os.fsencode(name): os.fsencode(value) for name, value in env.items()}
         order: _Order = list(map(os.fsencode, arguments)), variables
         with self._channel, suppress(ConnectionError):  # ``poll`` reports a killed child.
+            # Descriptors can be sent only along with data, so one meaningless byte carries them.
             socket.send_fds(self._channel, [b"\0"], streams)
             self._channel.sendall(msgspec.msgpack.encode(order))
 
@@ -112,12 +114,13 @@ class Standby:
 
 
 def _wait_and_run(channel: socket.socket, name: str) -> NoReturn:
+    """In the forked child, wait for ``Standby.run``, run the command, and exit with its code."""
     assert sys.platform == "linux"
     code = 1
     try:
         _detach(channel)
         _set_title(f"waypost: {name} has not started yet")
-        _, streams, _, _ = socket.recv_fds(channel, 1, 2)
+        _, streams, _, _ = socket.recv_fds(channel, bufsize=1, maxfds=2)
 
         if streams:  # Otherwise, 'waypost up' has ended.
             stdin, output = streams
@@ -160,7 +163,8 @@ def _detach(channel: socket.socket) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
     null = os.open(os.devnull, os.O_RDWR)
-    # The numbers stay in use, because the objects that own them may still close them.
+    # Point the inherited descriptors to /dev/null instead of closing them. Their Python objects may
+    # still close them later, which would hit another file if a number had been reused.
     for descriptor in {int(path.name) for path in Path("/proc/self/fd").iterdir()}:
         if descriptor not in (null, channel.fileno()):
             os.dup2(null, descriptor, inheritable=descriptor <= 2)
@@ -176,7 +180,9 @@ def _set_title(title: str) -> None:
     """
     with suppress(OSError, ValueError):
         start, end, env_start, env_end = map(int, status_of(os.getpid())[45:49])
-        size = (env_end if env_start == end else end) - start
+        are_adjacent = env_start == end
+        writable_end = env_end if are_adjacent else end
+        size = writable_end - start
         with Path("/proc/self/mem").open("r+b", buffering=0) as memory:
             memory.seek(start)
             memory.write(os.fsencode(title)[: size - 1].ljust(size, b"\0"))
