@@ -26,7 +26,7 @@ CLIENT_PATCHES: Final[dict[str, str]] = {
     "urllib.request": "_urllib.client_patch",
     "urllib3": "urllib3._client_patch",
 }
-"""The module with ``install(module, registry)`` for each module of a library."""
+"""Maps a library's module to its patch, which is a module with ``install(module, registry)``."""
 SERVER_PATCHES: Final[dict[str, str]] = {
     "aiohttp.web": "aiohttp._server_patch",
     "celery.worker.worker": "celery._server_patch",
@@ -51,11 +51,11 @@ SERVER_PATCHES: Final[dict[str, str]] = {
     "werkzeug._reloader": "_servers.development",
     "werkzeug.serving": "_servers.development",
 }
-"""The module with ``install(module)`` for each module of a library."""
+"""Maps a library's module to its patch, which is a module with ``install(module)``."""
 automatic: dict[str, dict[str, Any]] = {}
 """The names for which a server's patch adds a hook, each with its options."""
 _patches: dict[str, dict[str, tuple[object, ...]]] = {}
-"""The arguments of each patch of each library."""
+"""The requested patches of each library's module, each with the arguments for its ``install``."""
 
 
 class UnsupportedVersionError(Exception):
@@ -108,6 +108,7 @@ class _Finder:
 
     def __init__(self) -> None:
         self._searches: set[tuple[int, str]] = set()
+        """The searches in progress, as thread id and module name."""
 
     def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
         if name not in _patches:
@@ -130,6 +131,8 @@ class _Finder:
 
 
 class _Loader:
+    """Runs a library's own loader, and then installs the library's patches."""
+
     def __init__(self, library: str, loader: Any) -> None:
         self._library = library
         self._loader = loader

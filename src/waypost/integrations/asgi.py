@@ -77,6 +77,8 @@ def _measured(app: Any, hook: AppHook) -> Any:
 
 
 class _HookedFunction(AppWrapper):
+    """Wraps an application that cannot be modified in place, such as a function."""
+
     def __init__(self, app: Any, hook: AppHook) -> None:
         super().__init__(app)
         self._hook = hook
@@ -90,6 +92,7 @@ class _HookedFunction(AppWrapper):
 
 
 def _hook_object(app: object, hook: AppHook) -> None:
+    """Modify an application object in place, so that its calls are measured."""
     base: Any = type(app)
 
     def call_app(scope: Any, receive: Any, send: Any) -> Any:

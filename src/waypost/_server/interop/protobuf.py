@@ -63,7 +63,10 @@ class FieldValues:
     __slots__ = ("_integers", "_octets")
 
     def __init__(self, encoded: bytes, fields_max: int = -1) -> None:
-        """Decode a message. Set ``fields_max`` for untrusted input to bound the parsing time."""
+        """Decode a message.
+
+        Set ``fields_max`` for untrusted input to bound the parsing time. -1 means no limit.
+        """
         self._integers: dict[int, int] = {}
         self._octets: dict[int, list[bytes]] = {}
 

@@ -116,7 +116,12 @@ def scope_of_agent(
 
 @lru_cache(256)  # An agent's scope is needed for each of its queries.
 def _scope(dns: Grants, server: Grants, namespace: str, *, is_enforced: bool) -> DnsScope | None:
-    """Apply the grants of ``dns`` in the server's namespace, and add its grants for the others."""
+    """Build the scope of the DNS clients of a node or an agent, or None if they see everything.
+
+    ``dns`` has the grants of the DNS identity, and ``server`` has those of whoever answers the
+    queries. The patterns of ``dns`` for its own namespace are moved to the server's namespace. The
+    server's patterns for other namespaces are added.
+    """
     if not (is_enforced or namespace):
         return None
 
@@ -135,4 +140,4 @@ def _scope(dns: Grants, server: Grants, namespace: str, *, is_enforced: bool) ->
         patterns.append(f"{own}/*")
 
     grants = Grants(resolve=tuple(patterns), namespace=namespace)
-    return DnsScope(namespace, Identity(DNS, grants, 0))
+    return DnsScope(namespace, Identity(DNS, grants, generation=0))

@@ -34,15 +34,31 @@ class LogPeers(Protocol):
 class PeerSecurity(Protocol):
     """The security operations that involve all nodes. ``cluster.security`` implements them."""
 
-    def require_joinable(self) -> None: ...
+    def require_joinable(self) -> None:
+        """Raise ``Invalid`` if this node has no copy of the log to send to a joining node."""
+        ...
 
-    async def secure(self, *, may_send: bool) -> list[str]: ...
+    async def secure(self, *, may_send: bool) -> list[str]:
+        """Require all nodes to authenticate with the cluster secret.
+
+        Return the names of the nodes to which the secret had to be sent in plaintext, which
+        ``may_send`` allows.
+        """
+        ...
 
     async def rotate(
         self, text: str, without: tuple[str, ...], learners: tuple[str, ...]
-    ) -> list[str]: ...
+    ) -> list[str]:
+        """Replace the cluster secret, and return the names of the peers that received it.
 
-    async def admit(self, invited: Invited, address: str) -> Admitted: ...
+        ``text`` is the new secret, or empty to generate one. The recipients are the members that
+        are not named in ``without``, and the learners that are named in ``learners``.
+        """
+        ...
+
+    async def admit(self, invited: Invited, address: str) -> Admitted:
+        """Redeem an invite and return the cluster secret, or raise ``Rejected``."""
+        ...
 
 
 Receiver = Callable[[bytes], Awaitable[bytes]]

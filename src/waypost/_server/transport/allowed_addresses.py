@@ -97,6 +97,7 @@ class AllowedAddresses:
                 only on loopback.
         """
         self._networks = None if networks is None else tuple(map(_network, networks))
+        """The networks from ``--check-allow``, or None if the option was not given."""
         self._own_host = own_host
         self.judge = lru_cache(maxsize=65_536)(self._judge)
         """A function that returns the ``Verdict`` for an address.

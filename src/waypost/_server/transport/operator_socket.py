@@ -6,8 +6,8 @@ connection string for the native port.
 
 A node on the default port creates a symlink to its data directory in a per-user directory, so that
 CLI commands can find the socket without configuration. The symlink outlives a killed node, and the
-next node in that directory may have another port or network namespace. A command therefore names
-the symlink that it has followed, and a node responds only if that symlink is its own.
+next node in that directory may have another port or network namespace. A command therefore sends
+the name of the symlink that it has followed, and a node responds only if that symlink is its own.
 """
 
 import contextlib

@@ -70,7 +70,9 @@ class PeerHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     version: int
     cluster: str
     lineage: int
+    """A random id that distinguishes this cluster's log from unrelated or diverged logs."""
     nid: int
+    """The sender's node id."""
     name: str
     nonce: int
     """A random number that each process generates at startup.
@@ -126,6 +128,7 @@ class BootstrapResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     This field may be empty even if ``cluster`` is set.
     """
     released: bool = False
+    """Whether a majority of the members has stored all entries of the previous epochs."""
     addresses: dict[int, str] = {}
     """The address of each node, by node id.
 
@@ -251,10 +254,13 @@ class StreamBegin(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     stream: int
+    """The id of the transfer, which all of its messages repeat."""
     index: int
+    """The index of the last log entry that the snapshot includes."""
     ballot: tuple[int, int, int]
     kind: int
     chain: int
+    """The header checksum of the entry at ``index``."""
     epoch: bytes
 
 

@@ -66,7 +66,8 @@ async def _cleanup(wrapped: Any, runner: Any, args: Any, kwargs: Any) -> None:
 
 def measure(app: web.Application, hook: Hook) -> None:
     """Add the middleware in front of the application's own, which may require authentication."""
-    running: dict[int, MeasuredRequest] = {}  # by writer, which clones of a request share
+    # The key is the id of the request's writer, because the clones of a request share the writer.
+    running: dict[int, MeasuredRequest] = {}
 
     @web.middleware
     async def middleware(request: web.Request, handler: Any) -> web.StreamResponse:
@@ -86,7 +87,8 @@ def measure(app: web.Application, hook: Hook) -> None:
             _note_response(measured, request, error.status)
             raise
         except Exception:
-            # Writing to a client that has disconnected raises an exception too.
+            # Writing to a client that has disconnected raises an exception too. That is not the
+            # application's fault, so "" ends the request without a failure.
             measured.end(EXCEPTION if _is_connected(request) else "")
             raise
         finally:
@@ -120,6 +122,7 @@ def _note_response(measured: MeasuredRequest, request: web.Request, status: int)
 
 
 async def _reject(request: web.Request, target: str) -> web.Response:
+    """Discard the body of a request that was meant for another target, and build the rejection."""
     left = DISCARDED_BYTES_MAX
     while left > 0 and (chunk := await request.content.readany()):
         left -= len(chunk)

@@ -72,8 +72,11 @@ def _instrumented(named: "SyncChannel") -> grpc.Channel:
     """
     create: Any = grpc.insecure_channel
     if type(create) is FunctionType and create.__globals__["__name__"] == "grpc":
-        return named  # Don't start gRPC's core yet, because the process may still fork.
+        # No tracer has patched the function. Don't call it, because that would start gRPC's core,
+        # and the process may still fork.
+        return named
 
+    # Create a throwaway channel to get the tracer's wrappers, and put ``named`` in its place.
     *wrappers, unused = layers_of(create(named.name))
     unused.close()
     if not wrappers:
@@ -131,7 +134,14 @@ class _NoInstanceError(grpc.RpcError):
 
 
 class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
+    """One call on a blocking channel, with all of its attempts.
+
+    A unary call uses ``run``, which calls ``send`` for each attempt. Streams and futures use
+    ``start``, and are not retried once they are open.
+    """
+
     with_call = False
+    """Whether to return gRPC's call object together with the response."""
 
     def send(self, endpoint: TrackedEndpoint) -> Any:
         if channel := self.channel_to_connect(endpoint):
@@ -165,7 +175,7 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
         except BaseException as error:
             self.closed()
             if isinstance(error, _NoInstanceError):
-                return error
+                return error  # It acts as a failed call, and raises itself when it is read.
             raise
 
         # gRPC cancels an abandoned stream when the call object is garbage collected. Use a weak
@@ -187,6 +197,8 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
 
 
 class _SyncMethod(NamedMethod):
+    """The callable through which a stub invokes one RPC method. It has gRPC's interface."""
+
     def __call__(
         self,
         request: Any = None,
@@ -235,6 +247,10 @@ class _SyncMethod(NamedMethod):
         more: tuple[Any, ...],
         options: dict[str, Any],
     ) -> _SyncGrpcCall:
+        """Create a call, after closing the unused channels of instances.
+
+        With ``wait_for_ready``, block until the service has an instance or the time is up.
+        """
         channel = self.channel
         for sub in channel.subs.take_unused():
             sub.channel.close()
@@ -255,6 +271,8 @@ class _SyncMethod(NamedMethod):
 
 
 class SyncChannel(NamedChannel, grpc.Channel):
+    """A blocking channel to a service, which sends each call on the channel of an instance."""
+
     method_classes = method_classes(_SyncMethod, grpc)
     _subscribed: tuple[_OnState, ...] = ()
     _subscribing = threading.Lock()
@@ -269,6 +287,7 @@ class SyncChannel(NamedChannel, grpc.Channel):
             self._subscribed = tuple(other for other in self._subscribed if other != callback)
 
     def _notify_states(self, callback: _OnState) -> None:
+        """Poll the channel's state and report each change, until the subscription ends."""
         self.router.find(self.host)
         reported = None
         while callback in self._subscribed and not self.is_closed:

@@ -85,7 +85,8 @@ def recheck_s(check: Check) -> float:
 def appears_in_s(check: Check, left_s: float) -> float:
     """Return the seconds until the next probe of a new target that has not responded yet.
 
-    ``left_s`` is the remaining time in the target's grace period.
+    ``left_s`` is the remaining time in the target's grace period, which lasts one interval. The
+    delay equals the part of that period that has passed, so it doubles with each probe.
     """
     return min(left_s, max(SOON_S, check.interval_ms / 1000 - left_s))
 
@@ -95,12 +96,16 @@ def needs_second(state: CheckState, streak: int, *, is_shared: bool = False) -> 
 
     A second probe speeds up failure detection if the check is not critical yet and needs more than
     one failure to become critical. ``is_shared`` means that another member can probe the target. A
-    timeout then always needs a second failure. Script checks never run in parallel.
+    timeout then always needs a second failure. Script checks never run in parallel. ``judge``
+    defines ``streak``.
     """
-    is_known_well = bool(state.output) and state.status != "critical"
     if state.check.kind == "script":
         return False
-    return is_known_well and streak >= 0 and (is_shared or state.check.down_after > 1)
+
+    has_result = bool(state.output)
+    is_known_well = has_result and state.status != "critical"
+    needs_two_failures = is_shared or state.check.down_after > 1
+    return is_known_well and streak >= 0 and needs_two_failures
 
 
 def is_other_failure(check: Check, known: str, found: str) -> bool:

@@ -42,6 +42,8 @@ _STATUSES: Final[dict[int, CheckStatus]] = {0: "passing", 1: "warning"}
 
 
 class Scripts:
+    """Runs the scripts of checks, at most ``at_once`` at the same time."""
+
     def __init__(self, at_once: int = CONCURRENCY_MAX) -> None:
         self._slots = asyncio.Semaphore(at_once)
 
@@ -83,7 +85,7 @@ async def _followed(check: Check, process: "subprocess.Popen[bytes]") -> ProbeRe
         await asyncio.wait((ended,), timeout=timeout_s)
         if ended.done():
             await asyncio.wait((output.is_over,), timeout=LINGER_S)
-        code = process.returncode
+        code = process.returncode  # None if the script is still running.
     finally:
         # Killing the process is safe here, because its PID cannot be reused until the process has
         # been reaped.
@@ -107,6 +109,7 @@ async def _followed(check: Check, process: "subprocess.Popen[bytes]") -> ProbeRe
 
 
 def _end_of(process: "subprocess.Popen[bytes]") -> "asyncio.Future[None]":
+    """Return a future that completes when the process exits. A new thread waits for the exit."""
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[None] = loop.create_future()
 
@@ -124,8 +127,9 @@ class _Output(asyncio.Protocol):
 
     def __init__(self) -> None:
         self.is_over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """Completes when the pipe has closed."""
         self._buffer = b""
-        self._count = 0
+        self._printed_bytes = 0
         self._pipe: asyncio.BaseTransport | None = None
 
     @property
@@ -149,9 +153,9 @@ class _Output(asyncio.Protocol):
         self._pipe = transport
 
     def data_received(self, data: bytes) -> None:
-        self._count += len(data)
+        self._printed_bytes += len(data)
         self._buffer = (self._buffer + data)[-OUTPUT_BYTES_MAX:]
-        if self._count > PRINTED_BYTES_MAX:
+        if self._printed_bytes > PRINTED_BYTES_MAX:
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002

@@ -31,7 +31,7 @@ def metrics_of(registry: NodeRegistry) -> list[Metric]:
     """Return the node, consensus and process metrics."""
     node = registry.node
     status = registry.status()
-    ending = sum(left_ms < WARN_OF_END_MS for left_ms in tokens_left_ms(node).values())
+    ending_tokens = sum(left_ms < WARN_OF_END_MS for left_ms in tokens_left_ms(node).values())
     catalog = node.catalog
 
     return [
@@ -49,7 +49,7 @@ def metrics_of(registry: NodeRegistry) -> list[Metric]:
         metric("waypost_keys", len(catalog.keys)),
         metric("waypost_keys_bytes", catalog.keys.size),
         metric("waypost_holders", len(catalog.lock_sessions)),
-        metric("waypost_tokens_ending", ending),
+        metric("waypost_tokens_ending", ending_tokens),
         metric("waypost_writable", float(status.writable)),
         metric("waypost_hears_majority", float(not node.is_cut_off)),
         metric("waypost_is_leader", float(status.role == "leader")),
@@ -88,11 +88,10 @@ def _load_metrics(node: Node, files: Files) -> list[Metric]:
 
 
 def metrics_of_services(worst_first: list[ServiceHealth]) -> list[Metric]:
-    worst_first = [health for health in worst_first if health.state != "absent"]
-    listed = worst_first[:SERVICES_MAX]
-    listed += (
-        health for health in worst_first[SERVICES_MAX:] if health.state in ("degraded", "down")
-    )
+    """Return the metrics of the first ``SERVICES_MAX`` services, and of all unhealthy ones."""
+    present = [health for health in worst_first if health.state != "absent"]
+    listed = present[:SERVICES_MAX]
+    listed += (health for health in present[SERVICES_MAX:] if health.state in ("degraded", "down"))
 
     by_health = [
         ({"service": service.service, "health": health}, float(count))
@@ -112,7 +111,7 @@ def metrics_of_services(worst_first: list[ServiceHealth]) -> list[Metric]:
         metric("waypost_service_min_instances", minimums),
         metric("waypost_service_instances", by_health),
         metric("waypost_service_pickable", pickable),
-        metric("waypost_services_unlisted", len(worst_first) - len(listed)),
+        metric("waypost_services_unlisted", len(present) - len(listed)),
     ]
 
 
@@ -120,7 +119,7 @@ def _consensus_metrics(node: Node) -> list[Metric]:
     status = node.engine.member_status
     trace = node.engine.trace
     voters = [member for member in node.peers.members() if member.votes]
-    count = len(node.engine.status.members)
+    member_count = len(node.engine.status.members)
 
     lags: list[tuple[dict[str, str], float]] = []
     if status.role == "leader":
@@ -138,9 +137,9 @@ def _consensus_metrics(node: Node) -> list[Metric]:
     build = {"version": exact_version(), "engine": status.epoch.engine}
     return [
         metric("waypost_build_info", [(build, 1)]),
-        metric("waypost_members", count),
-        metric("waypost_members_up", count - sum(voter.role == "away" for voter in voters)),
-        metric("waypost_quorum", 0 if status.epoch.engine == "etcd" else count // 2 + 1),
+        metric("waypost_members", member_count),
+        metric("waypost_members_up", member_count - sum(voter.role == "away" for voter in voters)),
+        metric("waypost_quorum", 0 if status.epoch.engine == "etcd" else member_count // 2 + 1),
         metric("waypost_has_leader", float(bool(node.leader))),
         metric(
             "waypost_has_disk_space",

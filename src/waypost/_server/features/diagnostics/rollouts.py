@@ -62,6 +62,7 @@ class RolloutSurvey:
         self._node = node
         self._controller = controller
         self._problems: dict[ServiceName, dict[str, str]] = {}
+        """The result of ``_problems_of`` for each service that has a problem."""
 
     def update(self) -> Steps[None]:
         by_service = dict[ServiceName, dict[str, str]]()
@@ -91,7 +92,8 @@ class RolloutSurvey:
         """Return the metrics of the services that the reader may see."""
         catalog = self._node.catalog
         problems = self._problems
-        ranked = list[tuple[bool, int, ServiceName]]()  # The urgent ones first, then the newest.
+        # These tuples sort the urgent services first, and then those with the newest rules.
+        ranked = list[tuple[bool, int, ServiceName]]()
         samples = defaultdict[str, Samples](list)
 
         async for service, rule in cooperatively(list(catalog.routing_rules.items())):

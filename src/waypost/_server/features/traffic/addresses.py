@@ -30,13 +30,14 @@ _Address = tuple[str, int]
 
 
 class _Holder(msgspec.Struct, gc=False):
-    """An instance between two of its changes."""
+    """An instance that has or had an address, as it was from one of its changes to the next."""
 
     id: InstanceId
     version: str
     revision: Revision
     is_suspect: bool
     left_ms: int | None = None
+    """When the instance was removed or changed again, or None if this is its current state."""
 
 
 class ServiceAddresses:
@@ -45,9 +46,14 @@ class ServiceAddresses:
     def __init__(self, catalog: Catalog, service: ServiceName, now_ms: int) -> None:
         self.catalog = catalog
         self.revision = catalog.history.revision
-        self.built_ms = self.now_ms = now_ms
+        """The revision up to which the index has the changes, once ``building`` is exhausted."""
+        self.built_ms = now_ms
+        self.now_ms = now_ms
+        """The cluster time of the latest lookup."""
         self._by_id: dict[InstanceId, _Holder] = {}
+        """The latest state of each instance."""
         self._by_address: dict[_Address, dict[tuple[InstanceId, str], _Holder]] = {}
+        """The holders of each address, by id and version, in the order in which they were noted."""
         self.building = _build(self, service)
         """The steps that fill the index. All lookups that wait for it share them."""
 
@@ -73,6 +79,7 @@ class ServiceAddresses:
             if other.version == best.version:
                 continue
             if other.left_ms is None:
+                # Both are registered. The choice is clear only if exactly one of them is suspect.
                 if other.is_suspect == best.is_suspect:
                     return None
             elif self.now_ms - other.left_ms < period_ms:
@@ -118,10 +125,12 @@ class InstanceAddresses:
             self._indexes.pop(service, None)
             index = self._indexes[service] = ServiceAddresses(catalog, service, now_ms)
 
-        for _ in index.building:  # With "yield from", a canceled lookup would close the steps.
+        # Other lookups share these steps. With "yield from", a canceled lookup would close them.
+        for _ in index.building:
             yield
         if not index and self._indexes.get(service) is index:
-            del self._indexes[service]  # Clients can invent any number of names.
+            # Don't keep an empty index, because clients can invent any number of names.
+            del self._indexes[service]
 
         revision = catalog.history.revision
         if index.revision < revision:
@@ -141,6 +150,7 @@ class InstanceAddresses:
 
 
 def _build(index: ServiceAddresses, service: ServiceName) -> Steps[None]:
+    """Fill an index with the changes of the last ``LEFT_MS``, and then with the current records."""
     catalog = index.catalog
     now_ms = index.built_ms
     records = catalog.records(service)

@@ -40,6 +40,8 @@ PROVIDERS: Final = "its providers"
 
 
 class _Period(NamedTuple):
+    """The calls from the reports of one identity that arrived at about the same time."""
+
     began_s: float
     answered: int
     failed: int
@@ -54,6 +56,7 @@ class _Caller:
         self.periods: list[_Period] = []
         self.is_failing = False
         self.until_s = 0.0
+        """When the next report is overdue. From then on, ``is_failing`` is ignored."""
         self.unrouted_s = -inf
         """The time of the latest call that found no instance."""
 
@@ -76,7 +79,12 @@ class _Caller:
         self._decide(now_s)
 
     def _decide(self, now_s: float) -> None:
-        answered = failed = 0
+        """Set ``is_failing`` from the periods of the last ``_LATEST_S``.
+
+        If those have a failure but too few calls for a judgment, older periods count as well.
+        """
+        answered = 0
+        failed = 0
         for period in reversed(self.periods):
             is_enough = not failed or answered + failed >= SAMPLE_MIN / FAILING_SHARE
             if is_enough and now_s - period.began_s >= _LATEST_S:
@@ -115,7 +123,10 @@ class CallHealth:
         exists: Callable[[ServiceName], bool],
         unreported: Mapping[ServiceName, Unreported] = {},
     ) -> Steps[None]:
-        """Update ``failing`` and ``unrouted``, and forget the identities that no longer call."""
+        """Update ``failing`` and ``unrouted``, and forget the identities that no longer call.
+
+        ``unreported`` has the errors of each service that only its providers report.
+        """
         failing = dict[ServiceName, str]()
         unrouted = list[tuple[ServiceName, str]]()
         for service, callers in list(self._callers.items()):

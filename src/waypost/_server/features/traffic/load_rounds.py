@@ -64,13 +64,18 @@ class LoadRounds:
     def __init__(self, peers: PeerChannels, catalog: Callable[[], Catalog]) -> None:
         self._catalog = catalog
         self.round_s = REPORT_S
+        """The duration of a round, which depends on the cost of the previous rounds."""
         self._channel = peers.channel("load", self._take_relayed)
         self._services: dict[ServiceName, LoadWeights] = defaultdict(LoadWeights)
         self._listeners: dict[ServiceName, dict[Listener, None]] = {}
         self._uneven: set[ServiceName] = set()
+        """The services whose latest weights were not uniform."""
         self._unrelayed: list[LoadReport] = []
+        """The reports of this node's clients that have not been sent to the other nodes yet."""
         self._reporters: set[tuple[str, int]] = set()
+        """The processes that have reported in this round, as instance id and process number."""
         self._timer: asyncio.TimerHandle | None = None
+        """The timer that ends the current round, or None if no round is running."""
 
     def listen(self, service: ServiceName, listener: Listener) -> None:
         self._listeners.setdefault(service, {})[listener] = None
@@ -128,7 +133,11 @@ class LoadRounds:
         self._relay()
         frames = len(self._reporters) + sum(map(self._publish, list(self._services)))
         self._reporters.clear()
-        self.round_s = min(max(frames / FRAMES_PER_S, self.round_s * 0.9, REPORT_S), ROUND_S_MAX)
+
+        # Rounds get longer at once if the work requires it, but shorter by only 10% at a time.
+        needed_s = frames / FRAMES_PER_S
+        shortest_s = max(self.round_s * 0.9, REPORT_S)
+        self.round_s = min(max(needed_s, shortest_s), ROUND_S_MAX)
 
         self._timer = None
         if self._services:
@@ -140,7 +149,7 @@ class LoadRounds:
         Nothing is sent if the weights are uniform now and were also uniform in the previous update.
         """
         reports = self._services[service]
-        weights = reports.take()
+        weights = reports.take()  # Empty if the weights are uniform.
         frames = len(reports) / _INSTANCES_PER_FRAME
 
         if weights or service in self._uneven:

@@ -1,5 +1,8 @@
 """Batch linearizable reads, so that one log barrier confirms many reads.
 
+A barrier is a request to the log, which completes once this node has applied all entries that were
+committed before the request.
+
 A batch of reads that share a barrier is called a round. Network messages are sent once per round,
 not once per read.
 
@@ -60,7 +63,9 @@ class LinearizableReads:
         self._starting: Timer | None = None
         """The timer that starts the next round, or None if no start is scheduled."""
         self._watchdog: Timer | None = None
+        """The timer that fails the reads whose deadline has passed."""
         self._failure: WaypostError | None = None
+        """The error from ``refuse_all``, with which every later read fails."""
 
     def barrier(self) -> "asyncio.Future[None]":
         """Wait until every entry committed before this call has been applied on this node."""

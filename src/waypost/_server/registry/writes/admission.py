@@ -64,9 +64,13 @@ class Admission:
             for kind, share in _SHARE.items()
         }
         self.shed: dict[Kind, int] = dict.fromkeys(_SHARE, 0)
+        """The number of rejected requests of each kind."""
 
     def admit(self, kind: Kind, commands: int, size: int, requests: int = 1) -> None:
-        """Raise ``Overloaded`` if the pending commands or bytes exceed the limit for ``kind``."""
+        """Raise ``Overloaded`` if the pending commands or bytes exceed the limit for ``kind``.
+
+        ``requests`` is the number of requests that a rejection adds to ``shed``.
+        """
         commands_max, bytes_max = self._limits[kind]
         if commands < commands_max and size < bytes_max:
             return
@@ -83,7 +87,8 @@ class Admission:
 class PendingResults:
     """The results of health checks that the node is writing for its tenants.
 
-    They are counted apart from a tenant's own writes, which could otherwise delay a failure.
+    They are counted apart from a tenant's own writes. With a common limit, those writes could
+    delay the result of a failed check.
     """
 
     def __init__(self) -> None:

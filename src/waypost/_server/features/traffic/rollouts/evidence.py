@@ -7,7 +7,10 @@ evidence. The evidence is a mixture of likelihood ratios, which may be read at a
 raising the rate of false alarms (Ville's inequality; see Lindon and Malek, Anytime-Valid Inference
 for Multinomial Count Data, NeurIPS 2022).
 
-The *strength* of evidence is the logarithm of that mixture.
+The mixture has one ratio for each *alternative*, which is the hypothesis that the new version is a
+certain number of times worse than allowed. The *strength* of evidence is the logarithm of the
+mixture. A tenant's *subjects* are the identities that report its calls, and each has its own
+``Evidence``. An instance is *cold* while it is still warming up after its start.
 """
 
 from collections import defaultdict
@@ -64,16 +67,19 @@ class Evidence:
     def __init__(self, intervals_min: int) -> None:
         """``intervals_min`` is the number of report intervals that a proof needs at least."""
         self.gain_max = _GAIN_MAX / 2 ** (intervals_min - 1)
+        """The most that one report interval can add to a logarithm."""
         self.logs = [0.0] * len(_TIMES_WORSE)
         self.peaks = [(0.0, 0)] * len(_TIMES_WORSE)
-        """The largest part of each positive logarithm that one interval has added, and when."""
+        """For each logarithm, the most that one interval has added above 0, and that interval."""
         self.begin_interval(0)
 
     def begin_interval(self, interval: int) -> None:
+        """Remember the current logarithms, from which the gain of this interval is measured."""
         self._interval = interval
         self._starts = self.logs.copy()
 
     def begin_step(self) -> None:
+        """Limit how much the good results of earlier steps of the rollout count in the next one."""
         self.logs = [max(value, _STEP_FLOOR) for value in self.logs]
         self.begin_interval(self._interval)
 
@@ -92,6 +98,7 @@ class Evidence:
             if added > peak:
                 self.peaks[at] = added, self._interval
             elif peak and total < peak:
+                # The logarithm has fallen, so only this much of the peak remains in it.
                 self.peaks[at] = max(total, 0), peak_in
 
 
@@ -105,7 +112,8 @@ def strength_of(tenants: Sequence[Sequence[Evidence]]) -> float:
     joint = [sum(column) for column in zip(*logs, strict=True)]
     for at, total in enumerate(joint):
         if total > gain_max:
-            # All reporters see the same pause or reset, which must count only once.
+            # All reporters see the same pause or reset, so their sum counts it several times.
+            # Subtract what such an event may have added beyond the limit of one interval.
             burst = _burst(tenants, [of_tenant[at] for of_tenant in logs], at)
             joint[at] = max(gain_max, total - max(0, burst - gain_max))
     return _mixed(joint)
@@ -118,7 +126,10 @@ def _tenant_logs(subjects: Sequence[Evidence]) -> list[float]:
 
 
 def _burst(tenants: Sequence[Sequence[Evidence]], logs: Sequence[float], at: int) -> float:
-    """Return the most evidence for one alternative that one event may have given all tenants."""
+    """Return the most evidence for one alternative that one event may have given all tenants.
+
+    ``at`` is the index of the alternative, and ``logs`` has each tenant's logarithm for it.
+    """
     bursts = defaultdict[int, float](float)
     for subjects, total in zip(tenants, logs, strict=True):
         own = defaultdict[int, float](float)
@@ -149,8 +160,13 @@ class Slowdown:
     __slots__ = ("calls", "intervals", "old_calls", "squares", "total")
 
     def __init__(self) -> None:
-        self.calls = self.old_calls = 0
-        self.total = self.squares = 0.0
+        self.calls = 0
+        self.old_calls = 0
+        """The number of calls to the old version with which the calls were compared."""
+        self.total = 0.0
+        """The sum of the logarithms of the calls' factors."""
+        self.squares = 0.0
+        """The sum of the squares of those logarithms, for the variance."""
         self.intervals = set[int]()
         """The latest report intervals in which the calls were slower than a cold start explains."""
 
@@ -167,7 +183,8 @@ class Slowdown:
         self.old_calls += old_calls
         self.total += total
         if total > calls * log(COLD_SLOWDOWN):
-            self.intervals = {interval, *sorted(self.intervals)[-2:]}
+            latest_two = sorted(self.intervals)[-2:]
+            self.intervals = {interval, *latest_two}
 
     @property
     def factor(self) -> float:
@@ -175,7 +192,10 @@ class Slowdown:
 
 
 def cold_strength_of(slowdowns: Sequence[Slowdown], intervals_min: int) -> float:
-    """Return the result of the test for cold instances on the scale of ``strength_of``."""
+    """Return the result of the test for cold instances on the scale of ``strength_of``.
+
+    The result is infinity for a proven fault, ``DOUBT`` for a suspected one, and otherwise 0.
+    """
     calls = sum(slowdown.calls for slowdown in slowdowns)
     if calls < _COLD_CALLS_MIN:
         return 0.0
