@@ -49,6 +49,7 @@ class Proxy:
         self.ended = Future[None]()
         """A future that fails with ``WaypostError`` if the proxy ends by itself."""
         self._is_urgent = False
+        """True after a second request to stop, which ends the wait for calls in flight."""
 
     def __enter__(self) -> Self:
         raise_files_max()

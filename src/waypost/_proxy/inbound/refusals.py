@@ -36,7 +36,8 @@ def protocol_of(received: bytes) -> str:
 def refuse(caller: TunnelEnd, protocol: str, error: ProxyError, target: str = "") -> None:
     """Take over a connection, and send an error.
 
-    With the instance's ``target``, the response lets a Waypost caller try another instance.
+    ``protocol`` is an ALPN name. If ``target`` names this instance, the response lets a Waypost
+    caller try another instance. If it is empty, the caller just gets the error.
     """
     if caller.transport.is_closing():
         return
@@ -72,6 +73,7 @@ def _refuse_requests(caller: TunnelEnd, protocol: str, error: ProxyError, target
 
 
 def send_and_close(caller: Connection, data: bytes) -> None:
+    """Send the last data, discard the caller's input for ``_DISCARD_S``, and then close."""
     caller.write(data)
     caller.write_eof()
     caller.open_connections.discard(caller)
@@ -82,7 +84,10 @@ def send_and_close(caller: Connection, data: bytes) -> None:
 
 
 class _Refusing(Connection):
+    """An HTTP server that refuses every request."""
+
     reason: tuple[ProxyError, str]
+    """The ``error`` and the ``target`` that were passed to ``refuse``."""
     timers: list[asyncio.TimerHandle]
 
     def connection_lost(self, exc: Exception | None) -> None:

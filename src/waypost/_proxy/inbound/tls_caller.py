@@ -1,4 +1,8 @@
-"""A connection to the inbound proxy that has begun with a TLS hello."""
+"""A connection to the inbound proxy that has begun with a TLS hello.
+
+An outbound proxy reuses its TLS connection for one connection of its program after another (see
+``reusable_tls``). Between two such uses, the TLS connection is a *spare*.
+"""
 
 import asyncio
 import ssl
@@ -36,7 +40,8 @@ async def serve_tls(entrance: Entrance, program: Program, tcp: TunnelEnd, addres
 
         peer = _peer_of(address, tls.peer_certificate)
         caller = AdmittedEnd(entrance.connections)
-        if context is not entrance.context and peer.issuer not in entrance.issuers:
+        has_new_context = context is not entrance.context
+        if has_new_context and peer.issuer not in entrance.issuers:
             raise ConnectionResetError  # Its root was dropped during the handshake.
         if tls.protocol_name == mutual_tls.PROXIED:
             FromOutboundProxy(entrance, program, tls, peer, context).start(caller)
@@ -56,6 +61,7 @@ async def serve_tls(entrance: Entrance, program: Program, tcp: TunnelEnd, addres
 async def _admit(
     entrance: Entrance, program: Program, caller: AdmittedEnd, peer: Peer, protocol: str
 ) -> None:
+    """Connect a caller to the program if its identity may call the service, or deny it."""
     authorizer = entrance.authorizer
     if not authorizer.admits(peer):
         await authorizer.refresh_for(peer)

@@ -28,7 +28,8 @@ class Hosts:
 
     def __init__(self, service: str, local: tuple[str, int], allowed: Iterable[str]) -> None:
         """Allow the host ``service``, the connection's ``local`` address and some glob patterns."""
-        short = service.removesuffix(".waypost")  # With a dot, it could be a public domain.
+        # The name without the suffix is allowed too, unless a dot could make it a public domain.
+        short = service.removesuffix(".waypost")
         self._service_names = (service,) if "." in short else (service, short)
         self._local = local
         self._allowed = allowed
@@ -37,6 +38,8 @@ class Hosts:
 
     def admit(self, request: Request) -> bool:
         """Return True if the request's ``Host`` names the proxy or the service, or is missing.
+
+        False means that the request is allowed too, but names another host or port.
 
         Raises:
             ProxyError: The request is not allowed, or has no valid host.

@@ -41,7 +41,8 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
         check_data_files(data_dir)
 
     identity = member_identity(data_dir)
-    # The other members accept only the key that they know, so a new key would not help.
+    # If a member has lost its key, fail instead of creating a new one. The other members accept
+    # only the key that they know.
     had_secret = identity is not None and (identity.fingerprint or secret_path(data_dir).exists())
     if identity and identity.has_peers and had_secret and not key_path(data_dir).exists():
         raise lost_key(key_path(data_dir), "is missing")
@@ -59,9 +60,9 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
             _require_same(keys, config.invite.fingerprint, config.data_dir, "--join")
     elif from_file is not None and is_new:
         keys.use(from_file)
-    # The other nodes of this existing cluster may not have the secret yet. Store the secret now,
-    # but don't use it until an operator runs 'waypost secure'.
     elif from_file is not None:
+        # The other nodes of this existing cluster may not have the secret yet. Store the secret
+        # now, but don't use it until an operator runs 'waypost secure'.
         await keys.stage(from_file)
         keys.given = from_file
     elif config.invite is not None:
@@ -75,7 +76,11 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
 def _verify_secret(
     keys: NodeKeys, identity: DirectoryIdentity, given: ClusterSecret | None, data_dir: str
 ) -> None:
-    """Check that the stored secret is the one that the node last used, or repair it."""
+    """Check that the stored secret is the one that the node last used, or repair it.
+
+    ``keys.present`` is the stored secret, and ``identity.fingerprint`` identifies the last used
+    one. ``given`` is from ``--secret-file``, and replaces a missing or wrong stored secret.
+    """
 
     def is_current(fingerprint: str) -> bool:
         if keys.was_used(identity.fingerprint):  # The secret was rotated since the last start.
@@ -97,6 +102,7 @@ def _verify_secret(
 
 
 def _require_same(keys: NodeKeys, fingerprint: str, data_dir: str, option: str) -> None:
+    """Raise ``Invalid`` unless an option names the current, a staged or a former secret."""
     if keys.was_used(fingerprint):
         log.warning(
             "The secret in %s predates a rotation. The current secret is in %s.",

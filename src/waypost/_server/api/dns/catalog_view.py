@@ -2,6 +2,9 @@
 
 Reverse lookups of services are disabled above ``INDEXED_MAX`` instances. In a large catalog, they
 also find nothing for a moment after the first one, which starts building their index.
+
+A *member* is a node of the registry's cluster, and a *node* is a member or a machine in the
+catalog. A ``scope`` limits a lookup to what its identity may see, and None means no limit.
 """
 
 from collections.abc import Collection, Mapping
@@ -34,6 +37,7 @@ class CatalogView:
         self._address = address
         self._reads = reads
         self._across = reads.across_sites()
+        """The view that also includes the services of remote sites."""
         self._by_address = InstanceIndex(reads, _address_of)
         self._own_revision = 0
         """A synthetic revision for the built-in ``consul`` service.
@@ -100,7 +104,8 @@ class CatalogView:
     def service_revision(self, name: str) -> int | None:
         """Return the revision of a service's latest change.
 
-        Return None if the service has no instances.
+        Return None if the service has no instances. For the built-in service, this call also
+        updates ``_own_revision`` if the members have changed.
         """
         if name == OWN_SERVICE:
             members = self._members()
@@ -115,8 +120,8 @@ class CatalogView:
 
         If the node was registered with an address, return that address. The addresses of the node's
         instances are only used as a fallback, because an instance may run in a container with a
-        different address. Only the service that came first counts, because any service may name the
-        node.
+        different address. Any service may claim to run on the node, so the fallback uses only the
+        service that registered there first.
         """
         registered_name = self._registered_name(name, scope)
         if registered_name:
@@ -182,7 +187,7 @@ class CatalogView:
     def services_at(self, address: bytes) -> list[str]:
         """Return the names of the services that have a usable instance at this address."""
         if self._reads.catalog.services.instance_count > INDEXED_MAX:
-            self.close()
+            self.close()  # Free the index.
             return []
         usable = filter(is_resolvable, self._by_address.find_at_once(address))
         return list(dict.fromkeys(record.instance.service for record in usable))
@@ -208,9 +213,11 @@ def _hosts_of(members: dict[str, str]) -> dict[str, str]:
 
 
 def _seen(reads: ReadView, scope: DnsScope | None) -> CatalogReader:
+    """Return the part of the catalog that the clients of a scope may see."""
     return reads.catalog if scope is None else FilteredCatalog(reads, scope.identity)
 
 
 def _address_of(record: Record) -> list[bytes]:
+    """Return an instance's index keys: its packed IP address, or none if its host is a name."""
     host = read_host(record.instance.host)
     return [host] if isinstance(host, bytes) else []

@@ -2,7 +2,7 @@
 
 A connection is closed after ``IDLE_S`` without a query, and reading pauses while the client is not
 reading its replies. New connections are rejected when the node is short of file descriptors. Above
-``CONNECTIONS_MAX``, the least recently used connection of the network with the most is closed.
+``CONNECTIONS_MAX``, the client network with the most connections loses its least recently used one.
 """
 
 import asyncio
@@ -42,6 +42,7 @@ class DnsConnection(asyncio.Protocol):
         connection_tracker: ConnectionTracker,
     ) -> None:
         self._all = connections
+        """All open DNS connections, including this one."""
         self._connection_tracker = connection_tracker
         self._client_info: ClientInfo
         self._network = ""
@@ -50,6 +51,7 @@ class DnsConnection(asyncio.Protocol):
         self._buffer = bytearray()
         self._is_write_paused = False
         self._is_held = False
+        """True between ``hold`` and ``release``, while the reply to a query is being built."""
         self._transport: asyncio.Transport
         self._timer: asyncio.TimerHandle
         self.peer: tuple[Any, ...] = ()
@@ -61,15 +63,15 @@ class DnsConnection(asyncio.Protocol):
         self._network = self._connection_tracker.network_of(self._client_info.address)
 
         if len(self._all) >= CONNECTIONS_MAX:
-            self._choose_to_close().abort()
+            self._remove_idlest().abort()
         elif not self._connection_tracker.files.admit("dns"):
             self._transport.close()
 
         self._all.add(self)
         self._start_idle_timer()
 
-    def _choose_to_close(self) -> "DnsConnection":
-        """Return the connection of the largest network that has been idle for the longest time."""
+    def _remove_idlest(self) -> "DnsConnection":
+        """Remove the largest network's longest idle connection from ``_all``, and return it."""
         counts = Counter(connection._network for connection in self._all)
         largest_network, _ = counts.most_common(1)[0]
         candidates = [

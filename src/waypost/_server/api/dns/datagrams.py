@@ -52,7 +52,8 @@ _IP_PKTINFO: Final = 8
 _IPV6_RECVPKTINFO: Final = 49
 _IPV6_PKTINFO: Final = 50
 _INFO_V4: Final = struct.Struct("=i4s4s")
-_ROOM: Final = 64
+"""``struct in_pktinfo``: the interface, the local address and the packet's destination."""
+_ANCILLARY_BYTES: Final = 64
 """The size of the buffer for ancillary data.
 
 The buffer must hold one IPv4 or IPv6 packet info message.
@@ -77,7 +78,11 @@ class Datagrams(Generic[_Pending]):
         counts: DnsMetrics,
         rate: ReplyRate,
     ) -> None:
-        """Bind the socket. Raise ``OSError`` if the address is in use."""
+        """Bind the socket. Raise ``OSError`` if the address is in use.
+
+        ``reply`` takes a query. It returns the encoded reply, None to ignore the query, or pending
+        work that is then passed to ``finish``.
+        """
         self._reply = reply
         self._finish = finish
         self._counts = counts
@@ -127,16 +132,17 @@ class Datagrams(Generic[_Pending]):
         for _ in range(BATCH):
             try:
                 if self._is_wildcard:
-                    data, ancillary, _, sender = self._socket.recvmsg(QUERY_BYTES_MAX, _ROOM)
+                    data, ancillary, _, sender = self._socket.recvmsg(
+                        QUERY_BYTES_MAX, _ANCILLARY_BYTES
+                    )
                     source = _source(ancillary)
                 else:
                     data, sender = read(QUERY_BYTES_MAX)
             except BlockingIOError:
                 has_more = False
                 break
-            # This error is usually caused by an ICMP message about an earlier reply, so keep
-            # reading.
             except OSError as error:
+                # The usual cause is an ICMP message about an earlier reply, so keep reading.
                 log.debug("Failed to receive a datagram: %s", error)
                 continue
 
@@ -203,6 +209,7 @@ def _source(ancillary: list[tuple[int, int, bytes]]) -> Source:
     for level, kind, value in ancillary:
         if level == socket.IPPROTO_IP and kind == _IP_PKTINFO:
             _, local, _ = _INFO_V4.unpack(value)
+            # Only the source address is set. With the interface 0, the kernel chooses the route.
             return [(level, kind, _INFO_V4.pack(0, local, b"\0\0\0\0"))]
         if level == socket.IPPROTO_IPV6 and kind == _IPV6_PKTINFO:
             return [(level, kind, value)]

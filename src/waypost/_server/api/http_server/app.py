@@ -22,7 +22,10 @@ from waypost._server.runtime.chunking import CHUNK_BYTES, cooperatively, joined
 from waypost.errors import WaypostError
 
 BUFFERED_BYTES_MAX: Final = 1 << 20
-"""The size of the largest body that is written at once. Encrypting it takes about one slice."""
+"""The size of the largest body that is written at once.
+
+Encrypting this much data takes about one time slice of the scheduler.
+"""
 
 
 class StreamedResponse(Protocol):
@@ -57,13 +60,16 @@ class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
             request.respond(BufferedResponse(self.status_code, headers, b"".join(self.parts)))
             return
 
-        # Responses from a cache share their parts, so the largest part identifies the memory.
+        # The body stays in memory until it is sent. Responses from a cache share their parts, so
+        # the id of the largest part is the key that identifies this memory.
         retained = size, id(max(self.parts, key=len))
         request.start_response(self.status_code, headers, size, retained)
 
         async for chunk in cooperatively(joined(self.parts)):
             size -= len(chunk)
-            if not size:  # With the last byte, a proxy may give the connection to another client.
+            if not size:
+                # End the response together with its last chunk. As soon as a proxy has the last
+                # byte, it may send another client's request on this connection.
                 request.end_response(chunk)
                 return
             await request.write(chunk)

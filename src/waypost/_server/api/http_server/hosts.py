@@ -5,8 +5,9 @@ the registry as same-origin, so the page can read and write freely. Such request
 site's domain in ``Host``. A request is therefore only accepted if its host is an IP address, a name
 that cannot be registered in public DNS, or a configured name.
 
-A private name is not enough where a request gets permissions for its location, because a tenant
-decides where names such as ``NAME.service.consul`` and ``NAME.svc`` point (see ``is_fixed``).
+A request that gets permissions because of where it comes from must pass the stricter test
+``is_fixed``. A private name is not enough for it, because a tenant decides where names such as
+``NAME.service.consul`` and ``NAME.svc`` point.
 
 ``X-Forwarded-Host`` is ignored, because any page can set it.
 """
@@ -59,8 +60,9 @@ class Hosts:
     def __init__(self, names: Iterable[str] = (), domains: Iterable[str] = ()) -> None:
         """Allow exactly the given ``names``, and every subdomain of ``domains``."""
         self._names = frozenset(map(_bare, names))
-        self._ends = tuple(f".{domain}" for domain in (*PRIVATE_DOMAINS, *domains))
+        self._suffixes = tuple(f".{domain}" for domain in (*PRIVATE_DOMAINS, *domains))
         self._refused: set[str] = set()
+        """The rejected hosts that have been logged."""
         self._is_known = functools.lru_cache(_CACHE_MAX)(self._is_allowed)
 
     def check(self, headers: Mapping[str, str]) -> None:
@@ -88,13 +90,13 @@ class Hosts:
     def _is_allowed(self, hosts: str) -> bool:
         """Check a Host header, whose values are joined with commas if it was repeated."""
         for name in map(_bare, hosts.split(",")):
-            is_known = name in self._names or name.endswith(self._ends)
+            is_known = name in self._names or name.endswith(self._suffixes)
             if not is_known and _is_public(name):
                 return False
         return True
 
     def _refusal(self, host: str) -> UnknownHost:
-        name = _bare(host)[:253]
+        name = _bare(host)[:253]  # No DNS name is longer.
         if host not in self._refused and len(self._refused) < _LOGGED_MAX:
             self._refused.add(host)
             log.warning(

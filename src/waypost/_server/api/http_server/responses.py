@@ -23,7 +23,7 @@ nginx treats a node as failed, for all of its clients, if the head of a response
 """
 _CONTROL_BYTES: Final = bytes([*range(0x20), 0x7F])
 _CONTROLS_TO_SPACES: Final = bytes.maketrans(_CONTROL_BYTES, b" " * len(_CONTROL_BYTES))
-_STATUS_LINES: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
+_STATUS_PHRASES: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
 
 
 class BufferedResponse(msgspec.Struct, frozen=True, gc=False):
@@ -85,7 +85,7 @@ def framed_head(
             is_chunked = method != "HEAD"
             headers.append((b"transfer-encoding", b"chunked"))
         else:
-            keeps = False
+            keeps = False  # Without chunks, only closing the connection marks the body's end.
 
     if (b"connection", b"close") in headers:
         keeps = False
@@ -111,6 +111,7 @@ _names: Final = _Names()
 
 @functools.lru_cache(1)
 def _date(second: int) -> bytes:
+    """Return the Date header, and the blank line that ends the head."""
     return b"Date: " + formatdate(second, usegmt=True).encode() + b"\r\n\r\n"
 
 
@@ -121,7 +122,7 @@ def head_of(status: int, headers: Iterable[Header]) -> bytes:
 
 def _encode_head(status: int, headers: Iterable[Header]) -> bytes:
     """Encode the status line and headers, without the Date header and the final blank line."""
-    lines = [b"HTTP/1.1 %d %b" % (status, _STATUS_LINES.get(status, b""))]
+    lines = [b"HTTP/1.1 %d %b" % (status, _STATUS_PHRASES.get(status, b""))]
     # A value may repeat the request, and must not have control characters (RFC 9110, section 5.5).
     for name, value in headers:
         safe_value = value[:ECHOED_BYTES_MAX].translate(_CONTROLS_TO_SPACES)

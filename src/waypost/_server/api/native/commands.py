@@ -53,7 +53,8 @@ def prepare_commands(
     Return True if at least one command is not a deregistration. ``checks_from`` authorizes the
     client's checks, and records its address in them.
     """
-    # The error for a single command names the field that is too large.
+    # A single command skips this limit. Its own validation gives a better error, which names the
+    # field that is too large.
     if len(commands) != 1:
         cost = sum(map(cost_of, commands))
         if not 0 < cost <= COMMANDS_PER_WRITE_MAX:

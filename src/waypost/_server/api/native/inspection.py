@@ -79,7 +79,13 @@ def _whoami(node: Node) -> Whoami:
         if credential.sha256 == principal.sha256:
             holder = credential.holder
             break
-    return Whoami(identity.name, identity.grants, mode, left_ms(node, principal.until_ms), holder)
+    return Whoami(
+        identity=identity.name,
+        grants=identity.grants,
+        mode=mode,
+        token_left_ms=left_ms(node, principal.until_ms),
+        holder=holder,
+    )
 
 
 async def _texts_under(prefix: str, features: Features, reads: ReadView) -> dict[str, str]:

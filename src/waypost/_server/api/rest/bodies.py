@@ -82,6 +82,7 @@ _HEADER_NAME: Final = r"^[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}$"
 _HEADER_VALUE: Final = rf"^[ -~]{{0,{HEADER_CHARS_MAX}}}$"
 _InARow = Meta(extra_json_schema={"minimum": 1, "maximum": IN_A_ROW_MAX})
 _STRUCT = TypeVar("_STRUCT", bound=msgspec.Struct)
+# The messages of msgspec that ``_field_error`` rewords.
 _MISSING = re.compile(r"Object missing required field `(.*)`")
 _UNKNOWN = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
 _WRONG_VALUE = re.compile(r"Invalid (?:enum )?value '(.*)'", re.DOTALL)
@@ -175,9 +176,10 @@ Id = Annotated[str, Meta(extra_json_schema=dict(ID_SCHEMA))]
 # Health checks
 
 
-def _seconds(description: str, least_ms: int, most_ms: int, *, or_none: bool = False) -> Meta:
+def _seconds(description: str, least_ms: int, most_ms: int, *, allows_zero: bool = False) -> Meta:
+    """Document a duration in seconds, whose limits are given in milliseconds."""
     span = {"type": "number", "minimum": least_ms / 1000, "maximum": most_ms / 1000}
-    if or_none:
+    if allows_zero:
         return _documented(description, anyOf=[{"const": 0}, span])
     return _documented(description, **span)
 
@@ -204,7 +206,7 @@ class _CheckDefinition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
             "The probe timeout in seconds, or 0 for the default of 10 seconds.",
             1,
             INTERVAL_MS_MAX,
-            or_none=True,
+            allows_zero=True,
         ),
     ] = 0.0
     ttl: Annotated[
@@ -213,7 +215,7 @@ class _CheckDefinition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
             "How long a reported result stays valid, in seconds.",
             CHECK_TTL_MS_MIN,
             CHECK_TTL_MS_MAX,
-            or_none=True,
+            allows_zero=True,
         ),
     ] = 0.0
     method: Annotated[str, Meta(extra_json_schema={"pattern": "^[A-Z]{1,16}$"})] = "GET"
@@ -245,7 +247,7 @@ class _CheckDefinition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
             "Use 0 to never deregister it.",
             1_000,
             DEREGISTER_AFTER_MS_MAX,
-            or_none=True,
+            allows_zero=True,
         ),
     ] = 0.0
     name: str = ""
@@ -264,22 +266,22 @@ class _CheckDefinition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
                 )
 
         return Check(
-            check_id,
-            self.name,
-            self.kind,
-            self.target,
-            _ms(self.interval),
-            _ms(self.timeout),
-            _ms(self.ttl),
-            self.method,
-            self.headers,
-            self.body,
-            self.tls_skip_verify,
-            self.up_after,
-            self.down_after,
-            _ms(self.deregister_after),
-            self.notes,
-            self.tls,
+            id=check_id,
+            name=self.name,
+            kind=self.kind,
+            target=self.target,
+            interval_ms=_ms(self.interval),
+            timeout_ms=_ms(self.timeout),
+            ttl_ms=_ms(self.ttl),
+            method=self.method,
+            headers=self.headers,
+            body=self.body,
+            tls_skip_verify=self.tls_skip_verify,
+            up_after=self.up_after,
+            down_after=self.down_after,
+            deregister_after_ms=_ms(self.deregister_after),
+            notes=self.notes,
+            tls=self.tls,
             follow_redirects=self.follow_redirects,
         )
 
@@ -426,10 +428,12 @@ def _ms(seconds: float) -> int:
 
     The result is rounded so that an out-of-range value stays out of range and fails validation.
     """
+    # Both bounds are outside every valid range, and make an infinite value safe to round.
     finite = min(max(seconds, -1.0), 1e12)
     exact = round(finite * 1000, 6)  # Remove the error of the floating-point multiplication.
 
-    # Round small values down, away from a minimum, and large values up, away from a maximum.
+    # Round small values down, so that a value just below a minimum stays below it. Round large
+    # values up, so that a value just above a maximum stays above it.
     whole = math.floor(exact) if exact < 1e6 else math.ceil(exact)
     if whole == 0 and seconds != 0:
         return -1  # Zero would be valid, because it means "none".
@@ -492,18 +496,18 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             Invalid: A field that only this API has is invalid.
         """
         instance = Instance(
-            service,
-            instance_id,
-            self.host,
-            self.port,
-            self.weight,
-            self.zone,
-            self.version,
-            self.tags,
-            self.meta,
-            self.ports,
-            self.incarnation,
-            self.node,
+            service=service,
+            id=instance_id,
+            host=self.host,
+            port=self.port,
+            weight=self.weight,
+            zone=self.zone,
+            version=self.version,
+            tags=self.tags,
+            meta=self.meta,
+            ports=self.ports,
+            incarnation=self.incarnation,
+            node=self.node,
         )
         check_incarnation(self.incarnation)
         validate_ttl(self.ttl * 1000)
@@ -831,6 +835,7 @@ def decode(body: bytes, kind: type[_STRUCT]) -> _STRUCT:
 
 
 def _field_error(message: str, kind: type[msgspec.Struct]) -> Invalid:
+    """Reword a msgspec error, such as "Expected `int`, got `str` - at `$.port`"."""
     text, _, path = message.partition(" - at `$")
     path = path.rstrip("`").lstrip(".")
 
@@ -865,5 +870,5 @@ def _type_at(path: str, kind: Any) -> Any:
         kind = get_type_hints(kind)[name]
         while get_origin(kind) not in (None, Literal):  # Unwrap unions and collections.
             inner = [argument for argument in get_args(kind) if argument not in (type(None), ...)]
-            kind = inner[-1]
+            kind = inner[-1]  # For a dict, this is the type of the values.
     return kind

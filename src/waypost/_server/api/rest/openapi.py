@@ -71,7 +71,8 @@ class Operation(Route[Handler], frozen=True, kw_only=True):
     responses: Mapping[int, Any]
     """The response type for each status code.
 
-    Each value is either the struct type of a JSON body or a content type string.
+    Each value is either the struct type of a JSON body or a content type string. None means that
+    the response has no body.
     """
     body: type[msgspec.Struct] | None = None
     is_body_optional: bool = False
@@ -118,6 +119,7 @@ def document(operations: Iterable[Operation]) -> bytes:
 
 
 def _structs_of(operations: Iterable[Operation]) -> list[type[msgspec.Struct]]:
+    """Return the body types that need a schema, in order and without duplicates."""
     structs: dict[type[msgspec.Struct], None] = {Problem: None, ChangeEvent: None}
     for operation in operations:
         for kind in (operation.body, *operation.responses.values()):

@@ -59,7 +59,7 @@ _INSTANCE: Final = f"{SERVICES_PATH}/{{service}}/instances/{{id}}"
 _SPLIT: Final = "/api/v1/splits/{service}"
 _CHECK: Final = f"{_INSTANCE}/checks/{{check}}"
 _ROLLOUT: Final = "/api/v1/rollouts/{service}"
-_REVISION: Final = {"type": "integer", "minimum": 0, "maximum": 10**18 - 1}
+_WHOLE_NUMBER: Final = {"type": "integer", "minimum": 0, "maximum": 10**18 - 1}
 _INCARNATION: Final = Parameter(
     "incarnation",
     "Only apply the request to this incarnation of the instance.",
@@ -78,7 +78,7 @@ _HEALTH: Final = Parameter(
     {"type": "string", "enum": list(handlers.HEALTH_FILTERS)},
 )
 _SITE: Final = Parameter("site", "Only include results from this site, which may be a remote site.")
-_LIMIT: Final = Parameter("limit", "The approximate maximum number of results.", _REVISION)
+_LIMIT: Final = Parameter("limit", "The approximate maximum number of results.", _WHOLE_NUMBER)
 _KEY_NAMESPACE: Final = Parameter(
     "namespace",
     "The namespace of the keys, or `/` for none. The default is that of the token.",
@@ -88,7 +88,7 @@ _SERVICE_OR_EMPTY: Final = {"anyOf": [SERVICE_SCHEMA, {"const": ""}]}
 _IN_NAMESPACE: Final = Parameter(
     "namespace", "Only include the services of this namespace, or with `/` those that have none."
 )
-_OFFSET: Final = Parameter("offset", "The number of results to skip.", _REVISION)
+_OFFSET: Final = Parameter("offset", "The number of results to skip.", _WHOLE_NUMBER)
 _CHECK_DETAILS: Final = (
     "Without `register` or `operate`, the fields that may contain passwords are empty."
 )
@@ -106,6 +106,7 @@ def _read(
     *parameters: Parameter,
     description: str = "",
 ) -> Operation:
+    """Describe a GET operation. ``response`` is a struct type or a content type."""
     return Operation(
         method="GET",
         path=path,
@@ -200,7 +201,7 @@ _CONSOLE_OPERATIONS: Final = (
         Parameter("id", "Only include changes to this instance."),
         _IN_NAMESPACE,
         Parameter("since", _TIME_FORMAT),
-        Parameter("before", "Only include changes before this revision.", _REVISION),
+        Parameter("before", "Only include changes before this revision.", _WHOLE_NUMBER),
         _LIMIT,
         description="To get the next page, pass the `before` value from the response.",
     ),
@@ -287,7 +288,7 @@ _CONSOLE_OPERATIONS: Final = (
         Parameter(
             "offset",
             "The number of entries to skip.",
-            {**_REVISION, "maximum": console.AUDIT_OFFSET_MAX},
+            {**_WHOLE_NUMBER, "maximum": console.AUDIT_OFFSET_MAX},
         ),
     ),
     _read(
@@ -571,7 +572,7 @@ _SERVICE_OPERATIONS: Final = (
                 "A service to watch. Omit it to watch all services that the token may resolve.",
                 is_repeatable=True,
             ),
-            Parameter("since", "Send the changes after this revision.", _REVISION),
+            Parameter("since", "Send the changes after this revision.", _WHOLE_NUMBER),
         ),
         responses={200: "text/event-stream"},
     ),

@@ -62,10 +62,12 @@ class Expirer:
             self._owner_names, self._sessions_of, self._count_of, self._last_contact_ns
         )
         self._due: list[Command] = []
+        """The expirations that ``_lost_nodes`` has produced, until they are proposed."""
         self._lost_nodes = LostNodes(node.name, owners, self._due.append, node.liveness.report)
 
     async def run(self) -> None:
         """Periodically expire the sessions of failed nodes, and write snapshots when due."""
+        # The guard proves that this node holds the expirer key. It is None while it does not.
         guard: Guard | None = None
         while True:
             await asyncio.sleep(_INTERVAL_S)
@@ -100,7 +102,7 @@ class Expirer:
         for start in range(0, len(due), _EXPIRES_PER_BATCH):
             part = encode_part(due[start : start + _EXPIRES_PER_BATCH])
             payload = encode_batch(self._node.writes.cluster_ms(self._clock()), [part])
-            self._log.append(payload, 0, guard=guard)
+            self._log.append(payload, request_id=0, guard=guard)
 
     def _sessions_of(self, name: str) -> list[Session]:
         return list(self._node.catalog.sessions.of_node(name))

@@ -1,5 +1,8 @@
 """Reading the log at a single etcd revision, at startup or after the watch has missed entries.
 
+``layout`` describes the keys. Each entry writes the head key once, so the *version* of that key
+counts the entries. An empty log has version 1. A missing key has a ``create_revision`` of 0.
+
 Invariants:
 
 - The result either continues exactly from the caller's position or starts with a snapshot.
@@ -143,7 +146,7 @@ async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: in
     chunks: list[bytes] = []
     if snapshot is not None:
         start = Position(snapshot.version, snapshot.mod_revision)
-        if held < snapshot.version:
+        if held < snapshot.version:  # The local copy, if any, ends before the snapshot.
             chunks = await read_chunks(
                 client,
                 keys.snap,
@@ -155,8 +158,8 @@ async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: in
     elif after is not None:
         start = after
     else:
-        start = Position(1, 0)
-        if not held:
+        start = Position(version=1, revision=0)  # The beginning of the log.
+        if not held:  # Without a local copy, the node needs the state that precedes the log.
             chunks = await read_chunks(
                 client, keys.chunk, init.ulid, init.chunks, init.digest, revision=revision
             )
@@ -184,7 +187,7 @@ async def _entries(
         stored += page.kvs
         if not page.more or not page.kvs:
             break
-        key = page.kvs[-1].key + b"\0"
+        key = page.kvs[-1].key + b"\0"  # The smallest key after this page.
 
     if len(stored) != version - start.version:
         raise CorruptData(

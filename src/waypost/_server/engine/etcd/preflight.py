@@ -28,6 +28,8 @@ snapshot.
 """
 _TIMEOUT_S: Final = 5.0
 """The timeout for each check. The value matches the timeout for real writes (``WRITE_S``)."""
+
+# The alarm types of etcd's API
 _NO_SPACE = 1
 _CORRUPT = 2
 
@@ -58,6 +60,7 @@ async def preflight(client: EtcdClient, root: str, *, state_bytes: int = 0) -> l
         ("size", lambda: _check_size(client, scratch)),
         ("operations", lambda: _check_operations(client, scratch)),
         ("lease", lambda: _check_lease(client)),
+        # "0" follows "/" in ASCII, so this range covers all keys under ``scratch``.
         ("delete", lambda: client.delete(scratch, scratch[:-1] + b"0")),
     )
 

@@ -75,6 +75,7 @@ async def require_not_restored(
         raise restore_error(client, f"its id is {client.cluster_id:x} instead of {init.cluster_id}")
 
     index = await _raft_index(client, header.revision)
+    # The surplus cannot be compared if etcd hides its index now, or did so for the last record.
     has_lower_surplus = (
         index != 0 and init.raft_surplus is not None and index - header.revision < init.raft_surplus
     )
@@ -98,8 +99,8 @@ async def require_not_restored(
 async def accept_restore(client: EtcdClient, keys: Keys) -> None:
     """Let nodes use the log again, under a new registry id.
 
-    Some restores cannot be detected, so the id also changes without evidence, unless other nodes
-    are already running on an accepted log.
+    Some restores cannot be detected, so the id changes even if there is no sign of one. The
+    exception is a log that was accepted before and that other nodes are running on.
     """
     try:
         await require_not_restored(client, keys)
@@ -152,6 +153,7 @@ async def _raft_index(client: EtcdClient, revision: int) -> int:
 
 
 async def _with_position(client: EtcdClient, keys: Keys, init: Init, index: int) -> Init:
+    """Return ``init`` with etcd's current term and surplus. ``index`` is 0 if it is unknown."""
     # Read the revision after the index, so that the result never exceeds the real surplus.
     header = (await client.snapshot_of([rpc.get(keys.head)])).header
     surplus = index - header.revision if index else None

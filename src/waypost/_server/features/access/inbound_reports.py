@@ -2,7 +2,8 @@
 
 The node that receives a report relays it to its peers, so that any node can show it. Reports stay
 in memory. An instance that leaves the catalog without having stopped may still serve, so its report
-is retained for a while.
+is retained for a while. Such an instance is called *lost*. A service is *enforced* if its inbound
+proxies must admit only the callers that have a grant for it.
 """
 
 from collections import Counter
@@ -66,7 +67,7 @@ class InboundReports:
         self._node = node
         self._reports: dict[ServiceName, dict[InstanceKey, Received]] = {}
         self._lost: dict[ServiceName, dict[InstanceKey, tuple[Instance, int]]] = {}
-        """The instances that have left the catalog but may still serve, each with that time."""
+        """The lost instances, each with the time at which it left the catalog."""
         self._callers_by_tenant = Counter[str]()
         self._channel = node.peers.channel("inbound reports", self._take_relayed)
         node.observers.on_applied.append(self._note_losses)
@@ -105,7 +106,7 @@ class InboundReports:
                 yield Reported(instance, reports.get(key), is_lost=True)
 
     def expire(self, service: ServiceName) -> Steps[None]:
-        """Forget a service's former instances, in steps."""
+        """Forget a service's former instances, in steps. A lost one is kept for ``LOST_NS``."""
         lost = self._lost.get(service, {})
         for key in {*self._reports.get(service, ()), *lost}:
             is_due = True
@@ -116,7 +117,7 @@ class InboundReports:
             if is_due:
                 if self._node.catalog.find(*key) is None:
                     self._forget(key)
-                else:
+                else:  # The instance is registered, so its report stays.
                     discard_from(self._lost, service, key)
             yield
 
@@ -156,6 +157,7 @@ class InboundReports:
         return b""
 
     def _note_losses(self, _: Revision, applied: Applied) -> None:
+        """Record each removed instance as lost if it may still serve, or else forget it."""
         catalog = self._node.catalog
         if not (self._reports or catalog.enforced):
             return
@@ -175,11 +177,13 @@ class InboundReports:
         """Return True if an instance was evicted for its silence, or its identity was revoked."""
         catalog = self._node.catalog
         known = self._find(key)
-        if removed.cause == "lost":  # A closed port would have ended the session too.
+        if removed.cause == "lost":
+            # If the instance's port had been found closed, its session would have ended too.
             return catalog.sessions.find(removed.session) is not None
         return bool(known and known.owner and known.owner not in catalog.identities.by_name)
 
 
 def _without_times(report: InboundReport) -> object:
+    """Return a value for comparing reports, without the fields that change as time passes."""
     callers = {(caller.name, caller.stamp, caller.was_verified) for caller in report.callers}
     return replace(report, callers=(), certificate_age_s=0), callers

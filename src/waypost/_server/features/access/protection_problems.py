@@ -1,4 +1,9 @@
-"""Find the instances whose mutual TLS differs from the registry's settings or from their file."""
+"""Find the instances whose mutual TLS differs from the registry's settings or from their file.
+
+An *admission* lists the callers that may connect to a service. Each inbound proxy reports the
+digest of the admission that it applies, and is *behind* if that is not the current one. A service
+is *enforced* if its proxies must refuse all other callers.
+"""
 
 import asyncio
 import contextvars
@@ -29,7 +34,7 @@ _NOT_ENFORCED: Final = (
 )
 
 _Behind = dict[tuple[InstanceId, bytes], int]
-"""The time since which each instance has had an outdated admission, which has this digest."""
+"""The time since which an instance has been behind, by its id and the digest that it reports."""
 
 
 class ProtectionProblems:
@@ -45,10 +50,12 @@ class ProtectionProblems:
         self._reports = reports
         self._admission_of = admission_of
         self._overdue: dict[ServiceName, str] = {}
+        """A note on the expiry of each service's oldest certificate, if its renewal is overdue."""
         self._behind: dict[ServiceName, _Behind] = {}
         self._expected_ns: dict[ServiceName, int] = {}
         """The time since which each service is not enforced, although a file expects that."""
         self._reviewed_ns = 0
+        """The time at which the latest review began."""
         self._task: asyncio.Task[None] | None = None
         node.on_tick.append(self._tick)
         node.on_stop.append(self._close)
@@ -115,9 +122,11 @@ class ProtectionProblems:
         digest = admission.digest
         async for instance, received, _ in cooperatively(instances):
             known = received.report.known if received else b""
+            # An outdated admission is harmless if neither the registry nor the proxy enforces.
             matters = admission.is_enforced or (received and received.report.enforced_at)
             if matters and known != digest:
-                # An instance that follows a series of changes starts again with each of them.
+                # The digest is part of the key, so the time starts again whenever the instance
+                # applies another admission. Following a series of changes is thus no problem.
                 behind[instance.id, known] = before.get((instance.id, known), self._reviewed_ns)
         return behind
 
@@ -128,6 +137,7 @@ class ProtectionProblems:
         if self._node.is_cut_off:
             return
 
+        # Only the differences that began before this time are problems.
         before_ns = self._node.clock() - GRACE_NS
         notes = dict[str, str]()
         for service, behind in self._behind.items():

@@ -37,7 +37,10 @@ _decode_problems: Final = msgspec.msgpack.Decoder(list[NodeProblem]).decode
 
 
 class _Refusal(NamedTuple):
+    """The refusals of one identity."""
+
     last_s: float
+    """The time of the latest refusal."""
     counts_from_s: float
     """The time from which a refusal counts although the identity has a valid token."""
     valid_until_ms: float
@@ -51,7 +54,9 @@ class RefusedLogins:
         self._node = node = registry.node
         self._refusals: dict[str, _Refusal] = {}
         self._shares = SharedLimit(IDENTITIES_MAX)
+        """Limits the size of ``_refusals``, and divides that limit among the tenants."""
         self._own: dict[str, NodeProblem] = {}
+        """The problems that this node found in its latest review, by subject."""
         self._relayed: dict[str, tuple[NodeProblem, float]] = {}
         """The latest problem of any peer for each subject, and the time of its arrival."""
 
@@ -66,9 +71,11 @@ class RefusedLogins:
         return self._node.clock() / 1e9
 
     def _note_token(self, name: str) -> None:
-        self._note(name, RENEWAL_S if rule_name_of(name) else 0)
+        is_workload = bool(rule_name_of(name))  # A trust rule has created the identity.
+        self._note(name, RENEWAL_S if is_workload else 0)
 
     def _note(self, name: str, grace_s: float = 0) -> None:
+        """Record a refusal. ``grace_s`` delays the warning if the identity has a valid token."""
         now_s = self._now_s()
         before = self._refusals.pop(name, None)
         if before is None and not self._shares.take(name):
@@ -77,7 +84,10 @@ class RefusedLogins:
         self._refusals[name] = _Refusal(now_s, counts_from_s, self._valid_until_ms(name))
 
     def _valid_until_ms(self, name: str) -> float:
-        """Return the cluster time at which an identity's last token expires, or 0 if it has."""
+        """Return the cluster time at which an identity's last token expires.
+
+        The result is 0 if the identity has no valid token, and infinite if a token never expires.
+        """
         identity = self._node.catalog.identities.by_name.get(name)
         ends = [credential.until_ms for credential in identity.credentials] if identity else []
         if not all(ends):  # A token without an end never expires.
@@ -85,6 +95,7 @@ class RefusedLogins:
         return max(ends) if ends and not has_passed(self._node, max(ends)) else 0
 
     def _review(self) -> None:
+        """Forget outdated refusals, derive the problems from the others, and tell the peers."""
         now_s = self._now_s()
         if now_s - self._reviewed_s < _REVIEW_S:
             return
@@ -123,6 +134,7 @@ class RefusedLogins:
 
 
 def _describe(locked_out: list[str], refused: list[str]) -> list[NodeProblem]:
+    """Build the problems. ``locked_out`` identities have no valid token, ``refused`` ones do."""
     problems: list[NodeProblem] = []
     fix = "Repair the issuer of a workload, or give the client a token from 'waypost rotate {}'."
     if locked_out:

@@ -49,6 +49,7 @@ def seed_of(*names: str) -> int:
 
 @lru_cache(maxsize=1_024)
 def _factor(member: str) -> int:
+    """Return a member's multiplier, which multiplicative hashing requires to be odd."""
     return seed_of("member", member) | 1
 
 

@@ -57,6 +57,7 @@ _STATUS_NAMES: Final = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVIC
 def request_of(check: Check) -> bytes:
     """Encode the HTTP/2 preface, the settings and the health check call."""
     authority, _, service = check.target.partition("/")
+    # The bytes before each value refer to HPACK's static table (RFC 7541, appendix A).
     headers = b"".join(
         (
             b"\x83",  # :method POST
@@ -70,13 +71,14 @@ def request_of(check: Check) -> bytes:
 
     name = service.encode()
     message = protobuf.octets(1, name)
-    data = b"\x00" + len(message).to_bytes(4, "big") + message
+    data = b"\x00" + len(message).to_bytes(4, "big") + message  # The 0 means uncompressed.
 
+    # Two settings of six bytes each: ENABLE_PUSH (2) and HEADER_TABLE_SIZE (1), both set to 0.
     no_push_no_table = b"\x00\x02\x00\x00\x00\x00\x00\x01\x00\x00\x00\x00"
     return b"".join(
         (
             _PREFACE,
-            _frame(_SETTINGS, 0, 0, no_push_no_table),
+            _frame(_SETTINGS, flags=0, stream=0, payload=no_push_no_table),
             _frame(_HEADERS, _END_HEADERS, _STREAM, headers),
             _frame(_DATA, _END_STREAM, _STREAM, data),
         )
@@ -84,6 +86,8 @@ def request_of(check: Check) -> bytes:
 
 
 class GrpcResponseReader:
+    """Reads HTTP/2 frames until they decide the result of the probe."""
+
     __slots__ = ("_buffer", "_check", "_frames", "_message")
 
     def __init__(self, check: Check) -> None:

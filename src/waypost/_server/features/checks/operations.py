@@ -125,6 +125,7 @@ class CheckOperations:
         require(command)
         await self._node.freshness.require_majority()
 
+        # A result that confirms instances after a restore must be written even if it is unchanged.
         state = self._node.catalog.checks.find((service, instance_id), node, check_id)
         if (
             state is not None
