@@ -27,14 +27,18 @@ class RestartNeededError(ImportError):
 
 
 class Installation:
-    """The state of the package's directory when this process first imported from it."""
+    """The state of the package's directory when this process first imported from it.
+
+    The *stamp* of a file is its modification time and size. ``_stamp`` is that of the package's
+    ``__init__.py``, and ``_commit`` is the recorded commit, or b"" if none identifies the files.
+    """
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
         self._loaded_at = time()
         self._stamp = self._stamp_of("__init__.py")
         self._commit = self._read_commit()
-        self._logged_pid = 0
+        self._logged_pid = 0  # The process that has logged the error. A fork logs it again.
 
     def require_unchanged(self, module: str) -> None:
         """Log and raise ``RestartNeededError`` if a module would come from another build.
@@ -68,8 +72,7 @@ class Installation:
             # An installer replaces every file, which is harmless if it installs the same commit.
             return not self._commit
 
-        # Git and rsync replace only the files that differ. Their times mean nothing if the files
-        # are newer than this machine's clock.
+        # Git and rsync replace only the files that differ, so check the module's own file too.
         path = os.path.join(*module.split(".")[1:])
         stamp = self._stamp_of(f"{path}.py") or self._stamp_of(path, "__init__.py")
         if stamp is None:
@@ -77,7 +80,9 @@ class Installation:
 
         installed_at, _ = self._stamp
         modified_at, _ = stamp
-        return installed_at <= self._loaded_at < modified_at <= time() + _COARSE_S
+        # A modification time in the future comes from another clock, and therefore proves nothing.
+        are_times_plausible = installed_at <= self._loaded_at and modified_at <= time() + _COARSE_S
+        return are_times_plausible and modified_at > self._loaded_at
 
     def _stamp_of(self, *path: str) -> tuple[float, int] | None:
         """Return a file's modification time and size, or None if the file is missing."""

@@ -5,6 +5,9 @@ Keepalive probes cover an idle connection, but the kernel sends none while it ha
 every probe of its full window. This module therefore reads the kernel's counters, which needs
 Linux. Other systems have only the keepalive probes and their own limit on retransmissions.
 
+A *patient* connection tolerates a long silence. Its counters are not read, and only the kernel ends
+it, with the patient values in ``_OPTIONS``.
+
 Source: tcp(7), and ``struct tcp_info`` in Linux's ``include/uapi/linux/tcp.h``.
 """
 
@@ -63,7 +66,9 @@ class Keepalive:
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
         self._wait_s = 0
+        """The seconds until the silence could reach ``SILENCE_S``, when the counters are read."""
         self._is_patient: bool | None = None
+        """The mode for which the socket's options are set, or None before the first check."""
 
     def has_expired(self, *, is_patient: bool) -> bool:
         """Return True if the peer has vanished. Call this method every second."""

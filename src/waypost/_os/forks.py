@@ -61,10 +61,12 @@ def pause_during_forks(run_on_thread: Callable[[Callable[[], object]], bool]) ->
     """
     new_lock = unpatched("_thread", "allocate_lock")
     thread_id = unpatched("_thread", "get_ident")
+    # For each thread that is forking, the lock whose release lets the paused thread continue.
     resumes: dict[int, Any] = {}
 
     def pause() -> None:
         forker = thread_id()
+        # Both locks start out held, and the release of each one is a signal to the other thread.
         paused = new_lock()
         resumed = new_lock()
         paused.acquire()
@@ -73,7 +75,7 @@ def pause_during_forks(run_on_thread: Callable[[Callable[[], object]], bool]) ->
 
         def wait() -> None:
             paused.release()
-            if thread_id() != forker:
+            if thread_id() != forker:  # A thread must not wait for its own fork.
                 resumed.acquire(True, PAUSE_S)
 
         if run_on_thread(wait):
@@ -94,16 +96,19 @@ def _pause_during_uwsgi_forks(run_on_thread: Callable[[Callable[[], object]], bo
     By default, the master forks without taking the GIL. If another thread holds the GIL at that
     moment, the new worker hangs forever. uWSGI has no hook that runs before a fork, so this
     function uses that of the C library.
+
+    Before the fork, the thread starts to write more bytes than a pipe holds, so it blocks without
+    the GIL. After the fork, the master empties the pipe, which lets the thread continue.
     """
     uwsgi = running_uwsgi()
-    if not uwsgi or uwsgi.worker_id():
+    if not uwsgi or uwsgi.worker_id():  # The master has the id 0.
         return
     import ctypes
 
     reader, writer = os.pipe()
     master = os.getpid()
-    unread = 0
-    holds_gil = False
+    unread = 0  # The bytes that the master must still read to unblock the thread.
+    holds_gil = False  # True during a fork by Python, which holds the GIL and needs no pause.
 
     def note_python_fork() -> None:
         nonlocal holds_gil
@@ -155,7 +160,11 @@ def close_in_children(socket: Any) -> None:
 
 
 def _release_sockets() -> None:
-    # The descriptors stay in use, because the objects that own them will close them.
+    """Point the descriptors from ``close_in_children`` at the null device, in a new child.
+
+    The objects that own the descriptors will close them later. If the descriptors were closed here,
+    their numbers could belong to other files by then.
+    """
     while _private_sockets:
         descriptor = _private_sockets.pop().fileno()
         if descriptor >= 0:
@@ -165,6 +174,7 @@ def _release_sockets() -> None:
 
 
 def _run_callbacks() -> None:
+    """Run the ``after_fork`` callbacks, unless they have already run in this process."""
     global _pid  # noqa: PLW0603
     if _pid != os.getpid():
         _pid = os.getpid()
@@ -182,4 +192,4 @@ after_fork(_release_sockets)
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_run_callbacks)
 if running_uwsgi():
-    after_uwsgi_fork(lambda: None)
+    after_uwsgi_fork(lambda: None)  # This installs the hook that calls ``_run_callbacks``.

@@ -83,6 +83,7 @@ def _has_too_many_values(body: bytes) -> bool:
         return True
 
     # Each value follows a comma or an opening bracket that is outside of all strings.
+    # The text was split at its quotes, so every second part is outside of the strings.
     outside_strings = b"".join(parts[::2])
     values = sum(outside_strings.count(mark) for mark in (b",", b"[", b"{"))
     return values > JSON_VALUES_MAX
@@ -99,6 +100,10 @@ def _largest_field(body: bytes) -> str:
 
 
 def _validate(value: Any, prefix: str, name: str, lengths: Mapping[str, int]) -> None:
+    """Check a value of the field ``name``, and everything that the value contains.
+
+    ``lengths`` is ``_LENGTHS`` for the field itself, and ``_ITEM_LENGTHS`` for one of its items.
+    """
     if isinstance(value, str):
         _validate_length(value, prefix + name, lengths.get(name, STRING_CHARS_MAX), "characters")
     elif isinstance(value, Instance):
@@ -116,7 +121,7 @@ def _validate(value: Any, prefix: str, name: str, lengths: Mapping[str, int]) ->
         validate_fields(value, "check." if name in ("check", "checks") else prefix)
     elif isinstance(value, bytes):
         _validate_length(value, prefix + name, lengths.get(name, STRING_CHARS_MAX), "bytes")
-    else:
+    else:  # The value is a list or a map.
         _validate_length(value, prefix + name, lengths.get(name, ITEMS_MAX), "entries")
         items = (*value.keys(), *value.values()) if hasattr(value, "values") else value
         for item in items:

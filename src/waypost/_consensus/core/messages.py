@@ -11,6 +11,9 @@
 ``LogHello`` and ``Repair`` are sent by nodes whose disks have lost data (see ``repair``). Snapshots
 are transferred outside the cores, and the receiver confirms a snapshot with its next ``Ack``.
 
+An *epoch* is a part of the log with fixed members and a fixed protocol. A *ballot* consists of an
+epoch, a round and a node, and corresponds to a term of Raft or a proposal number of Paxos.
+
 Messages are encoded as positional MessagePack with integer tags, so new fields must be appended.
 Every message's ballot contains its epoch, and a core only receives messages for its own epoch.
 """
@@ -33,6 +36,7 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     accepted.
     """
     last: Index
+    """The last index in the candidate's log."""
     commit: Index
     force: bool = False
     """True if the election is part of a leadership transfer.
@@ -71,7 +75,9 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     ballot: Ballot
     prev: Index
     prev_ballot: Ballot
+    """The ballot of the leader's entry at index ``prev``."""
     frames: tuple[bytes, ...]
+    """The encoded entries."""
     commit: Index
     round: int
     """The sequence number of the leader's latest heartbeat.
@@ -143,6 +149,7 @@ class Read(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 
     ballot: Ballot
     number: int
+    """The number of this request, which the response repeats."""
 
 
 class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
@@ -165,6 +172,7 @@ class LogHello(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
 
     ballot: Ballot
     nonce: int
+    """A random number. The sender ignores responses that do not repeat it."""
 
 
 class LogHelloAck(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):

@@ -44,7 +44,9 @@ class PendingProposals:
         self._waiting: deque[WaitingProposal] = deque()
         self._orphans: list[_Orphan] = []
         self.done: list[Done] = []
+        """The results that the caller has not collected yet."""
         self.uncommitted_bytes = 0
+        """The total size of the proposals in ``_waiting``."""
         self.deadline: Ns = FOREVER
         """The deadline for proposals that were still pending when this node lost leadership.
 
@@ -52,8 +54,8 @@ class PendingProposals:
         """
 
     def refuse(self, request_id: RequestId, hint: Nid) -> None:
-        """Reject a proposal that was never added to the log."""
-        self.done.append(Done(request_id, "refused", 0, hint))
+        """Reject a proposal that was never added to the log. ``hint`` is the node to retry on."""
+        self.done.append(Done(request_id, "refused", hint=hint))
 
     def expect(self, index: Index, request_id: RequestId, size: int) -> None:
         """Track a proposal that was appended at ``index``."""
@@ -96,11 +98,12 @@ class PendingProposals:
             if orphan.index > commit:
                 undecided.append(orphan)
             elif orphan.index <= log.base:
-                self.done.append(Done(orphan.request_id, "unknown", 0, leader))
+                # The entry has been compacted, so the log cannot show which proposal it held.
+                self.done.append(Done(orphan.request_id, "unknown", hint=leader))
             elif log.ballot_at(orphan.index) == orphan.ballot:
                 self.done.append(Done(orphan.request_id, "committed", orphan.index, leader))
             else:
-                self.done.append(Done(orphan.request_id, "lost", 0, leader))
+                self.done.append(Done(orphan.request_id, "lost", hint=leader))
         self._keep(undecided)
 
     def lose_beyond(self, seal: Index, leader: Nid) -> None:
@@ -108,11 +111,11 @@ class PendingProposals:
         while self._waiting and self._waiting[-1].index > seal:
             proposal = self._waiting.pop()
             self.uncommitted_bytes -= proposal.size
-            self.done.append(Done(proposal.request_id, "lost", 0, leader))
+            self.done.append(Done(proposal.request_id, "lost", hint=leader))
 
         for orphan in self._orphans:
             if orphan.index > seal:
-                self.done.append(Done(orphan.request_id, "lost", 0, leader))
+                self.done.append(Done(orphan.request_id, "lost", hint=leader))
         self._keep([orphan for orphan in self._orphans if orphan.index <= seal])
 
     def give_up(self, leader: Nid) -> None:
@@ -121,6 +124,7 @@ class PendingProposals:
         self._keep([])
 
     def _keep(self, orphans: list[_Orphan]) -> None:
+        """Replace the list of orphans, and cancel the deadline if none are left."""
         self._orphans = orphans
         if not orphans:
             self.deadline = FOREVER

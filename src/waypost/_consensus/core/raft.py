@@ -60,8 +60,10 @@ class RaftCore(ReplicatedCore):
         journal.hold(src, self._vote(ballot, pre=False, grants=True))
 
     def _vote(self, ballot: Ballot, *, pre: bool, grants: bool) -> Promise:
+        """Build the response to a ``Prepare``. A denial carries this node's promised ballot."""
         ballot_sent = ballot if grants else self._state.journal.promised
-        return Promise(ballot_sent, pre, grants, *self._credentials())
+        last_ballot, last = self._credentials()
+        return Promise(ballot_sent, pre=pre, ok=grants, accepted=last_ballot, last=last)
 
     def _credentials(self) -> tuple[Ballot, Index]:
         return self._state.log.last_ballot, self._state.log.last

@@ -7,6 +7,8 @@ time, and reads that arrive in the meantime share the next round. Acks for an ol
 confirm a newer round (etcd-io/raft#397).
 
 The read index is the commit index when the read arrived, or the leader's barrier if that is higher.
+The *barrier* is the index that a new leader must commit before it serves any read. Until then, its
+commit index may be lower than that of an earlier leader.
 """
 
 from collections import deque
@@ -48,12 +50,14 @@ class ReadRounds:
 
     def __init__(self) -> None:
         self.newest = 0
+        """The number of the latest round that has started."""
         self.confirmed = 0
+        """The number of the latest round that a quorum has acknowledged."""
         self.confirmed_at: Ns = 0
         """The start time of the latest heartbeat round that a quorum acknowledged, or 0 if none."""
         self.confirmed_commit: Index = 0
         """The value that the commit index had at the time ``confirmed_at``."""
-        self._pending: deque[_Round] = deque()
+        self._pending: deque[_Round] = deque()  # The rounds after ``confirmed``.
         self._waiting: deque[_WaitingRead] = deque()
 
     @property
@@ -89,7 +93,10 @@ class ReadRounds:
             self.confirmed_commit = finished.commit
 
     def take(self, barrier: Index, commit: Index) -> list[tuple[Nid, int, Index]]:
-        """Remove and return the confirmed reads as (requester, request id, index) tuples."""
+        """Remove and return the confirmed reads as (requester, request id, index) tuples.
+
+        No read is returned until ``commit`` has reached the leader's ``barrier``.
+        """
         waiting = self._waiting
         if not waiting or commit < barrier:
             return []
@@ -184,7 +191,9 @@ class Freshness:
         """
         self._applied: Index = 0
         self._offered: Ns = 0
+        """The time of the pending sample, or 0 if no sample is pending."""
         self._commit: Index = 0
+        """The commit index of the pending sample."""
 
     def offer(self, timestamp: Ns, commit: Index) -> None:
         """Record that the commit index was at most ``commit`` at time ``timestamp``."""

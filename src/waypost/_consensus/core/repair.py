@@ -31,8 +31,11 @@ class DiskRepair:
     def __init__(self, state: MemberState) -> None:
         self._state = state
         self._nonce = int(state.random() * (1 << 52))
+        """Tells the responses to this object's ``LogHello`` from those to earlier ones."""
         self._responses: dict[Nid, Ballot] = {}
-        self._target: LogHelloAck | None = None  # The response of the newest leader.
+        """The highest promised ballot that each peer has reported."""
+        self._target: LogHelloAck | None = None
+        """The response of the newest leader. This node must catch up to its ``last`` index."""
         self.at: Ns = state.now if self._is_needed else FOREVER
         """The time at which to send the next repair requests."""
 
@@ -84,8 +87,10 @@ class DiskRepair:
         """Return True if this node has recovered every entry that it may have acknowledged."""
         state = self._state
         target = self._target
-        if target is None or self.forgotten is None or state.log.faulty or state.repaired_from:
-            return False
+        if target is None or self.forgotten is None:
+            return False  # No leader has responded yet, or some peer has not.
+        if state.log.faulty or state.repaired_from:
+            return False  # Some entries are still damaged, or are repaired only in memory.
 
         return (
             follower.ballot == target.ballot
@@ -115,6 +120,7 @@ class DiskRepair:
         state = self._state
         is_healed = False
         entries = [parse(frame) for frame in message.frames]
+        # Go from last to first, because an entry may need the checksum in the next one.
         for entry in reversed(entries):
             if state.log.repair(entry):
                 state.repaired(entry.index)

@@ -1,7 +1,8 @@
 """The log of a learner, which is a node that replicates without running a core.
 
-``entries`` follow ``snap`` without a gap. Entries up to ``commit`` are committed. Later entries are
-left over from a stopped core and may be replaced.
+A *core* is the Raft or Paxos state machine of a voting member. ``snap`` describes the last entry
+that a snapshot covers, and ``entries`` follow it without a gap. Entries up to ``commit`` are
+committed. Later entries are left over from a stopped core and may be replaced.
 """
 
 from collections.abc import Sequence
@@ -57,7 +58,8 @@ class LearnerLog:
         if index == self.snap.index:
             return self.snap
         entry = self.slice(index, index)[0]
-        return SnapshotMeta(index, entry.ballot, entry.kind, entry.chain if entry.frame else 0)
+        chain = entry.chain if entry.frame else 0  # 0 means that the checksum is unknown.
+        return SnapshotMeta(index, entry.ballot, entry.kind, chain)
 
     def holds_up_to(self, epoch: Epoch) -> bool:
         """Return True if all entries that precede ``epoch`` are present and readable.
@@ -81,6 +83,9 @@ class LearnerLog:
         begin = self.snap.index
         cut: Index | None = None
         new: tuple[Entry, ...] = ()
+
+        # Skip the entries that the log already has. From the first entry that is missing or
+        # differs, all entries are new, and they replace the rest of the local log.
         for position, entry in enumerate(entries):
             if entry.index <= self.last:
                 own = self.entries[entry.index - begin - 1]
@@ -103,7 +108,9 @@ class LearnerLog:
         for entry in entries:
             header = header_at(entry.frame)
             assert header is not None, "Entries must be parsed before they are added."
-            if entry.index != index + 1 or (chain and header.prev != chain):
+            # Each header repeats the checksum of the previous one. A ``chain`` of 0 is unknown.
+            breaks_chain = chain not in (0, header.prev)
+            if entry.index != index + 1 or breaks_chain:
                 raise CorruptData(
                     f"Entry {entry.index} does not follow committed entry {index}, so the sender "
                     "has a different log. Stop that node and check its data directory."
@@ -168,7 +175,11 @@ class LearnerLog:
 
 
 def count_before(entries: Sequence[Entry], epoch: Epoch | None, coming: Epoch | None) -> int:
-    """Return how many of ``entries`` come before the start of the next epoch."""
+    """Return how many of ``entries`` come before the start of the next epoch.
+
+    If the next epoch is already known, it is ``coming``, and its first index marks the boundary.
+    Otherwise, the current ``epoch`` ends with its Seal entry, which is included in the count.
+    """
     for position, entry in enumerate(entries):
         if coming is not None:
             is_end = entry.index == coming.first - 1

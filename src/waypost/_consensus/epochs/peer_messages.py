@@ -6,6 +6,9 @@
   as there are new entries.
 * ``ReadIndexRequest`` is a learner's request for a read index, and ``IndexAt`` is the response.
 
+Every ``lineage`` field holds ``Epoch.lineage``, the random id that distinguishes this cluster's log
+from unrelated or diverged logs.
+
 Messages are encoded as positional MessagePack with integer tags, so new fields must be appended.
 Because messages may be lost, duplicated or reordered, they only report facts that are durable and
 remain true.
@@ -78,6 +81,7 @@ class Fetched(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 
     lineage: int
     number: int
+    """The number of the sender's newest epoch."""
     after: Index
     frames: tuple[bytes, ...]
     commit: Index
@@ -88,6 +92,7 @@ class Fetched(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
     age: Ns
     """The maximum age of the ``commit`` value when this message was sent, or -1 if unknown."""
     released: bool
+    """See ``EpochKnown.released``."""
 
 
 class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
@@ -95,6 +100,7 @@ class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=F
 
     lineage: int
     number: int
+    """The number of this request, which the response repeats."""
 
 
 class IndexAt(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):

@@ -1,5 +1,8 @@
 """Checks that must pass before an epoch's Seal is proposed.
 
+A *Seal* is the log entry that ends an epoch, so that the next one can have other members or another
+engine.
+
 If the next epoch's members could never form a quorum, the log would stop permanently. Every new
 member must therefore be connected and nearly caught up. An existing member may be down, for example
 because it is being replaced, as long as a quorum of the next epoch is up.
@@ -105,8 +108,17 @@ def require_ready_majority(
 
     A node counts as ready only if it is both up to date and alive. The log position alone is not
     enough, because the node may have failed since it last reported.
+
+    Args:
+        epoch: The current epoch.
+        members: The members of the next epoch.
+        me: This node, which always counts as ready.
+        last: The last index in this node's log.
+        matches: The highest index that each current member has acknowledged.
+        learners: The latest report of each learner.
+        living: The nodes that have recently sent a message.
     """
-    floor = last - WINDOW_ENTRIES
+    lowest_ready_index = last - WINDOW_ENTRIES
     ready = 0
     for nid, peer in members.items():
         shown = f"{peer.name or 'node'} ({nid:#010x})"
@@ -117,7 +129,7 @@ def require_ready_majority(
             # Count an existing member only if it has acknowledged at least one entry. A member
             # without any acknowledgment has either not responded to this leader yet, or has lost
             # data and cannot vote.
-            needed = max(floor, min(last, 1))
+            needed = max(lowest_ready_index, min(last, 1))
             if nid in living and matches.get(nid, 0) >= needed:
                 ready += 1
         elif (
@@ -134,7 +146,7 @@ def require_ready_majority(
                 "with an empty data directory so that it joins as a new node.",
                 field="members",
             )
-        elif learner.commit < floor:
+        elif learner.commit < lowest_ready_index:
             raise Unavailable(
                 f"The new member {shown} has only {learner.commit} of {last} log entries. Wait "
                 "for it to catch up."

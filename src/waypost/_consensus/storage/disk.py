@@ -98,8 +98,9 @@ class RealDisk:
         os.makedirs(self.root, mode=0o700, exist_ok=True)
         self._dir = open_directory(self.root)
 
-        # Names are relative to the open directory, so that a directory that is moved or replaced
-        # cannot be mistaken for it. Windows has no such calls.
+        # Files are opened relative to the directory's descriptor, so they stay in this directory
+        # even if it is moved or another one takes its path. Windows does not support that, so
+        # there each name gets the directory's absolute path as a prefix.
         self._dir_fd: File | None = self._dir
         self._prefix = ""
         if sys.platform == "win32":
@@ -113,9 +114,11 @@ class RealDisk:
             raise
 
         self._reserve: list[File] = []
+        """Spare descriptors, which ``_with_a_file`` closes if the process has no others left."""
         self._keep_reserve()
 
     def _keep_reserve(self) -> None:
+        """Refill the reserve of descriptors as far as possible."""
         with contextlib.suppress(OSError):  # Ignore the error if the process is out of descriptors.
             while len(self._reserve) < _RESERVE:
                 self._reserve.append(os.dup(self._dir))
@@ -161,7 +164,7 @@ class RealDisk:
         file = self._with_a_file(lambda: open_file(self._prefix + name, flags, self._dir_fd))
         try:
             if size:
-                _reserve(file, size)
+                _preallocate(file, size)
         except OSError:
             os.close(file)
             os.unlink(self._prefix + name, dir_fd=self._dir_fd)
@@ -211,7 +214,7 @@ def discard(disk: Disk, name: str) -> None:
             raise
 
 
-def _reserve(file: File, size: int) -> None:
+def _preallocate(file: File, size: int) -> None:
     """Preallocate disk space for the file, so that later writes cannot run out of space."""
     if hasattr(os, "posix_fallocate"):
         try:
@@ -222,6 +225,7 @@ def _reserve(file: File, size: int) -> None:
         else:
             return
 
+    # The system or the file system cannot preallocate, so write zeros instead.
     for offset in range(0, size, len(_ZEROS)):
         write_at(file, (_ZEROS[: size - offset],), offset)
 
@@ -240,7 +244,9 @@ def _lock(root: str, file: File) -> File:
         raise
 
     with contextlib.suppress(OSError):  # The process id only improves the message above.
-        os.ftruncate(file, write_at(file, (f"{os.getpid()}\n".encode(),), 0))
+        pid_line = f"{os.getpid()}\n".encode()
+        size = write_at(file, (pid_line,), offset=0)
+        os.ftruncate(file, size)
     return file
 
 

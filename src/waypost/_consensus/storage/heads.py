@@ -19,6 +19,7 @@ VERSION = 3
 """The version of the log format. Lower numbers belong to builds that were never released."""
 
 _HEAD = struct.Struct("<8sIQQQIQIQQIQQIQBQQQIBIQQQQ")
+"""The layout of one copy of the header. ``encode_head`` lists the fields in order."""
 _HEAD_MAGIC = b"WAYPOST\n"
 
 
@@ -39,6 +40,7 @@ class SegmentHead(msgspec.Struct, frozen=True, gc=False):
     chain: int
     """The header checksum of the last entry before this segment, or 0 if unknown."""
     hard: HardState
+    """The node's ballots and commit index at the start of this segment."""
     snap: SnapshotMeta
     """The newest snapshot that was recorded before this segment."""
     previous: int
@@ -84,6 +86,7 @@ def encode_head(head: SegmentHead) -> bytes:
         head.size,
     )
 
+    # Each copy fills one sector, whose last four bytes are the checksum of the rest.
     copy = data.ljust(SECTOR - 4, b"\0")
     return (copy + zlib.crc32(copy).to_bytes(4, "little")) * 2
 
@@ -112,6 +115,7 @@ def decode_head(data: bytes) -> SegmentHead | None:
     if head_version(data) != VERSION:
         return None
 
+    # Use the second copy only if the first one is not valid.
     start = 0 if head_version(data[:SECTOR]) == VERSION else SECTOR
     (
         _magic,
@@ -148,16 +152,16 @@ def decode_head(data: bytes) -> SegmentHead | None:
     snap_ballot = Ballot(snap_epoch, snap_round, snap_node)
     snap = SnapshotMeta(snap_index, snap_ballot, snap_kind, snap_chain)
     return SegmentHead(
-        cluster,
-        node,
-        number,
-        segment,
-        first,
-        chain,
-        hard,
-        snap,
-        previous,
-        previous_end,
-        durable_end,
-        size,
+        cluster=cluster,
+        node=node,
+        number=number,
+        segment=segment,
+        first=first,
+        chain=chain,
+        hard=hard,
+        snap=snap,
+        previous=previous,
+        previous_end=previous_end,
+        durable_end=durable_end,
+        size=size,
     )

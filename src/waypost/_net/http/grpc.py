@@ -31,9 +31,11 @@ _RESETS: Final = {
     "ENHANCE_YOUR_CALM": "RESOURCE_EXHAUSTED",
     "INADEQUATE_SECURITY": "PERMISSION_DENIED",
 }
+"""The gRPC code for each error code of an HTTP/2 reset. All others mean "INTERNAL"."""
 _UNITS_S: Final = {b"H": 3_600, b"M": 60, b"S": 1, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 _TIMEOUT_DIGITS: Final = 8
 _PRINTABLE: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
+"""The bytes that ``grpc-message`` may contain without percent-encoding."""
 _PREFIX_BYTES: Final = 5
 """The size of a frame's prefix, which has one byte of flags and four bytes of length."""
 TRAILERS_FLAG: Final = 0x80
@@ -125,21 +127,27 @@ class LastFrame:
     def __init__(self, response: Head, flag: int) -> None:
         self.content = b""
         self._flag = flag
+        """The flag that marks the last frame."""
         self._is_text = response.by_name[b"content-type"].startswith(b"application/grpc-web-text")
+        """Whether the body is encoded as base64."""
         self._is_done = response.by_name.get(b"content-encoding", b"identity") != b"identity"
+        """True once the last frame has been read, or if the body cannot be read."""
         self._text = b""
+        """The incomplete group of base64 characters at the end of the data so far."""
         self._frame: bytes = b""
-        self._skipped = 0
-        """The number of bytes that the current message still has."""
+        """The bytes so far of an incomplete prefix, or of the incomplete last frame."""
+        self._bytes_to_skip = 0
+        """The number of bytes of an ordinary frame that have yet to arrive and be skipped."""
 
     def read(self, data: bytes) -> None:
+        """Scan the next part of the body, and set ``content`` once the last frame is complete."""
         if self._is_done:
             return
 
         if self._is_text:
             data = self._decode(data)
         data = self._frame + data
-        start = self._skipped
+        start = self._bytes_to_skip
         while start + _PREFIX_BYTES <= len(data):
             flags = data[start]
             size = int.from_bytes(data[start + 1 : start + _PREFIX_BYTES])
@@ -157,7 +165,7 @@ class LastFrame:
             break
 
         self._frame = data[start:]
-        self._skipped = max(start - len(data), 0)
+        self._bytes_to_skip = max(start - len(data), 0)
 
     def _decode(self, data: bytes) -> bytes:
         """Decode the complete groups of base64. A server may pad each of its writes."""
@@ -174,6 +182,7 @@ class LastFrame:
 def _inflated(data: bytes) -> bytes:
     """Decompress gzip or deflate, which every implementation has. Return b"" for anything else."""
     try:
+        # Adding 32 makes zlib detect the format from the header.
         return zlib.decompressobj(zlib.MAX_WBITS | 32).decompress(data, BUFFER_BYTES)
     except zlib.error:
         return b""

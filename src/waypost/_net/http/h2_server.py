@@ -52,7 +52,7 @@ class Http2Server(Http2Connection):
 
         stream = self.streams[event.stream_id] = Http2Stream(self, event.stream_id)
         self.accept(stream)
-        self.changed[stream] = None
+        self.changed[stream] = None  # The dict is an ordered set of the streams to deliver.
 
         fields = self.received(stream, event.headers)
         if fields is not None:
@@ -78,11 +78,13 @@ class Http2Server(Http2Connection):
         if head.status >= 200:
             stream.has_response = True
             self.http2.send_response(stream.id, fields, end_stream=is_all)
-        elif not self.is_full:  # No window limits interim responses.
+        elif not self.is_full:
+            # Flow control does not limit interim responses, so a full connection drops them.
             self.http2.send_informational_response(stream.id, fields)
 
     def send_abort(self, stream: Http2Stream) -> None:
         if stream.is_sent:
+            # A reset now could drop the queued response, so ``_stop_uploads`` sends it later.
             self._answered.append(stream.id)
         else:
             self.http2.reset_stream(stream.id, stream.reset_code)
@@ -123,6 +125,7 @@ def _request_of(fields: Sequence[Header], has_body: bool) -> Request:
     if len(by_name) != len(fields):
         by_name = index_of(fields)
 
+    # The pseudo-headers come first, so their number shows where the ordinary headers begin.
     name_count = len(by_name)
     method = by_name.pop(b":method")
     target = by_name.pop(b":path", b"")

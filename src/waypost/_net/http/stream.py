@@ -32,7 +32,8 @@ class Head(msgspec.Struct, gc=False):
     by_name: dict[bytes, bytes]
     """The index of ``headers`` from ``index_of``.
 
-    It keeps a header that ``Connection`` has named, so that a client cannot hide it from a check.
+    A header that the ``Connection`` header names is hop-by-hop, and is missing from ``headers``.
+    It stays in this index, so that a client cannot hide a header from a check by naming it there.
     """
 
     def set(self, name: bytes, value: bytes) -> None:
@@ -123,7 +124,7 @@ def error_of_loss(exc: Exception | None) -> StreamError:
 
 
 class Receiver(Protocol[_In_contra]):
-    """The callbacks of a stream, which calls no more after the one that reports its end."""
+    """The callbacks of a stream. After a callback has reported its end, no other is called."""
 
     def on_part(self, part: Part[_In_contra]) -> None: ...
 

@@ -36,6 +36,7 @@ The parser strips this prefix, so users can save the command's output to a file 
 """
 
 _SECRET: Final = re.compile(r"(?<=wp[nst]_)\w+")
+"""The part of a generated secret that follows its prefix, such as ``wpt_``."""
 _WITH_NAMESPACE: Final = re.compile(r"(?P<addresses>.*[^/])/(?P<namespace>[\w-]{1,63})")
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}")
 
@@ -89,6 +90,7 @@ def parse_connection_string(text: str) -> ConnectionString:
         Invalid: The string is malformed, or the file cannot be read.
         Unauthenticated: The token is truncated or mistyped.
     """
+    # Keep the token out of the local variables that a traceback may show.
     text = conceal(text)
     with clearing_locals():
         return _load(reveal(text).strip())
@@ -131,14 +133,21 @@ def without_token(text: str) -> str:
     if text.startswith("@"):
         return without_misplaced_secret(redacted(text))
 
-    addresses = text.rpartition("@")[2].partition("#")[0].split(",")
+    after_credential = text.rpartition("@")[2]
+    addresses = after_credential.partition("#")[0].split(",")
+    # A user-supplied token may have been written in the place of an address.
     shown = ["..." if is_random(address) else address for address in addresses]
     return redacted(",".join(shown))
 
 
 def may_have_token(text: str) -> bool:
     """Return True if a connection string, even a malformed one, appears to contain a token."""
-    return not text.startswith(_JWT) and without_token(text) != text.partition("#")[0]
+    if text.startswith(_JWT):
+        return False
+
+    # Apart from the fingerprint, ``without_token`` removes only what may be a secret.
+    without_fingerprint = text.partition("#")[0]
+    return without_token(text) != without_fingerprint
 
 
 def _split_credential(text: str) -> tuple[str, Path | None, str]:

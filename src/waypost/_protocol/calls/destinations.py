@@ -66,7 +66,11 @@ def destination_of(
     needs_tls: bool = False,
     server_name: str = "",
 ) -> Destination:
-    """Return the destination of a request whose URL has the host ``called``."""
+    """Return the destination of a request whose URL has the host ``called``.
+
+    ``needs_tls`` is True if the caller requires TLS, whatever the instance declares.
+    ``server_name`` is the call setting of that name, or "" if it is not set.
+    """
     default_port = 443 if needs_tls else 80
     if wanted == default_port:  # Some libraries drop this port from a URL.
         wanted = None
@@ -83,6 +87,8 @@ def destination_of(
         return Destination(host, port, has_tls, server_name, server_name, is_renamed)
     if has_tls or is_ip_address or name == called:
         return Destination(host, port, has_tls, called, called, False)
+
+    # A plaintext request to an instance with another DNS name is addressed to that name.
     authority = name if port == 80 else f"{name}:{port}"
     return Destination(host, port, False, name, authority, True)
 
@@ -90,7 +96,7 @@ def destination_of(
 def tcp_destination_of(instance: Instance, wanted: int | None) -> Destination:
     """Return the destination of a connection whose protocol and TLS are the caller's own."""
     port = wanted if wanted and wanted in instance.ports.values() else instance.port
-    return Destination(instance.host, port, False, "", "", False)
+    return Destination(instance.host, port, uses_tls=False, name="", authority="", is_renamed=False)
 
 
 def offers_tls(instance: Instance) -> bool:
@@ -100,7 +106,11 @@ def offers_tls(instance: Instance) -> bool:
 
 
 def _port_of(instance: Instance, wanted: WantedPort, needs_tls: bool) -> tuple[int, bool]:
-    """Return a port and whether it declares TLS, by its name or else like the main port."""
+    """Return a port and whether it declares TLS.
+
+    A port that is named "secure" or after a scheme declares TLS by that name. Any other port uses
+    TLS if the main port does.
+    """
     ports = instance.ports
     number = wanted.number if isinstance(wanted, GrpcPort) else wanted
     if number == instance.port or number in ports.values():

@@ -58,7 +58,8 @@ class MemberView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The number of milliseconds since this member last communicated with the responding node.
 
     The value is 0 if this member is the responding node, and -1 if the two nodes have never
-    communicated. It is -2 if only the member can connect to the other node.
+    communicated. It is ``UNREACHABLE`` if the member can connect to the responding node, but not
+    the reverse.
     """
     admitted_by: str = ""
     """The credential with which the node joined, either ``secret`` or ``invite``.
@@ -76,6 +77,7 @@ class ClusterState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     engine: str
     epoch: int
     released: bool
+    """Whether the epoch has a committed entry, so that a quorum has all earlier entries."""
     leader: str
     """The name of the leader, or "" if no leader is known."""
     last: int
@@ -105,8 +107,8 @@ AccessOperation = Literal[
 """The access control operations.
 
 ``open`` lowers the authentication mode by one level, from enforced to mixed or from mixed to open.
-``obtain`` stores a holder's token, and ``check-token`` tests a token. The grant ``deploy`` allows
-only these two.
+``obtain`` stores the token of a *holder*, which is a machine that has its own token for an
+identity. ``check-token`` tests a token. The grant ``deploy`` allows only these two operations.
 """
 
 

@@ -36,7 +36,11 @@ from waypost.model._limits import (
 
 VARIABLE_PATTERN: Final = "^[A-Za-z_][A-Za-z0-9_]{0,127}$"
 _RANDOM_SEGMENT: Final = re.compile(r"(?=[\w-]*\d)[\w-]{32}|(?=[^\W_]*[\dA-Z])[^\W_]{20}")
-"""A part of a path that looks generated, like the keys of Slack, Discord and Teams, or a UUID."""
+"""A part of a path that looks generated, like the keys of Slack, Discord and Teams, or a UUID.
+
+It has 32 word characters or hyphens in a run that includes a digit, or 20 letters or digits in a
+run that includes a digit or an uppercase letter.
+"""
 
 
 class ConfigurationRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -135,10 +139,12 @@ def _validate_service(service: DeclaredService) -> DeclaredService:
     elif service.calls is not None:
         try:
             validate_call_settings(service.calls)
-        except Invalid as error:  # A rollout plan also has a deadline.
+        except Invalid as error:
+            # Name the table too, because a rollout plan also has a field for a deadline.
             raise Invalid(error.message, field=f"calls.{error.field}") from None
 
-    if service.rollout is None and not (service.automatic or service.variables):
+    needs_plan = service.rollout is not None or service.automatic or service.variables
+    if not needs_plan:
         return service.as_written
 
     plan = service.rollout or RolloutPlan()

@@ -138,10 +138,10 @@ class Counts(msgspec.Struct, array_like=True, gc=False):
 
     def quantile_bucket(self, quantile: float) -> int | None:
         """Return the bucket that holds a quantile of the latency, or None if there is no data."""
-        left = quantile * sum(self.latency.values())
+        attempts_left = quantile * sum(self.latency.values())
         for bucket in sorted(self.latency):
-            left -= self.latency[bucket]
-            if left <= 0:
+            attempts_left -= self.latency[bucket]
+            if attempts_left <= 0:
                 return bucket
         return None
 
