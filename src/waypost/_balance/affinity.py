@@ -52,6 +52,7 @@ class CallersInstance:
         self.endpoint = endpoint
         self._failures = 0
         self._began_ns = 0
+        """The time of the first of the consecutive failures."""
 
     def note_served(self) -> None:
         self._failures = 0
@@ -63,6 +64,7 @@ class CallersInstance:
         self._failures += 1
 
         is_broken = self._failures >= _BROKEN_FAILURES and now_ns - self._began_ns >= _BROKEN_NS
+        # A peer is an alternative if it has neither failed nor been overloaded in the meantime.
         has_alternative = any(
             max(peer.ejection.last_failure_ns, peer.overload.until_ns) < self._began_ns
             for peer in peers
@@ -134,7 +136,8 @@ class Ranking:
         # The heap has the distance and the index of each instance that waits for its turn.
         heap: list[tuple[float, int]] = []
         for level in ascending_levels:
-            # No instance on this level or a higher one can be nearer than these instances.
+            # An instance on this level or a higher one has at least the distance below, even if it
+            # is the heaviest. The waiting instances within that distance therefore come first.
             while heap and heap[0][0] <= distance(level / 256) / self._heaviest:
                 _, index = heappop(heap)
                 yield self._endpoints[index]

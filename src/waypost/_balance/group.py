@@ -2,6 +2,9 @@
 
 A pool without a routing rule has one group. With a rule, each version is a group of its own, so the
 panic threshold, overload, slow start and zones never move calls from one version to another.
+
+An instance is *ejected* while this consumer avoids it as an outlier. A ``digest`` is the hash of a
+call's affinity key (see ``affinity``).
 """
 
 from collections.abc import Container, Sequence
@@ -37,7 +40,7 @@ class Group:
         self.policy = policy
         self._random = random
         self.next_policy = policy
-        """The policy that the next ``share_out`` publishes."""
+        """The policy that replaces ``policy`` once ``share_out`` has given it instances."""
         self._cached_ranking: tuple[tuple[TrackedEndpoint, ...], Ranking] = (), Ranking(())
         """The value of ``endpoints`` that was last ranked, and its ranking."""
 
@@ -96,7 +99,8 @@ class Group:
     def pick_working(self) -> TrackedEndpoint | None:
         """Pick an instance without recent failures, unless most instances have some.
 
-        In an overload, the first instance to recover must not get the calls of all others.
+        If most have failures, return None. The service may be overloaded, and the first instance
+        to recover would otherwise get the calls of all others.
         """
         candidates = self._retry_candidates()
         working = [endpoint for endpoint in candidates if _is_working(endpoint)]

@@ -159,7 +159,10 @@ async def read_backup(server: str, consistency: wire.Consistency) -> AsyncIterat
 
 
 async def read_audit(server: str, ago_ms: int, kind: int = wire.AUDIT) -> AsyncIterator[bytes]:
-    """Yield the last ``ago_ms`` milliseconds of a node's audit log, in chunks of whole lines."""
+    """Yield the last ``ago_ms`` milliseconds of a node's audit log, in chunks of whole lines.
+
+    ``kind`` is the type of the request to send. An empty chunk marks the end of the log.
+    """
     connection = await _reach(server)
     try:
         while chunk := wire.decode_bytes(await connection.request(kind, wire.encode(ago_ms))):
@@ -189,6 +192,7 @@ async def _request(server: str, kind: int, request: object, *, see: str) -> byte
 
 
 async def _reach(server: str) -> NodeConnection:
+    """Connect to the first reachable node of a connection string."""
     whys: dict[Address, str] = {}
     registry = parse_connection_string(server)
     for address in registry.addresses:

@@ -111,6 +111,7 @@ def complete_checks(given: Sequence[Check], instance: Instance) -> tuple[health_
 
 
 def _target_of(check: Check) -> tuple[health_checks.CheckKind, str]:
+    """Return a check's kind and its target, which may be relative or empty."""
     requested = [bool(check.http), bool(check.tcp), bool(check.grpc)]
     if sum(requested) != 1:
         raise Invalid(
@@ -134,7 +135,8 @@ def _at_instance(check: CheckDefinition, instance: Instance, uses_tls: bool) -> 
     """Complete a relative target, so that a probe addresses the instance as a call does."""
     has_own_port = check.target.startswith(":")
     if has_own_port or check.kind == "tcp":
-        # The registration does not say whether another port uses TLS. TCP has no named port.
+        # Ignore the instance's named ports and what it declares about TLS. They say nothing about
+        # a port that the check names itself, and a TCP check never uses a named port.
         instance = replace(instance, meta={}, ports={})
 
     called_host = host_of(instance.service)

@@ -60,6 +60,7 @@ class ConnectOptions(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     namespace: str | None = ""
     """The default namespace, "" for none, or None to use the namespace of the identity."""
     namespace_source: NamespaceSource = "argument"
+    """Where the value of ``namespace`` came from."""
 
     @property
     def needs_registration(self) -> bool:
@@ -132,7 +133,7 @@ def connect_options(
 
 @lru_cache(maxsize=1)  # A process with several clients logs the list once.
 def _check_overrides(text: str) -> None:
-    """Raise ``Invalid`` for a malformed list, or else warn, because the list is easy to forget."""
+    """Validate the overrides, and log a warning, because a user can easily forget to unset them."""
     try:
         instances = parse_static(text, partial(qualified, namespace=""))
     except Invalid as error:

@@ -1,4 +1,9 @@
-"""Build an agent from its configuration, and start and stop it."""
+"""Build an agent from its configuration, and start and stop it.
+
+The *session* is the agent's link to the registry. The *journal* stores what the agent's clients
+have registered, and the *cache* stores the responses to their lookups. The *default token* is the
+token that the agent lends to clients that send none (see ``clients``).
+"""
 
 import asyncio
 import contextlib
@@ -84,11 +89,11 @@ class Agent:
         self.addresses: dict[str, str] = {}
         """The ``host:port`` of the "http", "dns" and "xds" listeners."""
         self._config = config
-        self._default_token, of_default = _read_token(config.default_token_file)
+        self._default_token, namespace_of_token = _read_token(config.default_token_file)
         self._journal = Journal(config.name, config.data_dir)
         cache = Cache(config.data_dir)
 
-        namespace = config.namespace or config.registry.namespace or of_default
+        namespace = config.namespace or config.registry.namespace or namespace_of_token
         if namespace:
             namespace = validate_namespace(namespace)
 
@@ -96,25 +101,30 @@ class Agent:
         networks = [str(network) for network in config.check_allow]
         allowed = AllowedAddresses(networks or None, own_host=config.name)
         self.session = AgentSession(
-            config.registry,
-            config.name,
-            _load_key(config.data_dir),
-            config.advertise,
-            self._journal,
-            lambda: self._default_token,
-            Dialer(allowed, own_names),
-            AgentNamespace(namespace, sha256_of(config.registry.token), cache, self._journal),
-            ("consul",) if config.xds_port is None else ("consul", "xds"),
+            registry=config.registry,
+            name=config.name,
+            key=_load_key(config.data_dir),
+            advertise=config.advertise,
+            journal=self._journal,
+            default_token=lambda: self._default_token,
+            dialer=Dialer(allowed, own_names),
+            namespace=AgentNamespace(
+                namespace, sha256_of(config.registry.token), cache, self._journal
+            ),
+            needed_apis=("consul",) if config.xds_port is None else ("consul", "xds"),
         )
 
         lookups = Lookups(cache, self.session)
         self._lookups = lookups
+
+        # Restore which account each token belongs to, from the files of the previous run.
         accounts = self.session.accounts
         for cached in lookups.cache:
             if cached.owner != DNS_OWNER:
                 accounts.remember(cached.owner, cached.account)
         for saved in self._journal:
-            if saved.request.token:  # The default token may have been replaced.
+            # Skip a request that used the default token, which may have been replaced since.
+            if saved.request.token:
                 accounts.remember(accounts.hash_of(saved.request), saved.account)
 
         files = Files()
@@ -173,6 +183,7 @@ class Agent:
         )
         self._tasks = [asyncio.create_task(loop) for loop in loops]
 
+        # Wait until the registry has accepted or refused the agent, or is away for too long.
         while not (session.is_in_sync or session.refusal) and session.outage_s < HOLD_S:
             await session.wait_for_change(HOLD_S - session.outage_s)
 
@@ -183,7 +194,8 @@ class Agent:
     async def _raise_final_refusal(self) -> None:
         """Raise the registry's refusal, unless it may come from a node that lags.
 
-        A node catches up before it handles the first report, but not before it checks a token.
+        A node that lags may not know a new token yet, so a rejected token gets ``LAG_S`` to be
+        accepted. Other refusals are final, because a node catches up before it handles a report.
         """
         session = self.session
         until_s = time.monotonic() + LAG_S
@@ -194,6 +206,7 @@ class Agent:
         refusal = session.refusal
         if isinstance(refusal, Denied | Invalid):
             raise refusal
+        # Only an up-to-date node puts its cluster id in the error.
         if isinstance(refusal, Unauthenticated) and refusal.cluster:
             raise refusal
 
@@ -227,6 +240,7 @@ class Agent:
                 )
 
     async def _refresh_entry(self, entry: Entry) -> None:
+        """Update a cached response through its API, or drop it if that API is now disabled."""
         if entry.owner == DNS_OWNER:
             await self._dns.refresh(entry)
         elif not entry.subject.startswith(XDS_SUBJECT):
@@ -237,6 +251,7 @@ class Agent:
             self._lookups.cache.drop(entry.key)
 
     async def _refresh(self) -> None:
+        """Close stalled connections and read the default token again, until cancelled."""
         while True:
             await asyncio.sleep(REFRESH_S)
             self._tracker.tick(time.monotonic_ns())

@@ -82,19 +82,21 @@ class ClientPolicy:
     def token_of_stream(self, metadata: Mapping[str, str], address: str, is_exposed: bool) -> str:
         """Return the token for an xDS stream, as ``token_of`` does.
 
-        The gRPC library hides the host name. No web page can open such a stream, and a client that
-        calls a tenant's name does not use the methods of xDS.
+        The host name is not checked, because the gRPC library hides it. That is safe, because no
+        web page can open such a stream, and a client that calls a tenant's name does not use xDS.
         """
         token = sent_token(metadata)
         _validate(token)
         if token not in ("", NO_TOKEN):
             self._require_private_network(address, is_exposed)
 
-        # By default, Envoy adds only this header to the calls that it forwards.
+        # A call that Envoy forwards for someone else must not get the default token. By default,
+        # this header is the only sign of such a call.
         is_lent = "x-forwarded-proto" not in metadata and self._may_borrow(address, metadata)
         return token or ("" if is_lent else NO_TOKEN)
 
     def _may_borrow(self, address: str, headers: Mapping[str, str]) -> bool:
+        """Return True if the agent may use its default token for this request's sender."""
         # A proxy, a browser or a health check may act for a client that is not on this machine.
         sender = sender_of(address, headers)
         return is_loopback(sender) or _is_in(sender, self._default_token_from)

@@ -146,10 +146,14 @@ def agent(server: str, verbose: bool, **options: Any) -> int:
         try:
             runner.run(_run(config))
         except OSError as error:
-            if error.filename is not None:
+            if error.filename is not None:  # The error concerns a file, not a port.
                 raise
-            ports = {"--http-port": config.http_port, "--dns-port": config.dns_port}
-            warn(listen_problem(error, config.host, {**ports, "--xds-port": config.xds_port}))
+            ports = {
+                "--http-port": config.http_port,
+                "--dns-port": config.dns_port,
+                "--xds-port": config.xds_port,
+            }
+            warn(listen_problem(error, config.host, ports))
             if error.errno == errno.EADDRINUSE:
                 warn(
                     "A node on this machine needs other ports than the agent. "
@@ -177,6 +181,7 @@ async def _run(config: AgentConfig) -> None:
 
 
 def _ready_line(running: Agent) -> str:
+    """Return the announcement that the agent is ready: text on a terminal, and otherwise JSON."""
     session = running.session
     addresses = running.addresses
     if not sys.stdout.isatty():

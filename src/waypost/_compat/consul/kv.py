@@ -28,6 +28,8 @@ from waypost.model._limits import VALUE_BYTES_MAX
 _NUMBER: Final = re.compile(r"[0-9]{1,20}")
 _UINT64_MAX: Final = 2**64 - 1
 """The largest value that Consul accepts for ``flags`` and ``cas``."""
+_NO_CAS: Final = -1
+"""The ``cas`` of a write that does not depend on the key's revision."""
 
 
 class PairView(msgspec.Struct, rename="pascal", omit_defaults=True, frozen=True):
@@ -44,13 +46,13 @@ class PairView(msgspec.Struct, rename="pascal", omit_defaults=True, frozen=True)
 
 def pair_view(pair: Pair) -> PairView:
     return PairView(
-        pair.lock_index,
-        short_key(pair.key),
-        pair.flags,
-        pair.value or None,
-        pair.created,
-        pair.revision,
-        short_key(pair.holder),
+        lock_index=pair.lock_index,
+        key=short_key(pair.key),
+        flags=pair.flags,
+        value=pair.value or None,
+        create_index=pair.created,
+        modify_index=pair.revision,
+        session=short_key(pair.holder),
     )
 
 
@@ -63,6 +65,7 @@ async def get(call: Call) -> Response:
     if "keys" in query or "recurse" in query:
         index = await call.read(PrefixTopic(call.reads, prefix))
         build = partial(_names if "keys" in query else _pairs, call)
+        # An empty result is a 404, except for the list of all key names.
         may_be_missing = bool(call.rest) or "keys" not in query
         return await call.reply_shared(index, build, may_be_missing=may_be_missing)
 
@@ -87,7 +90,7 @@ async def put(call: Call) -> BufferedResponse:
     call.check_datacenter()
     _check_conflict(query, "cas", "acquire", "release")
     flags = _number(query, "flags", 0)
-    cas = _number(query, "cas", -1)
+    cas = _number(query, "cas", _NO_CAS)
     for name in ("acquire", "release"):
         if name in query and not query.one(name):
             raise ConsulError(400, "missing session")
@@ -121,7 +124,7 @@ async def delete(call: Call) -> BufferedResponse:
     is_prefix = "recurse" in query
 
     key = call.full_key(call.rest) if is_prefix else _key_of(call)
-    command = DropKey(key, is_prefix, _number(query, "cas", -1))
+    command = DropKey(key, is_prefix, _number(query, "cas", _NO_CAS))
     revision, done = await call.features.keys.drop(command)
     await call.written(revision)
     return call.plain(done)
@@ -147,8 +150,9 @@ async def _pairs(call: Call) -> list[bytes]:
 
 async def _names(call: Call) -> list[bytes]:
     """List the keys under a prefix, truncating each key at the first separator after the prefix."""
+    # Consul also accepts the misspelled parameter.
     separator = call.query.one("separator") or call.query.one("seperator")
-    names: dict[str, None] = {}
+    names: dict[str, None] = {}  # The keys form an ordered set.
     async for pair in cooperatively(_under(call)):
         if pair is not None:
             key = short_key(pair.key)

@@ -1,5 +1,8 @@
 """Encode the offers of a service for ``health/service`` and ``catalog/service``.
 
+An *offer* is the decision whether an instance is listed, and with which weight. An *equivalent
+weight* includes the share of the instance's version (see ``_protocol.routing.offers``).
+
 Only these two endpoints omit instances and show equivalent weights. Providers such as Nomad and
 Spring read their own state from the others.
 """
@@ -55,6 +58,7 @@ class Lookup(msgspec.Struct, frozen=True):
     name: str
     sites: list[ConsulState]
     render: Render
+    """Builds an instance's entry from a view, a record and a weight (None for its own weight)."""
 
     async def encode(self, test: Test, *, only_passing: bool = False) -> list[bytes]:
         """Return the JSON array of the listed instances that pass ``test``."""
@@ -63,6 +67,7 @@ class Lookup(msgspec.Struct, frozen=True):
         sites = self.sites
 
         def encoded(entry: Datum) -> bytes:
+            """Return an entry as JSON, or b"" if the query rejects it."""
             is_wanted = (not only_passing or is_passing(entry)) and test(entry)
             return encode_json(entry) if is_wanted else b""
 
@@ -76,6 +81,7 @@ class Lookup(msgspec.Struct, frozen=True):
             rule = location.rule
             weights = location.weights
 
+        # First collect the instances that the query selects, because the offers depend on them.
         views = [site.view(call.namespace) for site in sites]
         selected = list[_Selected]()
         candidates = list[Candidate]()
@@ -128,6 +134,7 @@ class Lookup(msgspec.Struct, frozen=True):
 
         async def build() -> tuple[list[tuple[Record, Datum]], int]:
             entries = await list_cooperatively(await rendered())
+            # The second value estimates the memory that the entries use.
             return entries, len(entries) * _RENDERED_BYTES + 4 * sum(map(len, rows))
 
         if len(rows) > _RENDERED_MAX or not self.call.query.is_narrowed:
@@ -139,7 +146,8 @@ class Lookup(msgspec.Struct, frozen=True):
 def _lacks_only_health(entry: Datum, test: Test) -> bool:
     """Return True if a query has rejected an entry only because of the status of its checks.
 
-    The instance still counts for the offers, or a health filter would move its calls to a spare.
+    Such an instance must still count when the offers are computed. Otherwise, a health filter
+    would move its calls to a spare, which is an instance that should get none.
     """
     if "Checks" not in entry or is_passing(entry):
         return False

@@ -59,8 +59,9 @@ def is_of_job(record: Record) -> bool:
 def originality(features: Features, catalog: CatalogReader, record: Record) -> tuple[bool, ...]:
     """Return a sort key that puts a service of Nomad or of a job before the copies of its id.
 
-    Only the owner's trust rule is evidence. Without it, prefer a service whose name is in its id,
-    which is ``_nomad-task-ALLOCATION-TASK-NAME-PORT`` for a job.
+    A service that the caller may change comes first. Next is one whose owner's trust rule requires
+    Nomad's claim, which proves that Nomad chose the id. The last criterion is only a guess: the
+    service's name is in its id, which is ``_nomad-task-ALLOCATION-TASK-NAME-PORT`` for a job.
     """
     instance = record.instance
     stored = features.registry.node.catalog
@@ -70,6 +71,8 @@ def originality(features: Features, catalog: CatalogReader, record: Record) -> t
 
     has_name_in_id = f"-{shown_name(instance)}-".lower() in service_id_of(instance).lower()
     looks_original = has_name_in_id and is_of_job(record)
+
+    # False sorts first, so each preferred property is negated.
     return not may_change(catalog, record), not is_from_nomad, not looks_original
 
 
@@ -77,6 +80,7 @@ def original_check(call: Call, node: NodeName, check_id: str) -> CheckState | No
     """Return the check that Nomad sees among those with this id on a node's services, or None."""
     features = call.features
     catalog = call.reads.catalog
+    # The instance that was the first to use this check id, if it is known.
     first = call.state.former_owners.first_with_check(node, check_id)
 
     candidates: list[tuple[Record, CheckState]] = []
@@ -139,6 +143,7 @@ def restoring(call: Call, node: NodeName, instance: Instance) -> AbstractContext
     name = call.state.former_owners.owner_of((instance.service, qualified_id(service_id, node)))
 
     def role(own: Identity) -> Identity:
+        """Return the job's identity, unless it is gone, has no credentials or is an admin."""
         job = call.registry.node.catalog.identities.by_name.get(name)
         if job is None or not job.credentials or job.grants.admin:
             return own

@@ -26,7 +26,9 @@ _INDEX: Final = re.compile(r"[0-9]{1,20}")
 TRUE: Final = frozenset(("1", "t", "T", "TRUE", "true", "True"))
 FALSE: Final = frozenset(("0", "f", "F", "FALSE", "false", "False"))
 _NARROWING: Final = frozenset(("tag", "node-meta", "peer", "pretty", "filter"))
+"""The parameters that filter or reformat a list."""
 _SELECTING: Final = _NARROWING | {"passing", "keys", "recurse", "separator", "seperator", "name"}
+"""All parameters that affect the body of a list. Consul also accepts the misspelled one."""
 _FLAGS: Final = frozenset(("keys", "pretty", "raw", "recurse"))
 """The parameters of reads whose value has no effect."""
 _ENTERPRISE: Final = (
@@ -92,6 +94,7 @@ class ConsulQuery:
         """Return a query string that is the same for all spellings of a read's parameters."""
         parts: list[str] = []
         for name, values in sorted(self._values.items()):
+            # A false ``passing`` equals an absent one, and a true one equals the bare flag.
             if name in without or (name == "passing" and values[0] in FALSE):
                 continue
             if name in _FLAGS or (name == "passing" and values[0] in ("", *TRUE)):

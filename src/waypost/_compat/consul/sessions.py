@@ -43,6 +43,8 @@ class _ServiceCheck(msgspec.Struct):
 
 
 class _Create(msgspec.Struct):
+    """The body of a request to create a session."""
+
     name: str = ""
     node: str = ""
     lockdelay: str | int | float = _LOCK_DELAY_NS
@@ -115,16 +117,18 @@ async def create(call: Call) -> BufferedResponse:
         raise ConsulError(500, "Missing node registration")
 
     opened = OpenLockSession(
-        "",
-        body.name,
-        body.node or Agent(call).node,
-        _ttl_ms(body.ttl),
-        behavior,
-        _lock_delay_ms(body.lockdelay),
-        tuple(node_checks),
-        tuple(service_checks),
+        id="",
+        name=body.name,
+        node=body.node or Agent(call).node,
+        ttl_ms=_ttl_ms(body.ttl),
+        behavior=behavior,
+        lock_delay_ms=_lock_delay_ms(body.lockdelay),
+        node_checks=tuple(node_checks),
+        service_checks=tuple(service_checks),
     )
 
+    # Something must end the session if its machine dies: a TTL, a check other than the default
+    # one, or the machine's agent.
     is_watched = opened.ttl_ms or service_checks or node_checks != [ALIVE]
     has_agent = agent_session(call.reads.catalog.checks.of_node(opened.node)) is not None
     if call.is_remote and not (is_watched or has_agent):
@@ -197,6 +201,7 @@ def _id_of(call: Call) -> str:
 
 
 def _ttl_ms(text: str) -> int:
+    """Parse a TTL, which is a Go duration. Return 0 for a session without a TTL."""
     if not text:
         return 0
 
@@ -213,6 +218,7 @@ def _ttl_ms(text: str) -> int:
 
 
 def _lock_delay_ms(given: str | int | float) -> int:
+    """Parse a lock delay, and clamp it to the allowed range."""
     try:
         delay_ns = read_ns(given)
     except ValueError as error:

@@ -48,7 +48,12 @@ def _expire(cached: TimedIndexes) -> None:
 
 
 class SpillTopic:
-    """A topic for the instances that a service name resolves to, at any site."""
+    """A topic for the instances that a service name resolves to, at any site.
+
+    ``here`` is the topic for the local instances, and ``since`` is the index that the client sent.
+    An index is *timed* if it consists of a time and a checksum. Such indexes start at ``TIMED``,
+    and smaller ones are revisions.
+    """
 
     def __init__(
         self,
@@ -65,6 +70,7 @@ class SpillTopic:
         self._since = since
 
     def _is_timed(self) -> bool:
+        """Return True if the service needs a timed index, or the client or this node has one."""
         location = self._reads.locate(self._name)
         return self._since >= TIMED or not location.is_plain or self._name in self._timed_indexes
 
@@ -92,7 +98,7 @@ class SpillTopic:
                 index_of_now = int(time.time()) * _CHECKSUMS
                 index = _next_with(checksum, max(index + 1, index_of_now))
 
-        if index > TIMED:
+        if index > TIMED:  # The index stays at ``TIMED`` until the service has had instances.
             self._remember(state, index)
         return index
 

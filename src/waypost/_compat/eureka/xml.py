@@ -33,6 +33,7 @@ Java's XML parser rejects a document with a longer name (``jdk.xml.maxXMLNameLim
 """
 METADATA: Final = "metadata"
 _WITH_ATTRIBUTES: Final = ("port", "securePort", "dataCenterInfo")
+"""The elements whose attributes the parser keeps."""
 
 _NOT_IN_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 _SPECIAL = re.compile('[&<>"\r\t\n]')
@@ -72,6 +73,7 @@ def element(name: str, value: object) -> str:
 
 
 def _metadata(pairs: Fields) -> str:
+    """Encode the metadata element, whose keys become the names of its children."""
     if pairs == {CLASS: EMPTY_MAP}:
         return f'<metadata class="{EMPTY_MAP}"/>'
     named = ((encode_name(key), str(value)) for key, value in pairs.items())
@@ -90,6 +92,7 @@ def encode_name(key: str) -> str:
 
 
 def _code(char: re.Match[str]) -> str:
+    """Return XStream's escape for a character, with one code for each UTF-16 unit."""
     units = char[0].encode("utf-16-be", "surrogatepass").hex(" ", 2).split()
     return _SHORT_CODES.get(char[0]) or "".join(f"_.{unit}" for unit in units)
 
@@ -104,6 +107,7 @@ def decode_name(name: str) -> str:
 
 
 def _char(code: re.Match[str]) -> str:
+    """Return the character or the UTF-16 unit for which an escape stands."""
     return _SHORT_CHARS.get(code[0]) or chr(int(code[1], 16))
 
 
@@ -123,7 +127,11 @@ class _Open:
 
 
 class _Reader:
-    """Builds nested dictionaries from expat's events."""
+    """Builds nested dictionaries from expat's events.
+
+    ``_open`` is the stack of unfinished elements. An element that ends becomes a field of its
+    parent. When the root element ends, ``root`` gets its name and ``found`` gets its fields.
+    """
 
     def __init__(self) -> None:
         self._open: list[_Open] = []

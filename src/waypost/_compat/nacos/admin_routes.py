@@ -49,6 +49,8 @@ class AdminRoutes:
     # Instances
 
     async def hosts(self, params: NacosParameters) -> list[ListedHost]:
+        """Return a service's instances, which Nacos calls hosts, that pass the filters."""
+
         def is_selected(host: ListedHost) -> bool:
             if params.healthy_only and not host.healthy:
                 return False
@@ -131,7 +133,10 @@ class AdminRoutes:
     # Namespaces
 
     async def namespaces(self, params: NacosParameters, public_id: str = "") -> object:
-        """List the namespaces in which the principal can see a service or a configuration."""
+        """List the namespaces in which the principal can see a service or a configuration.
+
+        ``public_id`` is the id to show for the default namespace, which depends on the API version.
+        """
         if params.show or params.check_namespace_id_exist:
             raise NotServed(
                 "Waypost does not support queries for a single namespace. Use a namespace without "
@@ -140,6 +145,7 @@ class AdminRoutes:
 
         counts = Counter(config.tenant or PUBLIC for config, _ in await self._configs.stored())
         names = {name.namespace for name in await self._view.all_names(PRINCIPAL.get())}
+        custom_names = names.union(counts) - {PUBLIC}
 
         return [
             {
@@ -149,7 +155,7 @@ class AdminRoutes:
                 "configCount": counts[name],
                 "type": _GLOBAL_NAMESPACE if name == PUBLIC else _CUSTOM_NAMESPACE,
             }
-            for name in (PUBLIC, *sorted({*names, *counts} - {PUBLIC}))
+            for name in (PUBLIC, *sorted(custom_names))
         ]
 
     async def namespaces_v1(self, params: NacosParameters) -> object:

@@ -70,6 +70,7 @@ class NacosName(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     group: str
     name: str
     digest: str
+    """The hash of the namespace, the group and the name, with which ``hashed`` ends."""
     plain: ServiceName
     """The Waypost service name without a hash suffix.
 
@@ -122,11 +123,14 @@ def read_name(namespace: str | None, group: str | None, name: str | None) -> Nac
     prefix = "" if namespace == PUBLIC else f"{namespace.lower()}/"
     hashed = f"{waypost_namespace(namespace)}/{_stem(name)}-{digest}".removeprefix("/")
     if group != DEFAULT_GROUP:
-        return NacosName(namespace, group, name, digest, "", hashed, (hashed,))
+        return NacosName(
+            namespace, group, name, digest, plain="", hashed=hashed, services=(hashed,)
+        )
 
+    # Another API may have registered the literal name, even if it is not DNS-compatible.
     literal = validate_service(prefix + name)
     plain = literal if _LABEL.fullmatch(namespace) and _DNS_NAME.fullmatch(name) else ""
-    return NacosName(namespace, group, name, digest, plain, hashed, (literal, hashed))
+    return NacosName(namespace, group, name, digest, plain, hashed, services=(literal, hashed))
 
 
 def waypost_namespace(namespace: str) -> str:
@@ -139,7 +143,8 @@ def waypost_namespace(namespace: str) -> str:
 def config_key(tenant: str, group: str, data_id: str) -> str:
     """Return the full key of a configuration, or the prefix of a group if ``data_id`` is empty."""
     namespace = waypost_namespace(tenant)
-    # The same grants must work in every environment, so the key does not repeat its namespace.
+    # ``tenant`` is Nacos's word for a namespace. If it equals the Waypost namespace, the key has
+    # ``PUBLIC`` in its place, so that the same grants work in every environment.
     parts = "nacos", PUBLIC if tenant == namespace else tenant, group, data_id
     escaped = [part.replace("%", "%25").replace("/", "%2F") for part in parts]
     return full_key("/".join(escaped), namespace)

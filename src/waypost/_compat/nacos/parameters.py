@@ -39,6 +39,8 @@ class Beat(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Place(msgspec.Struct, frozen=True, rename="camel", gc=False):
+    """One item of the ``instances`` parameter, which identifies an instance."""
+
     ip: str
     port: int
     cluster_name: str | None = None
@@ -96,7 +98,7 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
     config_detail: str = ""
     tags: str = msgspec.field(default="", name="config_tags")
     detail: str = msgspec.field(default="", name="config_detail")
-    """Version 1 spells the two preceding parameters with underscores."""
+    """``tags`` and ``detail`` are version 1's spellings of ``configTags`` and ``configDetail``."""
     show: str = ""
     listening_configs: str = msgspec.field(default="", name="Listening-Configs")
 
@@ -127,6 +129,7 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
             field = "port" if self.ip else "ip"
             raise Invalid(f"The {field} parameter is required.", field=field)
 
+        # The parameter has two spellings. Without either, the instance is enabled.
         enabled = self.enable if self.enabled is None else self.enabled
         return Host(
             ip=self.ip,
@@ -152,7 +155,7 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
 async def read_parameters(request: Request, *, is_authenticated: bool = True) -> NacosParameters:
     """Parse a request's parameters. Before authentication, a large form is left unread."""
     pairs = query_pairs(request.query_string)
-    may_be_large = "/cs/" in request.path
+    may_be_large = "/cs/" in request.path  # These are the configuration routes.
     length = request.headers.get("content-length", "")[:12]
     is_small = length.isdecimal() and int(length) <= FORM_BYTES_MAX
     if is_authenticated or is_small or not may_be_large:

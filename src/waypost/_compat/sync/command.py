@@ -116,6 +116,7 @@ def sync(
     from waypost._compat.sync.loop import Sync
 
     def backend_of(side: str) -> "Backend":
+        """Open the registry that the options of one side, "from" or "to", describe."""
         url = options[f"{side}_url"]
         return open_backend(
             parse_location(url, options[f"{side}_token_file"], options[f"{side}_ca"])
@@ -141,7 +142,10 @@ def sync(
             _print_steps(steps, "No instances could be read from the source.")
         else:
             _print_steps(steps, "The registries are in sync.")
-        return exits.NOT_AS_WANTED if operation and (steps or is_blind) else exits.OK
+
+        # Only 'diff' reports differences in its exit code. A dry run succeeds.
+        has_failed = operation == "diff" and (bool(steps) or is_blind)
+        return exits.NOT_AS_WANTED if has_failed else exits.OK
 
     asyncio.run(run_until_stopped(work, ready_file))
     return exits.OK
@@ -194,6 +198,7 @@ def _set_ready(file: Path | None, *, is_ready: bool) -> None:
 
 
 def _print_steps(steps: "list[tuple[Backend, SyncStep]]", if_none: str) -> None:
+    """Print the steps of a sync as a table or as JSON. ``if_none`` replaces an empty table."""
     from waypost._compat.sync.entries import address_of
     from waypost.model import NO_PORT, Instance
 

@@ -58,8 +58,8 @@ class BackendEntry(msgspec.Struct, frozen=True, gc=False):
     is_spare: bool = False
     """Whether the instance is a spare, or is a suspect instance that other instances precede.
 
-    Its copies are critical. ``health`` is unaffected, or the sync that wrote this entry would never
-    stop correcting it.
+    Such an instance gets no calls, so its copies are marked as critical. Its own ``health`` stays
+    as stored. Otherwise, the sync that wrote this entry would see a difference and keep writing it.
     """
 
     @property
@@ -116,7 +116,7 @@ def digest(text: str) -> str:
 
 
 def flat_meta(instance: Instance) -> dict[str, str]:
-    """Return the metadata with the well-known facts and the tags added as plain keys."""
+    """Return the metadata with the facts (see ``_compat.facts``) and the tags as plain keys."""
     tags = ",".join(instance.tags)
     return instance.meta | facts_of(instance) | ({"tags": tags} if tags else {})
 

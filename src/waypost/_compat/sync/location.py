@@ -15,6 +15,7 @@ from waypost._protocol.access.credentials import without_misplaced_secret
 from waypost.errors import Invalid, none_of
 
 _ACCESS: Final = ("tls", "ca", "cert", "key", "insecure")
+"""The URL options that concern the security of the connection."""
 BACKENDS: Final[dict[str, tuple[int, tuple[str, ...]]]] = {
     "consul": (8500, (*_ACCESS, "dc")),
     "etcd": (2379, (*_ACCESS, "layout")),
@@ -42,6 +43,8 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,99}")
 
 
 class Location(msgspec.Struct, frozen=True):
+    """A parsed registry URL. Use ``parse_location`` to create one."""
+
     backend_type: str
     addresses: tuple[str, ...]
     """The ``host:port`` of each server.
@@ -53,7 +56,11 @@ class Location(msgspec.Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """The registry's name, which is recorded in the metadata of synced instances."""
+        """The registry's name, which is recorded in the metadata of synced instances.
+
+        Unless the ``name`` option sets it, the name consists of the type, the lowest address, the
+        path, and the options in ``_SCOPE`` that differ from their defaults.
+        """
         parts = [self.backend_type, min(self.addresses, default=""), self.path.strip("/")]
         scope = {key: text for key, text in self.options.items() if text != _SCOPE.get(key)}
         # A ZooKeeper path can have only one layout, so the layout is not needed to make the name
@@ -66,6 +73,7 @@ class Location(msgspec.Struct, frozen=True):
         distinct_parts = dict.fromkeys(part for part in parts if part)
         name = "-".join(distinct_parts).replace("localhost:", "127.0.0.1:")
         name = re.sub(r"[^A-Za-z0-9._:-]", "_", name)
+        # A long name is cut to 64 characters, of which the last 16 are its hash.
         short = name if len(name) <= 64 else f"{name[:47]}-{digest(name)}"
         return self.options.get("name", short)
 
@@ -160,7 +168,7 @@ def parse_location(url: str, token_file: str | None = None, ca: str | None = Non
     location = Location(backend_type, addresses, path.rstrip("/"), options)
 
     if location.has_tls:
-        location.tls_context()
+        location.tls_context()  # This raises ``Invalid`` now if a PEM file is unusable.
 
     is_in_clear = location.token() and "tls" in own_options and not location.has_tls
     is_local = all(is_loopback(split_host_port(address)[0]) for address in addresses)

@@ -58,6 +58,7 @@ async def get_each(
     root = base.raw_path.decode()
     has_tls = base.scheme == "https"
 
+    # Each pass uses a new connection, and starts at the first path that has no response yet.
     done = 0
     while ahead := paths[done : done + AHEAD_MAX]:
         async with asyncio.timeout(TIMEOUT_S + lookup_allowance_s(base.host)):

@@ -1,8 +1,11 @@
 """The ``waypost xds-bootstrap`` command, which prints the xDS bootstrap file for a gRPC client.
 
-A client fails over between the addresses of one target. It uses the next entry of the server list
-only while it has no resources. Only Python and Node accept a target that lists addresses, and only
-Python and Go read the certificates. The command warns about the limits of each file.
+The file lists servers, and each has a *target*, which is a name, an address or a list of addresses.
+A client fails over between the addresses of one target. It tries the next server only while it has
+no resources, so a running client stays with its first target.
+
+Only Python and Node accept a target that lists addresses, and only Python and Go read the
+certificates. The command warns about the limits of each file.
 
 Sources: gRFC A27 (bootstrap), gRFC A71 (fallback), and "ipv4" and "ipv6" in gRPC Name Resolution.
 """
@@ -34,7 +37,9 @@ from waypost._server.pki.private_files import replace_private
 from waypost.model import validate_namespace
 
 _WITH_LISTS: Final = ("python", "node")
+"""The languages whose gRPC library accepts several addresses in one target."""
 _WITH_CERTIFICATES: Final = ("python", "go")
+"""The languages whose gRPC library reads the certificates that a bootstrap file names."""
 _PROBE_S: Final = 2.0
 """How long a node may take to present its certificate. The check only produces a warning."""
 _AGENT: Final = f"an agent ('waypost agent --xds-port {XDS_PORT}') without --server and --tls"
@@ -166,6 +171,7 @@ def bootstrap_of(
 
 
 def _addresses(servers: str) -> list[_Address]:
+    """Parse a comma-separated list of addresses, and drop the duplicates."""
     return list(dict.fromkeys(_address(server.strip()) for server in servers.split(",")))
 
 
@@ -192,6 +198,7 @@ def _targets(addresses: list[_Address], language: str | None, *, has_tls: bool) 
 
 
 def _version(host: str) -> int:
+    """Return the IP version of an address, 4 or 6, or 0 for a host name."""
     try:
         return ipaddress.ip_address(host).version
     except ValueError:
@@ -199,11 +206,12 @@ def _version(host: str) -> int:
 
 
 def _failover_warning(addresses: list[_Address], language: str | None, *, has_tls: bool) -> str:
-    """Return the failure that a client would not survive, or "" for the agent's address."""
+    """Return a warning about the limits of the client's failover, or "" for a local agent."""
     host, _ = addresses[0]
     has_others = len(addresses) > 1
     if len(_targets(addresses, language, has_tls=has_tls)) > 1:
-        may_combine = len(_targets(addresses, _WITH_LISTS[0], has_tls=has_tls)) == 1
+        # Find out whether a language that accepts lists would get a single target.
+        may_combine = len(_targets(addresses, "python", has_tls=has_tls)) == 1
         hint = ""
         if may_combine and not language:
             hint = " For Python or Node, --language also helps."

@@ -9,6 +9,8 @@ receives the differences.
 - Resubscribing, by name or by wildcard, resends the resource, because the client may have discarded
   it.
 
+``Subscription`` in ``stream`` describes the state: ``dirty``, ``sent`` and ``owes``.
+
 See "Incremental xDS" in the xDS protocol specification.
 """
 
@@ -94,6 +96,7 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
                 subscription.dirty[name] = None
 
     def _remember(self, subscription: _DeltaSubscription, versions: dict[str, str]) -> None:
+        """Record the versions that a reconnecting client has, and mark them for a comparison."""
         # Checking thousands of names against the wildcard is slow, so ``_compose`` does that.
         lists_all = subscription.lists_all
         if lists_all:
@@ -107,6 +110,7 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
                 subscription.dirty[name] = None
 
     def _compose(self, subscription: _DeltaSubscription) -> Response | None:
+        """Compare some dirty names with what the client has, and return any response to send."""
         changed = list[Resource]()
         gone = list[str]()
         size = 0
@@ -127,10 +131,12 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
                     changed.append(resource)
                     size += len(resource.body)
             elif name in subscription.names:
+                # The client has asked for a name that does not exist. It is told only once.
                 subscription.sent[name] = _GONE
                 if before != _GONE:
                     gone.append(name)
             elif before not in (None, _GONE) and subscription.covers(name):
+                # The client had this resource only through its wildcard subscription.
                 gone.append(name)
 
         owes_empty_response = subscription.owes and not subscription.dirty

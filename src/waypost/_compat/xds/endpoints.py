@@ -67,10 +67,12 @@ class Locality(msgspec.Struct, frozen=True, gc=False):
 def localities_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[list[Locality]]:
     """Group the serving instances of a service into localities, in a deterministic order.
 
-    Envoy would count other endpoints as peers of an ejected instance, and call them in a panic.
+    An instance is *serving* if it should get calls. The others are omitted, because Envoy would
+    count them as peers of an ejected instance, and would call them in its panic mode.
     """
     by_address = yield from _by_address(records, rule)
-    # These instances divide all calls, also if others cannot be listed.
+    # ``_by_address`` may have dropped serving instances, such as those with a host name. Compute
+    # the offers again, so that the remaining instances divide all calls among themselves.
     candidates = list(map(candidate_of, by_address.values()))
     offers = yield from offers_for(rule, candidates)
     own_weights = _weights([candidate.weight for candidate in candidates])
@@ -82,7 +84,8 @@ def localities_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[
     ):
         record = by_address.pop(address)
         weight = offers[candidate].exact_weight if offers.shares else own_weight
-        # The name must not depend on the share, or each step would replace the locality.
+        # Group by the registered weight, not by the one that includes the version's share. The
+        # group determines the locality's name, which must not change at each step of a rollout.
         group = record.site, record.instance.zone, own_weight, candidate.version
         host, _ = address
         endpoint = _endpoint_of(record.instance, host, weight, taken)

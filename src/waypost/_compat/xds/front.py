@@ -25,7 +25,7 @@ from waypost.errors import Denied, Overloaded
 
 INNER_HOST: Final = "127.0.0.1"
 SILENT_S: Final = 5.0
-"""If a stream ends after this much silence, its client has not ended it, and is cut off.
+"""How long a client must have been silent for the end of its stream to count as involuntary.
 
 gRPC closes a connection 10 s after an unanswered ping, which it may send after any message.
 """
@@ -71,7 +71,12 @@ class FrontClient:
 
     @contextlib.contextmanager
     def carrying_stream(self) -> Generator[None]:
-        """Stop counting the connection toward its network while a stream counts in its place."""
+        """Mark the connection as having an open stream for the duration of the block.
+
+        An idle connection counts toward its network's limit of unauthenticated connections. While
+        it has streams, those are counted instead. If the limit is reached by the time that the last
+        stream ends, the connection is aborted.
+        """
         self._streams += 1
         self.client_info.forget()
         try:
@@ -100,6 +105,7 @@ class Front:
         context: Callable[[], ssl.SSLContext | None] = lambda: None,
     ) -> None:
         self._context = context
+        """Returns the current TLS context, or None for a port without TLS."""
         self._clients: dict[str, FrontClient] = {}
         """The connected clients, keyed by the peer string that gRPC reports."""
         self._connection_tracker = connection_tracker

@@ -86,8 +86,8 @@ _FAILING_OUTLIERS: Final[Message] = {
     "failure_percentage_threshold": {"value": _FAILING_PERCENT},
     "failure_percentage_request_volume": {"value": _JUDGED_CALLS_MIN},
     "failure_percentage_minimum_hosts": {"value": 2},  # Another instance must be serving calls.
-    # This rule ejects an instance for any number of errors if its peers have none, which would
-    # hide a faulty version from its rollout.
+    # Disable the success rate rule. It ejects an instance for any number of errors if its peers
+    # have none, which would hide a faulty version from its rollout.
     "enforcing_success_rate": {"value": 0},
 }
 
@@ -116,7 +116,8 @@ def envoy_cluster_policy(calls: CallSettings, variant: Variant, name: str) -> Me
             "common_http_protocol_options": {"idle_timeout": duration(_IDLE_CONNECTION_S)},
         }
 
-    # Envoy refuses to match the name in a certificate without a file of trusted authorities.
+    # The name is sent, but not verified. To verify it, Envoy would need a file of trusted
+    # authorities.
     tls = pack(_TLS_CONTEXT, {"sni": calls.server_name or name[:_SERVER_NAME_CHARS_MAX]})
 
     limits = {
@@ -147,7 +148,7 @@ def envoy_cluster_policy(calls: CallSettings, variant: Variant, name: str) -> Me
             "split_external_local_origin_errors": True,
             "consecutive_local_origin_failure": {"value": _UNREACHED},
             "enforcing_local_origin_success_rate": {"value": 0},
-            # Five requests for a broken path would be enough.
+            # Disable this rule, or five requests for a broken path would eject a healthy instance.
             "enforcing_consecutive_5xx": {"value": 0},
         },
     }

@@ -48,6 +48,7 @@ def envoy_routes(calls: CallSettings) -> list[Route]:
         timeout_ms = min(timeout_ms or calls.deadline_ms, calls.deadline_ms)
         attempts = min(attempts, calls.deadline_ms // timeout_ms)
 
+    # A request that is not idempotent is retried only if it has not reached an instance.
     sent_once = _forwarding(calls, "reset-before-request", DEFAULT_MAX_ATTEMPTS, timeout_ms)
     # No status is retried. Envoy's budget limits only concurrent retries, so each proxy with few
     # open requests would triple its load on a service that responds with 503.
@@ -66,8 +67,13 @@ def envoy_routes(calls: CallSettings) -> list[Route]:
 def _forwarding(
     calls: CallSettings, retry_on: str, attempts: int, timeout_ms: int | None
 ) -> Message:
+    """Return the action of an Envoy route.
+
+    A failed connection and a refused stream are always retried. ``retry_on`` adds one more of
+    Envoy's conditions. ``timeout_ms`` limits each attempt.
+    """
     return {
-        # The default of 15 s includes the body. Callers have their own timeouts.
+        # Zero disables Envoy's timeout of 15 s, which includes the body. Callers have their own.
         "timeout": duration(0),
         "upgrade_configs": [{"upgrade_type": "websocket"}],
         "hash_policy": _envoy_hash_policy(calls),
@@ -130,7 +136,7 @@ def _http_matches(calls: CallSettings) -> Iterator[tuple[Message, list[Message]]
     """Yield the path and the headers of each idempotent HTTP request."""
     for glob in calls.idempotent:
         method, _, path_glob = glob.partition(" ")
-        if glob.startswith("/"):
+        if glob.startswith("/"):  # A pattern without an HTTP method is for gRPC.
             continue
         if path := _path_match(path_glob or "*"):
             is_method: Message = {"name": ":method", "string_match": {"exact": method}}

@@ -11,6 +11,8 @@ changed names in the meantime.
 - A listener or cluster response contains all subscribed resources, and omitted resources are
   deleted. A route or endpoint response contains only the changed resources.
 
+``Subscription`` in ``stream`` describes the state: ``dirty``, ``sent`` and ``owes``.
+
 See "State of the World" in the xDS protocol specification.
 """
 
@@ -53,6 +55,7 @@ class _SotwSubscription(Subscription[Resource]):
         Until then, an empty list of names means a wildcard subscription.
         """
         self.has_responded = False
+        """True if the client has ever acknowledged or rejected a response, by sending a nonce."""
 
 
 class SotwStream(XdsStream[_SotwSubscription]):
@@ -114,6 +117,7 @@ class SotwStream(XdsStream[_SotwSubscription]):
         return bool(dropped or added) or is_wild != was_wild
 
     def _compose(self, subscription: _SotwSubscription) -> Response | None:
+        """Compare some dirty names with what the client has, and return any response to send."""
         is_whole = subscription.kind in FULL_STATE_KINDS
         sent = subscription.sent
         changed: list[Resource] = []

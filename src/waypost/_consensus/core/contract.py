@@ -9,6 +9,12 @@ The membership of a core is fixed. To change the members or the engine, a Seal e
 and a new core continues the log in the next epoch (compare Stoppable Paxos, Lamport, Malkhi and
 Zhou 2008, and the StopSign of OmniPaxos, EuroSys 2023).
 
+An *epoch* is a part of the log with fixed members and one engine. A *ballot* identifies a leader's
+term. Four indexes describe a node's progress: ``last`` is the end of its log, ``durable`` is the
+last entry on its disk, ``commit`` is the last entry known to be committed, and ``applied`` is the
+last entry that its state machine has applied. ``hard`` is the ``HardState``, ``snap`` describes the
+latest snapshot, and ``seq`` numbers the writes.
+
 The driver guarantees:
 
 * D1: All inputs come from one task.
@@ -99,6 +105,7 @@ RequestId = int
 """A request id chosen by the driver. The core returns exactly one result for each id."""
 
 FOREVER: Ns = (1 << 63) - 1
+"""A value above every real time and log index, which stands for "never" or "none"."""
 
 Message = CoreMessage
 """A message from one consensus core to another. The driver treats the message as opaque."""
@@ -109,12 +116,14 @@ Role = Literal["follower", "pre", "candidate", "leader", "learner", "recovering"
 A core never reports ``learner``, because non-voting nodes do not run a core.
 """
 Outcome = Literal["committed", "refused", "lost", "unknown"]
+"""How a proposal has ended. ``Done`` explains the values."""
 
 
 class HardState(msgspec.Struct, frozen=True, gc=False):
     """The state that must survive a restart. In Raft, ``promised`` is (currentTerm, votedFor)."""
 
     promised: Ballot = NO_BALLOT
+    """The highest ballot that this node has voted for or followed. It rejects lower ballots."""
     accepted: Ballot = NO_BALLOT
     commit: Index = 0
     """A lower bound on the commit index."""
@@ -140,7 +149,8 @@ class SnapshotMeta(msgspec.Struct, frozen=True, gc=False):
     chain: int
 
 
-NO_SNAPSHOT = SnapshotMeta(0, NO_BALLOT, KIND_BATCH, 0)
+NO_SNAPSHOT = SnapshotMeta(index=0, ballot=NO_BALLOT, kind=KIND_BATCH, chain=0)
+"""The snapshot of a node that has none, so that its log starts at index 1."""
 
 
 class Write(msgspec.Struct, frozen=True, gc=False):
@@ -202,6 +212,7 @@ class Status(msgspec.Struct, frozen=True, gc=False):
     role: Role
     ballot: Ballot
     leader: Nid
+    """The current leader, or 0 if none is known."""
     last: Index
     durable: Index
     commit: Index
@@ -261,6 +272,7 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
     The driver may serve a read once the state machine has applied the entries up to that index.
     """
     reads_failed: tuple[RequestId, ...] = ()
+    """The ids of the reads that this core could not confirm."""
     send_snapshot: tuple[tuple[Nid, Index], ...] = ()
     """Snapshots to send out of band. The driver calls ``snapshot_sent`` after each transfer."""
     restore: SnapshotMeta | None = None
@@ -361,5 +373,4 @@ class Core(Protocol):
 
     def ready(self) -> Ready | None:
         """Return the pending work for the driver, or None if there is none."""
-
         ...

@@ -62,8 +62,10 @@ PAYLOAD_BYTES_MAX = 64 << 20
 """The maximum size of a payload. The limit bounds the memory needed to read a single frame."""
 
 _TAIL = struct.Struct("<IIBBHQQQII")
+"""The header without its first field, which is the checksum of these bytes."""
 _HEADER = struct.Struct("<IIIBBHQQQII")
 _PADS = tuple(bytes(n) for n in range(8))
+"""The zero padding of each length. ``-length % 8`` is the distance to the next multiple of 8."""
 
 
 class Ballot(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
@@ -78,7 +80,8 @@ class Ballot(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False)
     node: Nid
 
 
-NO_BALLOT = Ballot(0, 0, 0)
+NO_BALLOT = Ballot(epoch=0, round=0, node=0)
+"""The absence of a ballot. It sorts before every real ballot."""
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
@@ -155,7 +158,7 @@ def pack(
         length,
         kind,
         flags,
-        0,
+        0,  # The reserved field.
         index,
         ballot.epoch,
         ballot.round,

@@ -40,6 +40,7 @@ class Log:
         self._epoch = epoch
         self._entries: list[Entry] = []
         self.faulty: list[Index] = []
+        """The indexes of the damaged entries, in ascending order."""
         self.seal: Index = 0
         """The index of the Seal entry that ends this epoch, or 0 if the log has no such entry.
 
@@ -48,6 +49,12 @@ class Log:
         self.base: Index
         """The index that immediately precedes the first entry held in memory."""
         self.base_ballot: Ballot
+        """The ballot of the entry at ``base``."""
+        self._chain: int
+        """The header checksum of the entry at ``base``."""
+        self.last: Index
+        """The index of the last entry, or ``base`` if the log is empty."""
+
         self.restart(snap)
         self._entries += entries
         self.last += len(entries)
@@ -128,7 +135,8 @@ class Log:
         first = entries[0].index
         previous_position = first - self.base - 2
         previous = self._entries[previous_position] if previous_position >= 0 else None
-        chain = previous.chain if previous else self._chain  # This is 0 for an unreadable entry.
+        # An unreadable entry has the chain 0, and its successor's ``prev`` cannot be checked.
+        chain = previous.chain if previous else self._chain
         ballot = previous.ballot if previous else self.base_ballot
 
         for index, entry in enumerate(entries, first):
@@ -190,7 +198,7 @@ class Log:
         self.rebase(snap)
 
     def bytes_behind(self, upto: Index, bytes_max: int) -> Index:
-        """Return the lowest index such that the entries up to ``upto`` fit in ``bytes_max``."""
+        """Return the lowest index from which the entries up to ``upto`` fit in ``bytes_max``."""
         size = 0
         for entry in reversed(self._entries[: upto - self.base]):
             size += len(entry.frame)
@@ -234,6 +242,7 @@ class Log:
             return False
 
         ours = self.at(index)
+        # Compare with the damaged entry's own header or, without one, with the next ``prev``.
         if ours.frame:
             is_verified = ours.chain == entry.chain
         else:
@@ -252,6 +261,7 @@ class Log:
             self._look_for_seal((entry,))
 
     def _look_for_seal(self, entries: Sequence[Entry]) -> None:
+        """Set ``seal`` to the first Seal of this epoch in ``entries``, unless it is already set."""
         for entry in entries:
             if entry.kind == KIND_SEAL and entry.ballot.epoch == self._epoch:
                 if not self.seal:

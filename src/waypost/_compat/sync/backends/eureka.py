@@ -115,8 +115,11 @@ def _entry_of(fields: bodies.Fields) -> BackendEntry:
 
 
 def _fields_of(copy: BackendEntry) -> bodies.Fields:
+    """Convert a copy, which is an instance that the sync writes, to Eureka's JSON fields."""
     instance = replace(copy.instance, meta=flat_meta(copy.instance))
-    record = Record(instance, copy.health, 0, "", False, "", 0)
+    record = Record(
+        instance, copy.health, since_ms=0, why="", suspect=False, session="", revision=0
+    )
     status = bodies.status_of(record, is_resolvable=copy.is_pickable)
     # Report OUT_OF_SERVICE as DOWN, because a registration request cannot switch an existing Eureka
     # instance between UP and OUT_OF_SERVICE.
