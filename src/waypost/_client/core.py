@@ -62,7 +62,7 @@ class ClientCore(ConsumerCore):
         self._watchdog: LoopWatchdog | None = None
         if program is not None:
             self._watchdog = LoopWatchdog(
-                program, on_change=self.session.pause_process, on_closed=self._close_soon
+                program, on_change=self.session.report_blocked_loop, on_closed=self._close_soon
             )
 
     @on_client_loop

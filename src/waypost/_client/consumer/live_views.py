@@ -352,7 +352,7 @@ class LiveView:
             self.calls = NO_CALL_SETTINGS
             self._notify(removals)
             self.suspects.stop()
-            self.settle(at_any_cost=True)
+            self.settle(even_if_throttled=True)
 
     # Connection events
 
@@ -673,7 +673,7 @@ class LiveView:
         if not self._is_forgotten:
             self._saved_at = 0.0
             self._notify([])
-            self.settle(at_any_cost=True)
+            self.settle(even_if_throttled=True)
 
     # Subscribers
 
@@ -726,14 +726,14 @@ class LiveView:
         self._changed.set()
         self._changed.clear()
 
-    def settle(self, *, at_any_cost: bool = False) -> None:
+    def settle(self, *, even_if_throttled: bool = False) -> None:
         """Run the scheduled refresh immediately, if there is one.
 
-        If the view is being throttled, the refresh only runs when ``at_any_cost`` is True.
+        If the view is being throttled, the refresh only runs when ``even_if_throttled`` is True.
         """
         if self._due is None:
             return
-        if at_any_cost or asyncio.get_running_loop().time() >= self._rests_until:
+        if even_if_throttled or asyncio.get_running_loop().time() >= self._rests_until:
             self._due.cancel()
             self._settle()
 
@@ -861,7 +861,7 @@ class LiveViews:
     def settle(self) -> None:
         """Run the scheduled refresh of every view now, even if the view is being throttled."""
         for live_view in list(self._by_service.values()):
-            live_view.settle(at_any_cost=True)
+            live_view.settle(even_if_throttled=True)
 
     def follow(self, name: str) -> LiveView:
         """Return the view for a name in the program, and start watching it if necessary.

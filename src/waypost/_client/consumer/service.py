@@ -350,7 +350,7 @@ class LiveService:
 
     async def _catch_up(self, time_left_s: float) -> None:
         await self._pauses.catch_up(time_left_s)
-        self.live_view.settle(at_any_cost=True)
+        self.live_view.settle(even_if_throttled=True)
         await self.live_view.stored()
 
     def _note_caught_up(self) -> None:
@@ -647,7 +647,7 @@ class LiveService:
         self._is_listed = True
         if self.live_view.is_postponed:
             with suppress(Unavailable):  # The client may be closed.
-                self._client_loop.soon(partial(self.live_view.settle, at_any_cost=True))
+                self._client_loop.soon(partial(self.live_view.settle, even_if_throttled=True))
             self.catch_up_blocking()
         return self
 

@@ -114,7 +114,11 @@ class ClientSession:
         """The default time to wait for an acknowledgment."""
         self.desired_state = DesiredState()
         self._retry = Retry(self.push, channel.leave)
-        """The retry scheduler for failed session attach requests and failed commands."""
+        """Calls ``push`` again after an ATTACH request or a command has failed.
+
+        The write sender has its own scheduler, ``_writes.retry``, which resends a whole batch after
+        a temporary error. The session does not see those errors.
+        """
         self._session_id = secrets.token_urlsafe(16)
         self._writes = writes
         self._requests = requests
@@ -130,7 +134,7 @@ class ClientSession:
         """The error with which the node has denied an ATTACH request, until one succeeds."""
         self._attaching: asyncio.Future[bytes] | None = None
         self._connection: NodeConnection | None = None
-        self._is_careful = False
+        self._sends_singly = False
         """Whether commands are currently sent one at a time instead of in batches.
 
         After a batch is rejected, the session uses this mode to identify the offending command.
@@ -233,7 +237,7 @@ class ClientSession:
 
         live_view = self._views.find(service)
         if live_view is not None:
-            live_view.settle(at_any_cost=True)
+            live_view.settle(even_if_throttled=True)
 
     async def drain(
         self,
@@ -282,13 +286,13 @@ class ClientSession:
         """
         return desired.error or self.channel.refusal or desired.denial or self._attach_denial
 
-    def pause_process(self, is_still: bool) -> None:
+    def report_blocked_loop(self, is_blocked: bool) -> None:
         """Report that the application's event loop is blocked, or that it has recovered."""
-        if is_still:
+        if is_blocked:
             log.error(
                 "The event loop has been blocked for a minute. Marking its instances as critical."
             )
-        self.set_unable("the provider's event loop is blocked" if is_still else "")
+        self.set_unable("the provider's event loop is blocked" if is_blocked else "")
 
     def set_unable(self, why: str) -> None:
         """Report this process's instances as critical for a reason, or pass "" to end that."""
@@ -306,18 +310,36 @@ class ClientSession:
         elif self._lease is not None and not self._is_attached:
             self._attach(self._connection, self._lease)
 
+        # The write sender holds its batches on a new connection until it is opened. Opening it only
+        # now ensures that they follow the ATTACH request.
         self._writes.open()
-        if self._is_careful and self.desired_state.is_busy:
+        if self._sends_singly:
+            self._send_next_alone()
+        else:
+            self._send_all_due()
+
+    def _send_all_due(self) -> None:
+        due_now = self.desired_state.due(None)
+        self._alone = None
+        for due in due_now:
+            self._send(due)
+
+    def _send_next_alone(self) -> None:
+        """Send one command unless another is in flight. Resume batching if none is left."""
+        if self.desired_state.is_busy:
             return
 
-        # In careful mode, send one command at a time. The mode ends when no command is left.
-        due_now = self.desired_state.due(1 if self._is_careful else None)
-        self._is_careful = self._is_careful and bool(due_now)
-        self._alone = due_now[0] if self._is_careful else None
+        due_now = self.desired_state.due(1)
+        if due_now:
+            self._alone = due_now[0]
+            self._send(self._alone)
+        else:
+            self._alone = None
+            self._sends_singly = False
 
-        for due in due_now:
-            future = self._writes.enqueue(due.command)
-            future.add_done_callback(partial(self._on_response, due))
+    def _send(self, due: Due) -> None:
+        future = self._writes.enqueue(due.command)
+        future.add_done_callback(partial(self._on_response, due))
 
     def verify(self, desired: DesiredInstance) -> None:
         """Start a task that warns if the registry cannot reach the instance."""
@@ -333,9 +355,12 @@ class ClientSession:
             await self._changed.wait()
 
         instance = desired.instance
-        connection = self._connection
+        # The instance's host is compared with the local address of this connection. The requests
+        # below use whichever connection is current, because the client may reconnect meanwhile.
+        first_connection = self._connection
         # A node on another machine cannot test a loopback address.
-        if connection and is_loopback(instance.host) and not is_loopback(connection.local_host):
+        is_node_remote = first_connection and not is_loopback(first_connection.local_host)
+        if is_node_remote and is_loopback(instance.host):
             warn_about_loopback(instance.host, instance.port)
             return
         if self._loop.time() < self._verify_from:
@@ -354,8 +379,7 @@ class ClientSession:
                 )
             except WaypostError as error:
                 log.debug("Could not verify that %s is reachable. %s", instance.id, error)
-                is_own = connection is not None and instance.host == connection.local_host
-                if desired.has_default_host and is_own and _SEEN_ELSEWHERE in error.message:
+                if _is_address_translated(desired, instance.host, first_connection, error):
                     warn_about_translation(instance.host, instance.port)
                 return
             if verified.reachable or desired.health == "draining":  # It may have closed its port.
@@ -428,15 +452,14 @@ class ClientSession:
 
         if self._attaching is not None:  # Registrations may have followed the request.
             await asyncio.wait([self._attaching], timeout=GOODBYE_S)
-        if not await self._report_crashes():
-            # Skip the DETACH request, which would look like a planned stop. The lease then expires,
-            # and the registry removes the instances as lost.
-            self._is_attached = False
+        are_crashes_reported = await self._report_crashes()
 
+        # A DETACH request would make an unreported crash look like a planned stop. Without the
+        # request, the lease expires, and the registry removes the instances as lost.
+        should_detach = self._is_attached and are_crashes_reported
         connection = self._connection
-        was_attached = self._is_attached
         self.disconnected()
-        if connection is not None and was_attached:
+        if connection is not None and should_detach:
             with suppress(TimeoutError, WaypostError):
                 async with asyncio.timeout(GOODBYE_S):
                     await connection.request(wire.DETACH, wire.encode(self._session_id))
@@ -533,7 +556,7 @@ class ClientSession:
         if desired.error is not None:
             _log_end(desired)
         self._notify_waiters()
-        if must_attach or self._is_careful or desired.version > desired.acknowledged:
+        if must_attach or self._sends_singly or desired.version > desired.acknowledged:
             self.push()
 
     def _on_no_response(self, due: Due, error: BaseException | None) -> None:
@@ -547,7 +570,7 @@ class ClientSession:
         self._note_failed(due, error)
         if isinstance(error, Invalid | Denied):
             # Any command of the batch may be the cause.
-            self._is_careful = True
+            self._sends_singly = True
             self._loop.call_soon(self.push)
         elif error is not None:
             self._retry.later(error)
@@ -599,6 +622,14 @@ class ClientSession:
     def _notify_waiters(self) -> None:
         self._changed.set()
         self._changed.clear()
+
+
+def _is_address_translated(
+    desired: DesiredInstance, host: str, connection: NodeConnection | None, error: WaypostError
+) -> bool:
+    """Return True if ``host`` came from the connection, but the node sees another address."""
+    is_local_address = connection is not None and host == connection.local_host
+    return desired.has_default_host and is_local_address and _SEEN_ELSEWHERE in error.message
 
 
 def _log_end(desired: DesiredInstance) -> None:

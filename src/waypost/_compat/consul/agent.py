@@ -195,7 +195,7 @@ class Agent:
         """
         record = self.find(service_id)
         if record is None or not may_change(self._call.reads.catalog, record):
-            await self._call.make_certain()
+            await self._call.catch_up_with_leader()
             record = self.find(service_id)
         return record
 
@@ -624,7 +624,7 @@ async def _register_service(call: Call, agent: Agent, want: WantedService) -> No
     # this server must catch up before it looks for that owner.
     may_change_service = catalog.shows_checks(want.service)
     if not may_change_service:
-        await call.make_certain()
+        await call.catch_up_with_leader()
     with restoring(call, agent.node, instance):
         await call.write(commands, may_be_gone=True)
 
@@ -912,7 +912,7 @@ async def _require_check(call: Call, agent: Agent) -> CheckState:
         return own or job_check(call, agent.node, call.rest)
 
     if (state := find()) is None:
-        await call.make_certain()
+        await call.catch_up_with_leader()
         state = find()
 
     if state is None:

@@ -6,7 +6,7 @@ either reject an index of 0 or interpret it as "nothing changed".
 
 import contextlib
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -66,6 +66,22 @@ Build = Callable[[], Awaitable[list[bytes]]]
 """A function that builds the JSON body of a response, in parts."""
 _T = TypeVar("_T")
 encode_json: Final = msgspec.json.Encoder().encode
+
+
+class _ListQueue(NamedTuple):
+    """The queue in which a list is built for the requests with the same path and access."""
+
+    audience: Hashable
+    namespace: str
+    path: Hashable
+
+
+class _ServiceQueue(NamedTuple):
+    """The queue in which the entries of a service are built."""
+
+    service: str
+    audience: Hashable
+    """Who has sent a filtered query, or None for the unfiltered queries of all principals."""
 
 
 class Call(msgspec.Struct):
@@ -176,28 +192,42 @@ class Call(msgspec.Struct):
             # Consul's clients recognize the first words as a temporary error, and keep their lists.
             raise ConsulError(500, f"No cluster leader: {RECENT}")
 
-        if query.datacenter or not reads.catalog.shows(name) or reads.catalog.service(name):
-            return await self._read_service(name)
+        is_wanted_but_absent = (
+            not query.datacenter and reads.catalog.shows(name) and not reads.catalog.service(name)
+        )
+        if is_wanted_but_absent:
+            return await self._read_as_consumer(name)
+        return await self._read_from_sites(name)
 
-        # The client may see this service, but it has no instances. Record that the client wants it.
+    async def _read_as_consumer(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
+        """Read a visible service that has no instances, and record that the client wants it."""
         consumers = self.features.registry.node.observers.consumers
         account = identity_name(PRINCIPAL.get())
         consumers.note_lookup(name, account)
+
         # A blocking query may last for minutes, so count it as a consumer for all of that time.
-        consumer = Consumer(account, lambda: account or "consul", lambda: None)
+        # The node cannot ask a Consul client for a sample of its choices, so that does nothing.
+        consumer = Consumer(account, name=lambda: account or "consul", request_sample=lambda: None)
         consumers.add(name, consumer)
         try:
-            return await self._read_service(name)
+            return await self._read_from_sites(name)
         finally:
             consumers.remove(name, consumer)
 
-    async def _read_service(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
+    async def _read_from_sites(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
+        """Read a service from this site alone, or from all sites if other sites may provide it."""
         state = self.state
         query = self.query
         is_one_site = not self.reads.site_names or query.datacenter or name == OWN_SERVICE
         if is_one_site:
-            return await self.read(state.topic_at_site(name, query.index)), name, [state]
+            index = await self.read(state.topic_at_site(name, query.index))
+            return index, name, [state]
+        return await self._read_across_sites(name)
 
+    async def _read_across_sites(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
+        """Wait for a service at all sites, and then find the sites that provide its instances."""
+        state = self.state
+        query = self.query
         across = self.reads.across_sites()
         topic = state.topic_across_sites(name, query.index)
         if query.consistency == "consistent":
@@ -207,6 +237,9 @@ class Call(msgspec.Struct):
         # A limit of -1 accepts data of any age.
         max_stale_ms = query.max_stale_ms if query.consistency == "stale" else -1
         self._age_ms = across.age_ms_of(name, max_stale_ms)
+
+        # If a site's data is missing, an empty result could be wrong, so raise an error instead.
+        # Only a query that also accepts unhealthy instances may list those that are known.
         location = across.locate(name)
         if query.is_set("passing") or not location.instances:
             across.require_sites(name)
@@ -238,14 +271,14 @@ class Call(msgspec.Struct):
         reads = self.reads
         consistency = self.query.consistency
         if consistency == "consistent":
-            await self.make_certain()
+            await self.catch_up_with_leader()
         elif consistency == "stale":
             try:
                 await reads.make_fresh(Resolve("", PLAIN_QUERY, "default", self.query.max_stale_ms))
             except TooStale:  # Consul falls back to the leader when max_stale is exceeded.
-                await self.make_certain()
+                await self.catch_up_with_leader()
 
-    async def make_certain(self) -> None:
+    async def catch_up_with_leader(self) -> None:
         """Wait until this node has applied every write acknowledged by any node."""
         await self.reads.make_fresh(Resolve("", PLAIN_QUERY, "linearizable"))
 
@@ -277,7 +310,7 @@ class Call(msgspec.Struct):
                     unwrap(outcome)
 
         if done.revision > self.reads.revision:
-            await self.written(done.revision)
+            await self.wait_until_applied(done.revision)
         return done.revision
 
     def in_turn(
@@ -292,7 +325,7 @@ class Call(msgspec.Struct):
         key = identity_name(PRINCIPAL.get()), node, service_id
         return self.state.registering.run(key, register, self.request.held_back)
 
-    async def written(self, revision: Revision) -> None:
+    async def wait_until_applied(self, revision: Revision) -> None:
         """Wait until this node has applied ``revision``, so that the client can read its write."""
         if revision > self.reads.revision:
             with contextlib.suppress(TooStale):
@@ -334,13 +367,14 @@ class Call(msgspec.Struct):
         topic. If ``may_be_missing`` is true, the response to an empty list is 404.
         """
         state = self.state
-        queue = state.audience, self.namespace, self.request.path
+        queue = _ListQueue(state.audience, self.namespace, self.request.path)
+        cache_key = queue, self.query.selection
 
         def version() -> Version:
             revision = self.reads.revision if topic is None else topic.index()
             return Version(revision, state.servers())
 
-        parts = await self._shared((queue, self.query.selection), version, build, queue)
+        parts = await self._shared(cache_key, version, build, queue)
         if may_be_missing and parts[0].rstrip() == b"[]":
             return BufferedResponse.of(b"", 404, b"", self.headers(index))
         return response_of(parts, JSON, self.headers(index))
@@ -352,11 +386,7 @@ class Call(msgspec.Struct):
 
         The body is built once for all principals with the same access to the service.
         """
-        query = self.query
-        # Without filters, only ``passing`` affects the body. ``health.cached_entries`` builds the
-        # same key.
-        selection = query.selection if query.is_narrowed else query.is_set("passing")
-        service_keys = [site.service_key(name, self.namespace) for site in sites]
+        cache_key = self._entries_key(endpoint, name, sites)
 
         def version() -> Version:
             if sites == [self.state]:
@@ -365,9 +395,20 @@ class Call(msgspec.Struct):
             return Version(0, [(site.datacenter, site.service_version(name)) for site in sites])
 
         # Filtered queries have their own queues, so that they cannot delay the usual query.
-        queue = name, self.state.audience if query.is_narrowed else None
-        parts = await self._shared((endpoint, selection, *service_keys), version, build, queue)
+        audience = self.state.audience if self.query.is_narrowed else None
+        parts = await self._shared(cache_key, version, build, _ServiceQueue(name, audience))
         return response_of(parts, JSON, self.headers(index))
+
+    def _entries_key(self, endpoint: str, name: str, sites: list[ConsulState]) -> Hashable:
+        """Return the cache key for the body of ``reply_entries``."""
+        query = self.query
+        service_keys = [site.service_key(name, self.namespace) for site in sites]
+        if query.is_narrowed:
+            return endpoint, query.selection, *service_keys
+
+        # Without filters, only ``passing`` affects the body. ``health.cached_entries`` looks up the
+        # body by the same key, so the two must stay alike.
+        return endpoint, query.is_set("passing"), *service_keys
 
     async def _shared(
         self, key: Hashable, version: Callable[[], Version], build: Build, queue: Hashable

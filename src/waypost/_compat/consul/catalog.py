@@ -304,7 +304,7 @@ async def deregister(call: Call) -> BufferedResponse:
     call.check_datacenter(form.datacenter)
     require_node(form.node)
 
-    await call.make_certain()
+    await call.catch_up_with_leader()
     catalog = call.reads.catalog
     commands: list[Command] = []
     if form.checkid and not form.serviceid:

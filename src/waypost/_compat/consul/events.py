@@ -48,7 +48,7 @@ async def fire(call: Call) -> BufferedResponse:
         query.one("tag"),
     )
 
-    await call.written(await call.features.keys.fire(event))
+    await call.wait_until_applied(await call.features.keys.fire(event))
     return call.plain(_view(event, 0))
 
 

@@ -112,7 +112,7 @@ async def put(call: Call) -> BufferedResponse:
         revision, done = await call.features.keys.put(command)
     except UnknownLockSession:
         raise ConsulError(500, f'invalid session "{holder}"') from None
-    await call.written(revision)
+    await call.wait_until_applied(revision)
     return call.plain(done)
 
 
@@ -126,7 +126,7 @@ async def delete(call: Call) -> BufferedResponse:
     key = call.full_key(call.rest) if is_prefix else _key_of(call)
     command = DropKey(key, is_prefix, _number(query, "cas", _NO_CAS))
     revision, done = await call.features.keys.drop(command)
-    await call.written(revision)
+    await call.wait_until_applied(revision)
     return call.plain(done)
 
 

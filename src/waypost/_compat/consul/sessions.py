@@ -142,14 +142,14 @@ async def create(call: Call) -> BufferedResponse:
         revision, lock_session_id = await call.features.keys.open(opened, call.namespace)
     except Invalid as error:
         raise ConsulError(400 if error.field else 500, error.message) from None
-    await call.written(revision)
+    await call.wait_until_applied(revision)
     return call.plain({"ID": short_key(lock_session_id)})
 
 
 async def destroy(call: Call) -> BufferedResponse:
     """Destroy a lock session. This also succeeds if the session does not exist."""
     call.check_datacenter()
-    await call.written(await call.features.keys.close(_id_of(call)))
+    await call.wait_until_applied(await call.features.keys.close(_id_of(call)))
     return call.plain(True)
 
 

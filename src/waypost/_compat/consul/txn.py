@@ -329,7 +329,7 @@ async def transact(call: Call) -> BufferedResponse:
     forms = _decode_steps(await call.content())
     steps: list[_Step] = [form.kv or form.node or form.service or form.check for form in forms]
     if any(_needs_address(step) for step in steps):
-        await call.make_certain()
+        await call.catch_up_with_leader()
 
     nodes = call.view().nodes
     addresses = NodeAddresses(lambda name: nodes.address(name, "127.0.0.1"), nodes.servers)
@@ -345,7 +345,7 @@ async def transact(call: Call) -> BufferedResponse:
     # Reading the constant topic applies the request's consistency mode.
     index = await call.read(CONSTANT) if is_reading else 0
     revision, done = await call.features.keys.transact(operations)
-    await call.written(revision)
+    await call.wait_until_applied(revision)
 
     if done.missed:
         return _conflict(call, _errors(steps, done))

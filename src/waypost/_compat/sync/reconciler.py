@@ -134,7 +134,13 @@ class _Gone(msgspec.Struct, gc=False):
 
 
 class _ServiceState(msgspec.Struct):
-    """The reconciler's state for one service. All dictionaries are indexed by entry key."""
+    """The reconciler's state for one service. All dictionaries are indexed by entry key.
+
+    An instance *migrates* if it stops registering in the source and registers in the target
+    instead. That looks like a loss in the source, but is no reason to delay the copy's removal.
+    The reconciler estimates migrations from counts alone. It records how many instances each
+    registry has (the *baselines*), and pairs later losses in the source with gains in the target.
+    """
 
     prepared: dict[str, _Prepared] = {}
     """The source's entries, except for unusable ones and those that came through the target."""
@@ -149,19 +155,29 @@ class _ServiceState(msgspec.Struct):
     """The entries in the target registry that were synced from the source registry."""
     others: Entries = {}
     """The entries in the target registry that were not synced from the source registry."""
-    others_before: int | None = None
-    """The smallest size of ``others`` since the service last gained an instance in the source.
+    source_baseline: int = 0
+    """The size of ``prepared`` when the baselines were last reset."""
+    target_baseline: int | None = None
+    """The smallest size of ``others`` since that reset, or None if a reset is due."""
 
-    If ``others`` has grown beyond this size, the additional instances may have migrated from the
-    source to the target.
-    """
-    prepared_before: int = 0
-    """The number of instances in the source registry right after an instance was last added."""
+    def update_baselines(self, *, has_source_grown: bool) -> None:
+        """Reset the baselines if the source has gained an instance, or if there are none yet."""
+        if has_source_grown or self.target_baseline is None:
+            self.source_baseline = len(self.prepared)
+            self.target_baseline = len(self.others)
+        else:
+            self.target_baseline = min(self.target_baseline, len(self.others))
 
     @property
     def arrivals(self) -> int:
-        """The number of instances that may have migrated to the target. See ``others_before``."""
-        return max(0, len(self.others) - (self.others_before or 0))
+        """The number of instances that the target has gained, not counting this sync's copies."""
+        return max(0, len(self.others) - (self.target_baseline or 0))
+
+    @property
+    def migrations(self) -> int:
+        """The number of instances lost by the source for which one has arrived in the target."""
+        departures = self.source_baseline - len(self.prepared)
+        return min(self.arrivals, departures)
 
 
 class Reconciler:
@@ -209,34 +225,48 @@ class Reconciler:
         then does it compare them, because the decision to delete an instance depends on how many
         instances have disappeared in total.
         """
-        names = set(changed)
-        names.update(name for name in self._waiting if self._is_due(name, now_s))
-        names = names | self._outdated
-        self._outdated = set()
-
+        names = self._take_due_services(changed, now_s)
         for name in names:
             self._read(name, now_s)
-            yield None
+            yield None  # There is no result yet, but the caller may pause.
 
         wait_s = self._update_deletion_delay(now_s)
-        # Many instances have disappeared together. Deletions that are already pending probably have
-        # the same cause, so extend their delay too.
+        # A delay above ``DOUBT_S`` means that many instances have disappeared together. Deletions
+        # that are already pending probably have the same cause, so extend their delay too.
         if wait_s > DOUBT_S:
             names.update(self._extend_deletions(wait_s))
 
         for name in sorted(names):
-            service = self._services[name]
-            steps = [
-                _unless_refused(step, service) for step in self._compare(service, wait_s, now_s)
-            ]
-            steps += _lost_writes(steps, service)
-
-            self._waiting.discard(name)
-            if service.written or service.gone:
-                self._waiting.add(name)
-            elif not (service.prepared or service.copies or service.others):
-                self._forget(name)
+            steps = self._plan_service(self._services[name], wait_s, now_s)
+            self._keep_waiting_or_forget(name)
             yield name, steps
+
+    def _take_due_services(self, changed: Iterable[ServiceName], now_s: float) -> set[ServiceName]:
+        """Return the services that must be compared now, and empty ``_outdated``."""
+        names = set(changed)
+        names.update(name for name in self._waiting if self._is_due(name, now_s))
+        names = names | self._outdated
+        self._outdated = set()
+        return names
+
+    def _plan_service(self, service: _ServiceState, wait_s: float, now_s: float) -> list[SyncStep]:
+        """Return a service's steps, and update its removal timers and counts of lost writes."""
+        steps = [_unless_refused(step, service) for step in self._compare(service, wait_s, now_s)]
+        if service.lost:
+            writes = _unfinished_writes(steps, service)
+            # A count is obsolete once its write is no longer needed.
+            service.lost = {key: count for key, count in service.lost.items() if key in writes}
+            steps += _report_lost_writes(writes, service)
+        return steps
+
+    def _keep_waiting_or_forget(self, name: ServiceName) -> None:
+        """Note whether a service needs a later comparison, and forget it if nothing is left."""
+        service = self._services[name]
+        self._waiting.discard(name)
+        if service.written or service.gone:
+            self._waiting.add(name)
+        elif not (service.prepared or service.copies or service.others):
+            self._forget(name)
 
     def _extend_deletions(self, wait_s: float) -> set[ServiceName]:
         """Delay the pending deletions by at least ``wait_s``, and return the affected services."""
@@ -285,7 +315,7 @@ class Reconciler:
         for service in self._services.values():
             service.written.clear()
             service.lost.clear()
-            service.others_before = None
+            service.target_baseline = None
 
     def _is_due(self, name: ServiceName, now_s: float) -> bool:
         service = self._services[name]
@@ -300,11 +330,7 @@ class Reconciler:
         self._read_target(name, service)
         self._read_source(name, service)
 
-        if len(service.prepared) > count_before or service.others_before is None:
-            service.others_before = len(service.others)
-            service.prepared_before = len(service.prepared)
-        service.others_before = min(service.others_before, len(service.others))
-
+        service.update_baselines(has_source_grown=len(service.prepared) > count_before)
         _apply_recent_writes(service, now_s)
 
     def _read_target(self, name: ServiceName, service: _ServiceState) -> None:
@@ -337,8 +363,8 @@ class Reconciler:
         """Return the spelling of the service name that consumers use in the target registry.
 
         Some registries treat ``orderService`` and ``orderservice`` as different services. The
-        spelling is taken from the instances that are registered directly in the target. If there
-        are none, it is taken from the instances that were synced earlier. The result is
+        instances that are registered directly in the target decide. If there are none, the
+        remembered spelling stays, and without one, the existing copies decide. The result is
         remembered, and is "" if no spelling is known.
         """
         if name in self._former_spellings:
@@ -346,13 +372,13 @@ class Reconciler:
 
         known = self._spellings.get(name, "")
         direct = {entry.spelling for entry in service.others.values() if not entry.source}
-        # The spelling of the copies only matters if none has been remembered.
-        copied = {known or entry.spelling for entry in service.copies.values()}
-        candidates = direct or copied
-        if known in candidates:
-            return known
+        if direct:
+            spelling = known if known in direct else min(direct)
+        elif known:
+            spelling = known
+        else:
+            spelling = min((entry.spelling for entry in service.copies.values()), default="")
 
-        spelling = min(candidates, default=known)
         if spelling:
             self._spellings[name] = spelling
         return spelling
@@ -386,11 +412,7 @@ class Reconciler:
         """Record the current instance counts, and return how long new deletions must wait."""
         services = self._services.values()
         counts = self._disappearances
-        # An instance has moved if one has left the source and one has arrived in the target.
-        moved = sum(
-            min(service.arrivals, service.prepared_before - len(service.prepared))
-            for service in services
-        )
+        moved = sum(service.migrations for service in services)
         was_away = self._source_was_away
         self._source_was_away = False
 
@@ -556,34 +578,45 @@ def _rank(copy: BackendEntry) -> tuple[bool, str]:
 
 
 def _unless_refused(step: SyncStep, service: _ServiceState) -> SyncStep:
-    """Replace a step that the target registry has recently rejected."""
+    """Return the step, or a substitute if the target has recently rejected the same write."""
     written = service.written.get(step.entry.key)
     if written is None or not written.refusal:
         return step
-    if written.entry is None:  # A removal was rejected.
+
+    was_removal = written.entry is None
+    if was_removal:
         return SyncStep("skip", step.entry, written.refusal)
-    if step.copy is None or step.entry != written.entry:
-        return step
 
-    # If the old copy stayed, consumers would call an address that they should no longer use.
+    repeats_rejected_write = step.copy is not None and step.entry == written.entry
+    if repeats_rejected_write:
+        return _instead_of_rejected(step, service, written.refusal)
+    return step
+
+
+def _instead_of_rejected(step: SyncStep, service: _ServiceState, refusal: str) -> SyncStep:
+    """Skip a rejected addition or update, or remove the old copy if it would mislead consumers.
+
+    The old copy misleads them if they call it at an address that they should no longer use.
+    """
     present = service.copies.get(step.entry.key)
-    if present and _called_at(present) not in ("", _called_at(step.entry)):
-        return SyncStep("remove", present, f"the update was rejected: {written.refusal}")
-    return SyncStep("skip", step.entry, written.refusal)
+    if present is not None:
+        old_address = _called_at(present)
+        if old_address and old_address != _called_at(step.entry):
+            return SyncStep("remove", present, f"the update was rejected: {refusal}")
+    return SyncStep("skip", step.entry, refusal)
 
 
-def _lost_writes(steps: list[SyncStep], service: _ServiceState) -> list[SyncStep]:
+def _unfinished_writes(steps: list[SyncStep], service: _ServiceState) -> dict[str, SyncStep]:
+    """Return, by key, the accepted writes that are not visible yet and the steps not skipped."""
+    pending = [written.step for written in service.written.values() if not written.refusal]
+    return {step.entry.key: step for step in pending + steps if step.action != "skip"}
+
+
+def _report_lost_writes(writes: dict[str, SyncStep], service: _ServiceState) -> list[SyncStep]:
     """Return a ``skip`` step for each write that repeatedly has no effect.
 
     The steps only report the problem. The writes themselves are still retried.
     """
-    if not service.lost:
-        return []
-
-    pending = [written.step for written in service.written.values() if not written.refusal]
-    writes = {step.entry.key: step for step in pending + steps if step.action != "skip"}
-    service.lost = {key: count for key, count in service.lost.items() if key in writes}
-
     return [
         SyncStep(
             "skip",

@@ -5,6 +5,13 @@ and the endpoints on the instances and the split. Each resource is encoded once 
 cached until its service changes. Its version is a hash of its content, so it is the same on every
 node.
 
+A client may have a default namespace, so the code distinguishes these names:
+
+- ``requested`` is the resource name as the client has sent it. The resource is returned under it.
+- ``full_name`` is that name with the namespace applied, and ``service`` is the service that it
+  refers to in the catalog.
+- ``referred_as`` is the name by which the resource refers to the service's other resources.
+
 Some fields look redundant but are required. For example, gRPC rejects a listener without the router
 filter and skips a locality without a weight.
 
@@ -19,7 +26,7 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -123,9 +130,25 @@ class Assignments(msgspec.Struct, frozen=True):
     ring_localities: tuple[bytes, ...] = ()
     """The localities for proxyless gRPC, if it uses ring hash."""
     calls: CallSettings = NO_CALL_SETTINGS
+    """The service's call settings. ``ResourceCache.find`` adds them just before it encodes."""
 
 
 _EMPTY: Final = Assignments()
+
+
+class _CacheKey(NamedTuple):
+    """What distinguishes the cached resources of one service. See the module's docstring."""
+
+    kind: Kind
+    requested: str
+    referred_as: str
+
+
+class _Prepared(NamedTuple):
+    """The assignments of a large service, and the service's revision when they were encoded."""
+
+    revision: Revision | None
+    assignments: Assignments
 
 
 def encode_resource(
@@ -198,7 +221,11 @@ def _assignment(name: str, _: ServiceName, assignments: Assignments) -> Message:
 def assignments_of(
     records: Iterable[Record], rule: RoutingRule | None, calls: CallSettings = NO_CALL_SETTINGS
 ) -> Steps[Assignments]:
-    """Encode the localities of a service."""
+    """Encode the localities of a service.
+
+    ``calls`` only decides whether ring hash needs its own localities. The result does not include
+    these settings, because a large service's result stays in use after they have changed.
+    """
     usable = yield from localities_of(records, rule)
     endpoints = [endpoint for locality in usable for endpoint in locality.endpoints]
     has_peers = len(endpoints) > 1
@@ -273,15 +300,17 @@ def _endpoint(endpoint: XdsEndpoint) -> bytes:
     return encode(_LOCALITY, {"lb_endpoints": [entry]})
 
 
-def _spelling_of(kind: Kind, name: str, namespace: str) -> str:
+def _referred_as(kind: Kind, requested: str, namespace: str) -> str:
     """Return the name of the service in a resource's references to other resources.
 
-    Envoy's routes must name the clusters as its wildcard subscription does. All other resources
-    keep the requested name, by which an agent groups them in its cache.
+    A resource normally uses the name that the client has requested, because an agent groups the
+    resources in its cache by that name. Envoy's routes are the exception. Envoy gets its clusters
+    from a wildcard subscription, which lists them by their short names, so the routes use those.
     """
-    if kind == RDS and variant_of(name) != GRPC:
-        name = short_resource(full_resource(name, namespace), namespace)
-    return service_of(name)
+    if kind == RDS and variant_of(requested) != GRPC:
+        full_name = full_resource(requested, namespace)
+        return service_of(short_resource(full_name, namespace))
+    return service_of(requested)
 
 
 def _uses_instances(kind: Kind, name: str) -> bool:
@@ -298,9 +327,15 @@ _BUILDERS: Final = {LDS: _listener, RDS: _routes, CDS: _cluster, EDS: _assignmen
 class ResourceCache:
     """A node's cache of encoded resources, shared by all streams.
 
-    The endpoints of a small service are encoded on demand and kept in ``_current``. Those of a
-    large service take too long for one step, so ``prepare`` encodes them in advance and keeps them
-    in ``_prepared``, where they remain usable after the service has changed.
+    There are three caches, all indexed by service:
+
+    - ``_cache`` holds finished resources. ``find`` fills it, unless the service is unknown or the
+      resource is already outdated. ``forget`` removes a service's entry when the service changes.
+    - ``_current`` holds the assignments of small services. ``find`` encodes them on demand, and
+      ``forget`` removes them too.
+    - ``_prepared`` holds the assignments of large services, which take too long to encode in one
+      step, so ``prepare`` encodes them in time slices. They remain in use after a change, until
+      ``prepare`` replaces them, or the service becomes small or disappears.
     """
 
     def __init__(
@@ -310,13 +345,10 @@ class ResourceCache:
     ) -> None:
         self._missing_sites = missing_sites
         self._catalog = catalog
-        self._cache: dict[ServiceName, dict[tuple[Kind, str, str], Resource]] = {}
-        """The resources of each service, keyed by type, requested name and ``_spelling_of``."""
-        self._warned: set[ServiceName] = set()
+        self._cache: dict[ServiceName, dict[_CacheKey, Resource]] = {}
         self._current: dict[ServiceName, Assignments] = {}
-        """The assignments of each small service, until the service changes."""
-        self._prepared: dict[ServiceName, tuple[Revision | None, Assignments]] = {}
-        """The revision and the assignments of each large service, as of ``prepare``."""
+        self._prepared: dict[ServiceName, _Prepared] = {}
+        self._warned: set[ServiceName] = set()
         self._preparing = asyncio.Lock()
 
     async def prepare(self, kind: Kind, requested: str, namespace: str = "") -> None:
@@ -325,28 +357,36 @@ class ResourceCache:
         If a large service changes meanwhile, ``find`` returns the earlier state, and
         ``is_outdated`` returns True.
         """
-        name = full_resource(requested, namespace)
-        service = service_of(name)
-        key = kind, requested, _spelling_of(kind, requested, namespace)
+        full_name = full_resource(requested, namespace)
+        service = service_of(full_name)
+        key = _CacheKey(kind, requested, _referred_as(kind, requested, namespace))
         if not self._is_known(service) or key in self._cache.get(service, ()):
             return
 
-        if _uses_instances(kind, name) and is_large(self._catalog().rows(service)):
-            before = self._prepared.get(service)
-            async with self._preparing:
-                catalog = self._catalog()
-                is_needed = not before or self.is_outdated(kind, name)
-                # If another stream has prepared the service while this one waited for the lock,
-                # that result is recent enough.
-                was_prepared_meanwhile = self._prepared.get(service) is not before
-                if is_needed and not was_prepared_meanwhile:
-                    revision = catalog.service_revision(service)
-                    rule = catalog.routing(service)
-                    calls = catalog.call_settings(service)
-                    steps = assignments_of(catalog.records(service), rule, calls)
-                    self._prepared[service] = revision, await in_slices(steps)
+        if _uses_instances(kind, full_name) and is_large(self._catalog().rows(service)):
+            await self._prepare_assignments(kind, full_name)
 
+        # The result is not needed yet. This call caches it, so that the caller's ``find`` is quick.
         self.find(kind, requested, namespace)
+
+    async def _prepare_assignments(self, kind: Kind, full_name: str) -> None:
+        """Encode a large service's assignments into ``_prepared``, unless they are recent."""
+        service = service_of(full_name)
+        before = self._prepared.get(service)
+        async with self._preparing:
+            catalog = self._catalog()
+            if before is not None and not self.is_outdated(kind, full_name):
+                return
+            # If another stream has prepared the service while this one waited for the lock, that
+            # result is recent enough.
+            if self._prepared.get(service) is not before:
+                return
+
+            revision = catalog.service_revision(service)
+            rule = catalog.routing(service)
+            calls = catalog.call_settings(service)
+            assignments = await in_slices(assignments_of(catalog.records(service), rule, calls))
+            self._prepared[service] = _Prepared(revision, assignments)
 
     def is_outdated(self, kind: Kind, name: str) -> bool:
         """Return True if a large service has changed since this resource was prepared."""
@@ -354,8 +394,7 @@ class ResourceCache:
         prepared = self._prepared.get(service)
         if prepared is None or not _uses_instances(kind, name):
             return False
-        revision, _ = prepared
-        return revision != self._catalog().service_revision(service)
+        return prepared.revision != self._catalog().service_revision(service)
 
     def _is_known(self, service: ServiceName) -> bool:
         return self._catalog().service(service) is not None
@@ -368,27 +407,28 @@ class ResourceCache:
         listener. Keeping the listener also avoids a problem in grpc-js 1.14, which ignores a
         listener that is deleted and later restored unchanged.
         """
-        name = full_resource(requested, namespace)
-        service = service_of(name)
+        full_name = full_resource(requested, namespace)
+        service = service_of(full_name)
         if not service:
             return None
 
-        spelling = _spelling_of(kind, requested, namespace)
+        referred_as = _referred_as(kind, requested, namespace)
         # Don't cache resources for unknown services, because clients can request any number of
         # names.
         if not self._is_known(service):
             self._prepared.pop(service, None)
-            return encode_resource(
-                kind, requested, spelling, Assignments(calls=self.call_settings(service))
-            )
+            without_instances = Assignments(calls=self.call_settings(service))
+            return encode_resource(kind, requested, referred_as, without_instances)
 
         cached = self._cache.setdefault(service, {})
-        resource = cached.get((kind, requested, spelling))
+        key = _CacheKey(kind, requested, referred_as)
+        resource = cached.get(key)
         if resource is None:
-            assignments = replace(self._assignments(kind, name), calls=self.call_settings(service))
-            resource = encode_resource(kind, requested, spelling, assignments)
-            if len(cached) < _NAMES_PER_SERVICE_MAX and not self.is_outdated(kind, name):
-                cached[kind, requested, spelling] = resource
+            assignments = self._assignments(kind, full_name)
+            assignments = replace(assignments, calls=self.call_settings(service))
+            resource = encode_resource(kind, requested, referred_as, assignments)
+            if len(cached) < _NAMES_PER_SERVICE_MAX and not self.is_outdated(kind, full_name):
+                cached[key] = resource
         return resource
 
     def call_settings(self, service: ServiceName) -> CallSettings:
@@ -407,8 +447,7 @@ class ResourceCache:
             return _EMPTY
 
         if service in self._prepared and is_large(catalog.rows(service)):
-            _, assignments = self._prepared[service]
-            return assignments
+            return self._prepared[service].assignments
 
         self._prepared.pop(service, None)
         if service not in self._current:
@@ -429,10 +468,13 @@ class ResourceCache:
         catalog = self._catalog()
         # Envoy would request the endpoints of an overlong name, which would end its stream.
         is_valid = len(name) <= STRING_CHARS_MAX and is_canonical(name)
-        is_known = is_valid and self._is_known(service)
-        # Exclude names such as 'orders.SITE'. Such a name selects one site of a service and is not
-        # a separate service.
-        return is_known and service in catalog.granted_as(service)
+        if not is_valid or not self._is_known(service):
+            return False
+
+        # A name such as 'orders.SITE' selects one site of a service, and is not a service itself.
+        # For such a name, ``granted_as`` returns the underlying service, 'orders', instead.
+        underlying_services = catalog.granted_as(service)
+        return service in underlying_services
 
     def names(self) -> Iterable[str]:
         """Return the resource names of all services, for wildcard subscriptions."""
@@ -486,7 +528,7 @@ class FilteredResources:
         """
         service = service_of(full_resource(name, namespace))
         if service and not self._catalog().shows(service):
-            return encode_resource(kind, name, _spelling_of(kind, name, namespace))
+            return encode_resource(kind, name, _referred_as(kind, name, namespace))
         return self._whole.find(kind, name, namespace)
 
     def call_settings(self, service: ServiceName) -> CallSettings:

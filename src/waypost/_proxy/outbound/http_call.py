@@ -48,6 +48,11 @@ class HttpCall(ProxyCall[Attempt]):
     connection in ``_begin_attempt`` and sends the request in ``_send``. Its response or failure
     arrives in ``on_result``. The call ends in ``_respond``, ``_give_up`` or ``cancel``.
 
+    The call's state is in three places. ``BalancedCall`` holds what all adapters share, such as
+    ``route``, ``settings``, ``tried``, ``can_resend``, the attempt's time limit ``limit_s`` and the
+    call's deadline ``ends_s``. The slots hold what every HTTP call sets. State that few calls need
+    has a default on the class, so that an ordinary call does not spend time on assigning it.
+
     Attributes:
         pool: The connections to the instance of the latest attempt.
         started: The record of the current attempt.
@@ -57,26 +62,29 @@ class HttpCall(ProxyCall[Attempt]):
 
     # CPython stores at most 30 ordinary attributes compactly. With more, every access is slower.
     __slots__ = (
-        "_connection", "_local", "_names_proxy", "_own_host", "_pools", "attempt", "forwarder",
+        "_callers_host", "_connection", "_local", "_names_proxy", "_pools", "attempt", "forwarder",
         "pool", "port", "request", "started", "timers", "wanted_port",
     )  # fmt: skip
 
     status_field = "status"
     pool: Pool
     _has_new_host = False
-    """Whether the latest attempt has replaced ``Host``."""
-    _has_own_origin = False
+    """Whether the latest attempt was sent with the instance's name as its ``Host``."""
+    _origin_follows_host = False
     """Whether the caller's ``Origin`` has the same address as its ``Host``."""
     _was_refused = False
     """Whether an instance has refused a stream of this call."""
-    _is_unseen = False
-    """Whether a request that is too large to keep was refused, and no instance has acted on it."""
+    _caller_may_repeat = False
+    """Whether the proxy has given up on a large request that the caller can safely send again.
+
+    That is safe if the last instance has refused the stream, and no earlier attempt was sent.
+    """
     _connection: ClientConnection
     """The connection of the latest attempt that was sent."""
     _page: PageRequest | None = None
     """The request's place in a web page, if several versions get calls or it has a cookie."""
-    _lacking: StartedCall | None = None
-    """The attempt whose version lacks the requested file."""
+    _attempt_without_file: StartedCall | None = None
+    """The attempt whose version lacked the requested file, so that another version was asked."""
 
     def __init__(
         self,
@@ -101,7 +109,7 @@ class HttpCall(ProxyCall[Attempt]):
         self._names_proxy = names_proxy
         request = forwarder.request
         self.request = request
-        self._own_host = request.authority
+        self._callers_host = request.authority
         """The ``Host`` that the caller has sent."""
         self.started: StartedCall | None = None
         self.attempt: Attempt | None = None
@@ -215,9 +223,10 @@ class HttpCall(ProxyCall[Attempt]):
             # The label tells the port which instance a connection leads to, if it looks dead.
             connection.label = self.route.service, self.started.instance
 
-        expects_name = pool.needs_name or self.settings.server_name
-        if expects_name or self._has_new_host or not self._own_host:
-            self._choose_host()
+        needs_new_host = pool.needs_name or self.settings.server_name or not self._callers_host
+        # If the previous attempt has replaced Host, this one may have to restore the caller's.
+        if needs_new_host or self._has_new_host:
+            self._choose_host(needs_new_host=bool(needs_new_host))
         request.set(TARGET, pool.target)
 
         attempt = self.open_attempt(connection.open_stream())
@@ -227,29 +236,34 @@ class HttpCall(ProxyCall[Attempt]):
             if self.limit_s < inf:
                 self._enforce_limit(attempt)
 
-    def _choose_host(self) -> None:
-        """Send the ``Host`` that this attempt's instance needs, which is usually the caller's."""
-        self._has_new_host = self._needs_new_host() and self._may_replace_host()
-        host = self.pool.authority if self._has_new_host else self._own_host
-        self.request.authority = host
+    def _choose_host(self, *, needs_new_host: bool) -> None:
+        """Set ``Host`` to the instance's name if that is needed and allowed, else to the caller's.
 
-        # Servers compare Origin with Host, and WebSocket clients derive both from the URL. An
-        # earlier attempt may have changed Origin, so the call remembers that the two have matched.
-        if self._own_host and self.request.by_name.get(b"origin") == b"http://" + self._own_host:
-            self._has_own_origin = True
-        if self._has_own_origin and host:
+        A new ``Host`` is needed if the instance expects a certain name, or the caller sent none.
+        """
+        self._has_new_host = needs_new_host and self._may_replace_host()
+        host = self.pool.authority if self._has_new_host else self._callers_host
+        self.request.authority = host
+        self._match_origin_to(host)
+
+    def _match_origin_to(self, host: bytes | None) -> None:
+        """Make ``Origin`` name ``host``, if the caller's ``Origin`` has named its own ``Host``.
+
+        WebSocket clients derive both headers from the URL, and servers check that they agree.
+        """
+        # A retry no longer sees the caller's Origin if it was replaced, so remember the match.
+        origin = self.request.by_name.get(b"origin")
+        if self._callers_host and origin == b"http://" + self._callers_host:
+            self._origin_follows_host = True
+
+        if self._origin_follows_host and host:
             uses_tls = self._has_new_host and self.pool.to.has_own_tls
             scheme = b"https://" if uses_tls else b"http://"
             self.request.set(b"Origin", scheme + host)
 
-    def _needs_new_host(self) -> bool:
-        """Return True if the instance expects a certain name, or the caller has sent none."""
-        expects_name = self.pool.needs_name or self.settings.server_name
-        return bool(expects_name) or not self._own_host
-
     def _may_replace_host(self) -> bool:
         """Return False if ``Host`` names a site instead of the proxy, or a signature covers it."""
-        is_signed = bool(self._own_host) and has_signed_host(self.request)
+        is_signed = bool(self._callers_host) and has_signed_host(self.request)
         return self._names_proxy and not is_signed
 
     def _enforce_limit(self, attempt: Attempt) -> None:
@@ -274,8 +288,11 @@ class HttpCall(ProxyCall[Attempt]):
         while self.timers:
             _, timer = self.timers.popitem()
             timer.cancel()
-        # The forwarder discards a large body as it sends it, so no other attempt could have it.
-        if self.forwarder.size and self.attempt and not self.forwarder.has_whole_request:
+
+        # The forwarder discards a large body while it sends it. Once an attempt has sent such a
+        # body, the proxy has nothing left to send to another instance.
+        has_sent_body = self.forwarder.size and self.attempt
+        if has_sent_body and not self.forwarder.has_whole_request:
             self.forbid_resend()
         self.attempt = None
         return started
@@ -310,14 +327,20 @@ class HttpCall(ProxyCall[Attempt]):
         assert response is not None
         page.mark(response, started.instance.version)
 
-        if page.is_lacking(response) and self.can_resend:
-            if self._lacking is None and (other := self._pick_other_version(started)):
-                self._end_lacking(started, response.status)
+        if not page.is_lacking(response) or not self.can_resend:
+            return self.after_response(started, attempt)
+
+        earlier = self._attempt_without_file
+        if earlier is None:
+            other = self._pick_other_version(started)
+            if other is not None:
+                self._attempt_without_file = started
+                self._end_outside_page_load(started, response.status)
                 page.has_asked_other = True
                 return other
-            # The other version lacks the file too, so the ignored attempt counts after all.
-            if self._lacking and self._lacking.instance.version != started.instance.version:
-                started.service.count_missing_file(self._lacking)
+        elif earlier.instance.version != started.instance.version:
+            # Both versions lack the file, so it is really missing. Count the earlier attempt too.
+            started.service.count_missing_file(earlier)
         return self.after_response(started, attempt)
 
     def _pick_other_version(self, started: StartedCall) -> TrackedEndpoint | None:
@@ -326,14 +349,17 @@ class HttpCall(ProxyCall[Attempt]):
                 return endpoint
         return None
 
-    def _end_lacking(self, started: StartedCall, code: int) -> None:
-        """End an attempt so that a rollout ignores it, because versions differ in their files."""
-        self._lacking = started
+    def _end_outside_page_load(self, started: StartedCall, code: int) -> None:
+        """End an attempt whose version lacks a file, without counting it for a page load.
+
+        Versions normally differ in their files, so a rollout must not hold this against one.
+        """
         started.service.note_response(started)
-        ignored = replace(started, page_part=PagePart())  # This part belongs to no page load.
-        status = status_of_http(code)
+        without_page = replace(started, page_part=PagePart())
+
+        status = status_of_http(code)  # This is "" if the code means success.
         outcome: Outcome = "client_error" if status else "success"
-        self.end(ignored, outcome, status, status, has_response=True)
+        self.end(without_page, outcome, status=status, error=status, has_response=True)
         self.limit_to_time_left()
 
     def _after_no_response(self, started: StartedCall, attempt: Attempt) -> Step:
@@ -362,7 +388,7 @@ class HttpCall(ProxyCall[Attempt]):
     def _after_refusal_of_large_request(self, started: StartedCall, error: ProxyError) -> Return:
         """End a call whose request was not kept, so that only the caller can repeat it."""
         failures = self.failover.state.failures
-        self._is_unseen = all(failure.kind in UNSENT_KINDS for failure in failures)
+        self._caller_may_repeat = all(failure.kind in UNSENT_KINDS for failure in failures)
         if self._connection.is_usable:
             self.end(started, error.outcome, CONNECT, self.name_of(error))
         else:  # The instance has only retired the connection, and the caller will try again.
@@ -382,17 +408,24 @@ class HttpCall(ProxyCall[Attempt]):
         self._begin_attempt(endpoint)
 
     def cancel(self) -> None:
+        """End the call, because the caller has left."""
         if self.started is not None:
             error = self._why_caller_left()
-            is_timeout = isinstance(error, ProxyError) and self.is_timeout(error)
-            if is_timeout and self.started.is_long_poll:
-                self.abandon(self._end_attempt(), "failed_after_sending")
+            has_timed_out = isinstance(error, ProxyError) and self.is_timeout(error)
+            if has_timed_out:
+                self.ends_s = 0  # The caller's own timeout has expired, so no time is left.
+
+            started = self._end_attempt()
+            if has_timed_out and started.is_long_poll:
+                # A long poll is meant to wait, so this does not count as a failed call. The pool
+                # still learns that the instance has not responded.
+                self.abandon(started, "failed_after_sending")
             else:
-                self.after_error(self._end_attempt(), error)
+                self.after_error(started, error)
         self.finish()
 
     def _why_caller_left(self) -> BaseException:
-        """Return the error that ends the current attempt. After a timeout, no time is left."""
+        """Return a bad request, a timeout or a cancellation as the current attempt's error."""
         if self.attempt is None:
             return asyncio.CancelledError()
 
@@ -401,7 +434,6 @@ class HttpCall(ProxyCall[Attempt]):
         if cause == "caller":
             return bad_request("The caller left before its request was complete.")
         if cause == "instance" or self.is_overdue(ending.upload_idle_s):
-            self.ends_s = 0  # The caller's own timeout has expired.
             return timeout_error(ending.upload_idle_s, "the caller's timeout")
         return asyncio.CancelledError()
 
@@ -410,7 +442,7 @@ class HttpCall(ProxyCall[Attempt]):
         try:
             attempt = self.result()
         except ProxyError as error:
-            is_repeated = self._is_unseen and self.forwarder.let_caller_repeat()
+            is_repeated = self._caller_may_repeat and self.forwarder.let_caller_repeat()
             if self._entry is not None and not is_repeated:
                 self._entry.own_status = error.grpc_code if self.is_grpc else str(error.status)
             self.finish()
@@ -438,7 +470,7 @@ class HttpCall(ProxyCall[Attempt]):
         if not location:
             return
 
-        proxy = self._own_host or join_host_port(*self._local).encode()
+        proxy = self._callers_host or join_host_port(*self._local).encode()
         new_location = through_proxy(location, self.port.upstream.host, self.pool.to, proxy)
         if new_location != location:
             response.set(b"Location", new_location)
@@ -451,9 +483,11 @@ class HttpCall(ProxyCall[Attempt]):
             return timeout_error(self.limit_s, f"the service's {name}")
         return stream_error(attempt.error)
 
-    def has_open_body(self, response: Attempt) -> bool:
+    # ``BalancedCall`` treats a response as an opaque value. For this adapter, it is an ``Attempt``.
+
+    def has_open_body(self, attempt: Attempt, /) -> bool:
         """Return True if the response is still arriving, or its request is still being sent."""
-        return not response.is_complete or self.forwarder.attempt is response
+        return not attempt.is_complete or self.forwarder.attempt is attempt
 
     def follow(self, response: Attempt, body: OpenBody) -> None:
         response.open_body = body

@@ -406,7 +406,7 @@ async def test_invalid_registration_does_not_fail_its_batch() -> None:
             waypost.Registration,
             waypost.Registration,
         ]
-        assert not registry._session._is_careful, "batching must resume"
+        assert not registry._session._sends_singly, "batching must resume"
 
 
 async def test_session_is_reattached_after_an_invalid_session_fault() -> None:
@@ -432,11 +432,11 @@ async def test_instance_is_critical_while_its_event_loop_is_blocked() -> None:
         for _ in range(2):
             await next_write(nodes[0])
 
-        registry._session.pause_process(True)
+        registry._session.report_blocked_loop(True)
         (register,) = await next_write(nodes[0])
         assert (register.instance.id, register.health) == ("served", "critical")
         assert register.why == "the provider's event loop is blocked"
 
-        registry._session.pause_process(False)
+        registry._session.report_blocked_loop(False)
         (register,) = await next_write(nodes[0])
         assert (register.health, register.why) == ("passing", "")
