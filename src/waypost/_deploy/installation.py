@@ -1,15 +1,17 @@
 """The units, users and files of one application on this machine.
 
-A new version is first a *trial*, which no target lists, so a boot does not start it. Each deploy
-begins by removing the units that are not accepted, so an interrupted one needs no other repair.
+Each replica of a program is a systemd unit. Each program also has a systemd *target*, which lists
+the units that a boot starts. Every unit file contains a ``Mark``, which names its program, its
+version and its *source*, which is the application's name in the registry.
 
-Each replica is a systemd unit. Each program also has a systemd *target*, which lists the units of
-its *accepted* version, so that a boot starts them. The file of every unit contains a *mark*, which
-names its application, program and version. The target's mark describes the accepted version.
+A new version begins as a *trial*: it runs, but no target lists it. If the deploy finds it healthy,
+the version is *accepted*, which means that the program's target now lists and describes it.
 
-A *leftover* is a unit that is neither accepted nor on trial. A *confirmation* is a file with the
-number of the latest deploy that wanted a version to run here. A version is *damaged* if the files
-in its release folder have changed since the deploy that accepted it.
+A unit that is neither accepted nor on trial is a *leftover*. Each deploy begins by removing the
+leftovers, so an interrupted deploy needs no other repair.
+
+A job without a schedule is a *one-time job* (``runs_once``). The deploy runs it to its end, and no
+boot starts it, so it needs neither a unit nor its release folder after it has been accepted.
 """
 
 import os
@@ -44,7 +46,7 @@ from waypost._deploy.messages import (
 from waypost._deploy.record import namespace_change
 from waypost._deploy.state import STATE_NAME, MachineState
 from waypost._deploy.survey import ReleaseFolder, local_spec_of, stops_first, variables_of
-from waypost._deploy.systemctl import reload_units, states_of, systemctl
+from waypost._deploy.systemctl import UnitState, reload_units, states_of, systemctl
 from waypost._deploy.units import Mark, UnitSpec
 from waypost._deploy.volumes import Volumes
 from waypost._os.terminal import warn
@@ -71,8 +73,11 @@ class _Acceptance(NamedTuple):
     units: list[str]
     time_s: float
     """The Unix time of the acceptance."""
-    ending: str
-    """How a replica had ended by then, or "". The acceptance has started it again."""
+    earlier_crash: str
+    """The description of a crash just before the acceptance, or "" if there was none.
+
+    ``accept`` starts a crashed replica again, after which systemd no longer shows the crash.
+    """
 
 
 class Installation:
@@ -117,7 +122,7 @@ class Installation:
         return {mark.program: mark.accepted for mark in self._marks().values() if mark.accepted}
 
     def confirmed(self) -> dict[str, int]:
-        """Return the number of the deploy that last confirmed each accepted program."""
+        """Return for each accepted program the latest deploy that wanted it to run here."""
         numbers = dict[str, int]()
         for name, accepted in self.accepted().items():
             if confirmation := self.state.confirmation(name, accepted.version):
@@ -140,7 +145,7 @@ class Installation:
         return [str(folder) for folder in folders if folder.parent == self._release.path.parent]
 
     def damaged(self) -> tuple[str, ...]:
-        """Return the accepted programs whose folders no longer hold the code that was judged."""
+        """Return the programs whose release folders have changed since they were accepted."""
         manifests = self.state.manifests
 
         names = list[str]()
@@ -226,7 +231,7 @@ class Installation:
             if not state.is_active:
                 return state.ending
 
-            # A service is normally judged by its health in the registry, which does not show
+            # A service is normally checked through its health in the registry, which does not show
             # repeated crashes. After a restart, it must therefore stay up as long as a worker.
             must_stay_up = accepted.kind == "worker" or state.restarts > 0
             if must_stay_up and state.uptime_s < STEADY_S:
@@ -242,14 +247,19 @@ class Installation:
         return False
 
     def crash(self, name: str) -> str:
-        """Return how a replica that this deploy has started and accepted has ended, or ""."""
+        """Describe a crash among the replicas that this deploy has started and accepted.
+
+        The result is a phrase such as "exited with code 1", or "" if no replica has crashed.
+        """
         acceptance = self._acceptances[name]
         for unit, state in states_of(acceptance.units).items():
             if not state.is_active:
                 return state.ending
-            if state.restarts:  # The log has no ending after an exit with code 0.
+            if state.restarts:
+                # systemd has restarted the replica, so only the journal still shows the cause. It
+                # has no entry about an exit with code 0.
                 return host.logged_ending(unit, acceptance.time_s) or "has exited"
-        return acceptance.ending
+        return acceptance.earlier_crash
 
     def last_output(self, name: str) -> list[str]:
         """Return the log of a new replica, preferably of one that has ended."""
@@ -287,7 +297,7 @@ class Installation:
                 "volume gets the release's files. Copy it into the volume, or move it elsewhere."
             )
 
-        # The team may have stopped a program that leaves this machine, in order to copy its data.
+        # The user may have stopped a program that leaves this machine, in order to copy its data.
         # Remember these programs, so that ``withdraw`` does not start them.
         with_data = {name for name, accepted in self.accepted().items() if accepted.has_data}
         self._moving = with_data.difference(self._release.programs)
@@ -323,42 +333,59 @@ class Installation:
     def start(self, name: str, version: str, job_key: str) -> None:
         """Start the trial of a version. ``job_key`` is "" unless the program is a one-time job.
 
-        The old units normally keep running. If the versions would share data or a port, the old
-        units are *rivals* of the new ones, and systemd stops them first. If the version is already
-        accepted, only the additional replicas start.
+        The old units normally keep running during the trial. If the version is already accepted,
+        only the additional replicas start.
         """
         before = self.accepted().get(name)
         record = self._record_of(name, version, job_key, before)
         running = [] if before is None else self._booted_units(name, before)
 
         rivals = list[str]()
-        only_scales = before is not None and before.version == version and not before.runs_once
-        if not only_scales:
+        if not _only_scales(before, version):
             self._save_files(name, version)
-            had_data = before is not None and before.has_data
-            if had_data or stops_first(self._release.programs[name]):
+            if self._must_stop_first(name, before):
                 rivals = running
                 self._displaced.update(rivals)
 
         self._extend_stop(name, running)
 
-        candidate = _Candidate(record, {})
+        candidate = _Candidate(record, units={})
         self._trials[name] = candidate
-        unit_names = units.replica_names(self._account(name), version, record.replicas)
-        for unit in unit_names:
-            self._volumes.prepare_replica(name, unit, Path(record.folder))
-
-        with machine_lock(self._root):  # A port is taken once a unit names it.
-            for number, unit in enumerate(unit_names, 1):
-                if unit not in running:
-                    candidate.units[unit] = self._unit_spec(name, record, number)
-                    text = units.service_text(candidate.units[unit], is_trial=True, rivals=rivals)
-                    self.state.store_owner(candidate.units[unit].mark)
-                    host.write_file(self._units / unit, text)
+        self._write_trial_units(name, candidate, running=running, rivals=rivals)
 
         reload_units()
         if not record.is_scheduled:
             systemctl("start", candidate.units, "--no-block")
+
+    def _must_stop_first(self, name: str, before: AcceptedVersion | None) -> bool:
+        """Return True if the old and the new version would share data or a port."""
+        had_data = before is not None and before.has_data
+        return had_data or stops_first(self._release.programs[name])
+
+    def _write_trial_units(
+        self, name: str, candidate: _Candidate, *, running: list[str], rivals: list[str]
+    ) -> None:
+        """Write the units of the replicas that are not ``running``, and add them to ``candidate``.
+
+        ``rivals`` are the old units that systemd must stop before it starts the new ones.
+        """
+        record = candidate.record
+        unit_names = units.replica_names(self._account(name), record.version, record.replicas)
+        for unit in unit_names:
+            self._volumes.prepare_replica(name, unit, Path(record.folder))
+
+        # A port counts as taken once a unit file names it. The lock keeps other deploys from
+        # choosing the same port before the file has been written.
+        with machine_lock(self._root):
+            for number, unit in enumerate(unit_names, 1):
+                if unit in running:
+                    continue
+
+                spec = self._unit_spec(name, record, unit, number)
+                candidate.units[unit] = spec
+                text = units.service_text(spec, is_trial=True, rivals=rivals)
+                self.state.store_owner(spec.mark)
+                host.write_file(self._units / unit, text)
 
     def accept(self, name: str) -> AcceptedVersion:
         """Make a trial permanent, and begin to stop the program's other units."""
@@ -377,15 +404,16 @@ class Installation:
                 timer = units.timer_text(mark, schedule)
                 host.write_file(file.with_suffix(".timer"), timer)
 
-        # The team has just copied the folder, and the next boot depends on it.
+        # The user has just copied the folder here. The next boot needs it, so write it to disk.
         host.run("sync", "--file-system", record.folder)
         self._confirm(name, record)
         self._enable(self._target(name))
         target_text = units.target_text(self._source, name, record, self._namespace)
         host.write_file(self._units / self._target(name), target_text)
 
-        ending = self.trial(name).why  # This is "" unless a replica has just ended.
-        self._acceptances[name] = _Acceptance(list(candidate.units), time.time(), ending)
+        # A replica may have crashed since the deploy last looked at the trial.
+        earlier_crash = self.trial(name).why
+        self._acceptances[name] = _Acceptance(list(candidate.units), time.time(), earlier_crash)
         del self._trials[name]
 
         self._begin_stop(self._prepare_removal(name))
@@ -400,11 +428,12 @@ class Installation:
         """Begin to stop all trials, and return the programs that need ``finish_stop``."""
         self._trials.clear()
 
-        # Only ``withdraw`` can tell which runs of a job must stay.
+        # Leave the jobs to ``withdraw``, which keeps the runs that go on or are not yet recorded.
         leftovers = self._leftovers(program=None)
         jobs = {mark.program for mark in leftovers.values() if mark.runs_to_end}
-        self._begin_stop([unit for unit, mark in leftovers.items() if mark.program not in jobs])
-        return sorted(self._stops.keys() - jobs)
+        units_to_stop = [unit for unit, mark in leftovers.items() if mark.program not in jobs]
+        self._begin_stop(units_to_stop)
+        return sorted(name for name in self._stops if name not in jobs)
 
     def finish_stop(self, name: str) -> list[str]:
         """Return the versions of a program that are still stopping. If none is, clean up."""
@@ -414,8 +443,12 @@ class Installation:
             marks = self._marks()
             return [marks[unit].version for unit in stopping]
 
-        # Someone may have started a suspended unit again. The others are stopped as leftovers.
-        self._stop(sorted(states.keys() - self._leftovers(name).keys()))
+        # Someone may have started a unit again, so each one is stopped once more. The removal below
+        # does that for the leftovers, but not for the accepted units that ``suspend`` has stopped.
+        leftovers = self._leftovers(name)
+        suspended = sorted(unit for unit in states if unit not in leftovers)
+        self._stop(suspended)
+
         self._stops.pop(name, None)
         self._remove_leftovers(name)
         return []
@@ -450,7 +483,10 @@ class Installation:
         self.state.delete_tokens()
 
     def _confirm(self, name: str, accepted: AcceptedVersion) -> None:
-        """Store that this deploy wants a version to run here, and create its data folder."""
+        """Write a version's *confirmation*, and create its data folder.
+
+        The confirmation is a file with the number of the latest deploy that wanted it to run here.
+        """
         if accepted.has_data:  # A later deploy looks for the folder, even if a job has never run.
             folder = units.data_folder(self._account(name)).relative_to("/")
             (self._root / folder).mkdir(0o700, exist_ok=True)
@@ -466,7 +502,7 @@ class Installation:
             self.state.store_confirmation(confirmation)
 
     def _startable(self, names: Collection[str]) -> dict[str, AcceptedVersion]:
-        """Return those accepted programs whose folders hold the code that was judged."""
+        """Return those of some accepted programs whose release folders are unchanged."""
         intact = set(names).difference(self.damaged())
         return {name: accepted for name, accepted in self.accepted().items() if name in intact}
 
@@ -538,23 +574,20 @@ class Installation:
     def _prepare_removal(self, program: str | None) -> list[str]:
         """Stop the timers among the leftovers, and return the leftovers that may be deleted.
 
-        A job's run that still goes on is not among them. ``program`` is None for all programs.
+        A job's run that still goes on is never among them. If ``program`` is None, the cleanup
+        covers all programs, as at the start of a deploy or after its failure. It then also keeps
+        each run that has succeeded without being accepted, because the unit is the only evidence
+        of that success.
         """
         reload_units()
         leftovers = self._leftovers(program)
         systemctl("stop", [unit for unit in leftovers if unit.endswith(".timer")])
 
+        is_full_cleanup = program is None
         jobs = [unit for unit, mark in leftovers.items() if mark.runs_to_end]
         for unit, state in states_of(jobs).items():
-            # A job's unit stays active after a success. If an interrupted deploy has not recorded
-            # that success, the unit is the only evidence, so a cleanup of all programs keeps it.
-            is_unrecorded = state.is_active and not self._is_recorded(leftovers[unit])
-
-            # A one-time job also stays while it waits for its turn. A scheduled run stays only if
-            # it has begun.
-            is_one_time = bool(leftovers[unit].job_key)
-            is_ongoing = state.is_starting if is_one_time else state.is_activating
-            if is_ongoing or (is_unrecorded and program is None):
+            is_unrecorded = self._is_unrecorded_success(leftovers[unit], state)
+            if _is_ongoing_run(leftovers[unit], state) or (is_unrecorded and is_full_cleanup):
                 del leftovers[unit]
         return list(leftovers)
 
@@ -574,9 +607,14 @@ class Installation:
                 leftovers[unit] = mark
         return leftovers
 
-    def _is_recorded(self, mark: Mark) -> bool:
+    def _is_unrecorded_success(self, mark: Mark, state: UnitState) -> bool:
+        """Return True if a job's run has succeeded, but its version is not the accepted one."""
+        has_succeeded = state.is_active  # A job's unit becomes active when its process succeeds.
+        if not has_succeeded:
+            return False
+
         accepted = self.accepted().get(mark.program)
-        return accepted is not None and mark.version == accepted.version
+        return accepted is None or mark.version != accepted.version
 
     def _delete(self, names: list[str]) -> None:
         if not names:
@@ -601,13 +639,14 @@ class Installation:
         """Return the description that a version's target gets if the version is accepted."""
         replicas = self._release.programs[name].replicas
         spec = self._release.specs[name]
-        if before is not None and before.version == version and not before.runs_once:
-            # The version only scales, so it stays in its folder, whose code has been judged. The
-            # new folder may be deleted if this release is rejected.
+        if before is not None and _only_scales(before, version):
+            # The version stays in its old folder, whose code has passed a trial. The new folder
+            # may be deleted if this release is rejected.
             return replace(before, replicas=replicas, prerequisites=spec.prerequisites)
 
         if before is not None and restarts.is_restart(before.version, version):
-            # A program with a version stays in its folder, whose code may differ from this one's.
+            # A restart must run the accepted code, so it keeps the old folder too. If the program
+            # sets its own version, this release may have other code under that same version.
             return replace(
                 before,
                 version=version,
@@ -630,7 +669,7 @@ class Installation:
         )
 
     def _save_files(self, name: str, version: str) -> None:
-        """Keep the definition of a version, so that a later edit cannot change it unjudged."""
+        """Copy the definition of a version, so that no edit takes effect without a trial."""
         account = self._account(name)
         env_text = env_file_text(self._release.programs[name].from_env_file)
         host.write_file(
@@ -638,8 +677,8 @@ class Installation:
         )
         host.write_file(self.state.saved_file(name, version, "env"), env_text, 0o640, account)
 
-    def _unit_spec(self, name: str, record: AcceptedVersion, number: int) -> UnitSpec:
-        """Return the settings of a replica, choosing its ports. The first ``number`` is 1."""
+    def _unit_spec(self, name: str, record: AcceptedVersion, unit: str, number: int) -> UnitSpec:
+        """Return the settings of a replica's unit, choosing its ports. ``number`` counts from 1."""
         program = self._release.programs[name]
         folder = Path(record.folder)
         options = ["--file", str(folder / DEFAULT_FILE), "--version", record.version]
@@ -666,7 +705,6 @@ class Installation:
             options += "--mtls-port", str(mtls_port)
 
         saved_files = self._saved_files(name, record)
-        unit = units.replica_names(self._account(name), record.version, number)[-1]
         mark = Mark(
             source=self._source,
             program=name,
@@ -793,6 +831,19 @@ class Installation:
     def _comment(self, name: str) -> str:
         """Return the comment by which a deploy recognizes a user that it created for a program."""
         return f"{name} of {self._source}"
+
+
+def _only_scales(before: AcceptedVersion | None, version: str) -> bool:
+    """Return True if a version is already accepted, so that a deploy only changes its replicas."""
+    return before is not None and before.version == version and not before.runs_once
+
+
+def _is_ongoing_run(mark: Mark, state: UnitState) -> bool:
+    """Return True if a job's process runs, or if a one-time job waits for its turn."""
+    is_one_time = bool(mark.job_key)
+    is_running = state.is_activating
+    is_running_or_queued = state.is_starting
+    return is_running_or_queued if is_one_time else is_running
 
 
 def _tell(text: str) -> None:

@@ -24,9 +24,10 @@ from waypost._protocol.instance_address import EVERYWHERE
 PAUSE_S: Final = 4.0
 """The longest pause of a stream. It covers the usual pauses of a language model."""
 FIRST_PAUSE_S: Final = 1.5
-"""The longest pause after a prompt response, which most likely was complete.
+"""The longest pause of a stream whose data so far has followed the request promptly.
 
-It is the time for which an idle connection can delay a stop, and allows for one event per second.
+Such a response is most likely complete, and its idle connection delays a stop for this time, so the
+time is short. It is still long enough for a stream that sends one event per second.
 """
 _PROMPT_MS: Final = 500
 """A response is prompt if its last data followed the request within this time, as most do."""
@@ -40,18 +41,32 @@ _ESTABLISHED = 1
 _LISTEN = 10
 _HEADER: Final = struct.Struct("=IH10x")
 """The length and the type in ``nlmsghdr``. An "x" skips the bytes of unused fields."""
-_REQUEST: Final = struct.Struct("=IHH8xBBBxI2s46x")
-"""An ``nlmsghdr`` that is followed by an ``inet_diag_req_v2``."""
-_SOCKET: Final = struct.Struct("=BB2x2s2x16s32xII4xI")
-"""The family, state, local port, local address, queues and inode in ``inet_diag_msg``."""
+_REQUEST: Final = struct.Struct(
+    "=IHH8x"  # nlmsghdr: the length, the type and the flags
+    "BBBx"  # inet_diag_req_v2: the family, the protocol and the wanted attributes
+    "I"  # The wanted states
+    "2s46x"  # The local port, and the rest of the socket's id
+)
+_SOCKET: Final = struct.Struct(
+    "=BB2x"  # inet_diag_msg: the family and the state
+    "2s2x"  # The local port
+    "16s32x"  # The local address
+    "II4x"  # The sizes of the receive queue and the send queue
+    "I"  # The inode
+)
 _ATTRIBUTE: Final = struct.Struct("=HH")
 """The length and the type in ``nlattr``."""
-_TCP_INFO: Final = struct.Struct("=44xI4xII76xI12xII")
+_TCP_INFO: Final = struct.Struct(
+    "=44xI"  # tcpi_last_data_sent
+    "4xII"  # tcpi_last_data_recv and tcpi_last_ack_recv
+    "76xI"  # tcpi_segs_out
+    "12xII"  # tcpi_data_segs_in and tcpi_data_segs_out
+)
 """The fields of ``tcp_info`` that are the last six fields of ``SocketStatistics``."""
 
 
 class SocketStatistics(NamedTuple):
-    """The statistics of one socket. The times are in milliseconds before now."""
+    """The statistics of one socket, as seen from the program."""
 
     host: str
     is_listener: bool
@@ -59,9 +74,13 @@ class SocketStatistics(NamedTuple):
     unread: int
     """The bytes that the program has not read, or the connections that it has not accepted."""
     unsent: int
-    sent_ms: int
-    received_ms: int
-    acknowledged_ms: int
+    """The bytes that are queued for the client."""
+    since_sent_ms: int
+    """The time since the program last sent data."""
+    since_received_ms: int
+    """The time since the client last sent data."""
+    since_acknowledged_ms: int
+    """The time since the client last sent an acknowledgment."""
     segments_sent: int
     data_segments_received: int
     data_segments_sent: int
@@ -69,8 +88,8 @@ class SocketStatistics(NamedTuple):
     @property
     def may_be_streaming(self) -> bool:
         """Whether the program has sent data so recently that its response may only be pausing."""
-        is_prompt = self.received_ms - self.sent_ms < _PROMPT_MS
-        return self.sent_ms < (FIRST_PAUSE_S if is_prompt else PAUSE_S) * 1000
+        is_prompt = self.since_received_ms - self.since_sent_ms < _PROMPT_MS
+        return self.since_sent_ms < (FIRST_PAUSE_S if is_prompt else PAUSE_S) * 1000
 
     @property
     def is_waiting(self) -> bool:
@@ -79,15 +98,17 @@ class SocketStatistics(NamedTuple):
             return True
         if not self.data_segments_received or not self.data_segments_sent:
             return self.data_segments_received > 0  # At most one side has sent data.
-        if self.sent_ms != self.received_ms:
-            return self.received_ms < self.sent_ms  # The client has sent the latest data.
+        if self.since_sent_ms != self.since_received_ms:
+            return (
+                self.since_received_ms < self.since_sent_ms
+            )  # The client has sent the latest data.
         # Both sides sent data in one tick of the kernel's clock (up to 10 ms), so the times do not
         # show the order. The client counts as waiting if two signs agree. First, it has
         # acknowledged nothing since, as it would after a response. Second, the kernel has sent more
         # than one acknowledgment without data. It sends one for the first request, and another for
         # any request that has to wait.
         bare_acknowledgments = self.segments_sent - self.data_segments_sent
-        return self.acknowledged_ms >= self.sent_ms and bare_acknowledgments > 1
+        return self.since_acknowledged_ms >= self.since_sent_ms and bare_acknowledgments > 1
 
 
 class Connections:
@@ -114,18 +135,24 @@ class Connections:
         requests = list[InFlight]()
         now_s = monotonic()
         for statistics in sockets:
-            if statistics.is_listener:  # Each connection in its queue is a request of unknown age.
-                requests += [InFlight(age_s=inf)] * statistics.unread
-            elif statistics.is_waiting and statistics.received_ms < quiet_s * 1000:
+            if statistics.is_listener:
+                # Each connection that has not been accepted yet is a request of unknown age.
+                requests += [InFlight(age_s=inf, stream_s=None)] * statistics.unread
+            elif statistics.is_waiting and statistics.since_received_ms < quiet_s * 1000:
                 self._waited_s[statistics.inode] = now_s
                 # The age counts from the previous response. Counting from the last received data
                 # would make a long upload look new.
-                requests.append(InFlight(statistics.sent_ms / 1000))
+                requests.append(InFlight(age_s=statistics.since_sent_ms / 1000, stream_s=None))
             elif statistics.unsent or (pauses and statistics.may_be_streaming):
-                # A response that was never seen waiting counts as having begun long ago.
-                stream_s = now_s - self._waited_s.get(statistics.inode, -inf)
-                requests.append(InFlight(statistics.received_ms / 1000, stream_s))
+                age_s = statistics.since_received_ms / 1000
+                stream_s = self._stream_s(statistics.inode, now_s)
+                requests.append(InFlight(age_s=age_s, stream_s=stream_s))
         return requests
+
+    def _stream_s(self, inode: int, now_s: float) -> float:
+        """Return the time since a response began, or infinity if its beginning was not seen."""
+        waited_s = self._waited_s.get(inode)
+        return inf if waited_s is None else now_s - waited_s
 
 
 def is_closed(listening: Listening) -> bool:

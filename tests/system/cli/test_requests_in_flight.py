@@ -162,7 +162,7 @@ def test_request_in_the_tick_of_the_last_response_is_busy() -> None:
     assert tied.is_waiting
     assert tied._replace(segments_sent=1, data_segments_sent=0).is_waiting
     assert not tied._replace(segments_sent=2).is_waiting
-    assert not tied._replace(acknowledged_ms=8960).is_waiting
+    assert not tied._replace(since_acknowledged_ms=8960).is_waiting
 
 
 def test_running_and_queued_requests_are_added_up() -> None:
@@ -184,5 +184,5 @@ def test_idle_connection_ends_sooner_than_a_pause_of_a_stream() -> None:
     idle = SocketStatistics("", False, 1, 0, 0, 2000, 2010, 2000, 2, 1, 1)
 
     assert not idle.may_be_streaming
-    assert idle._replace(sent_ms=1000, received_ms=1010).may_be_streaming
-    assert idle._replace(received_ms=9000).may_be_streaming
+    assert idle._replace(since_sent_ms=1000, since_received_ms=1010).may_be_streaming
+    assert idle._replace(since_received_ms=9000).may_be_streaming

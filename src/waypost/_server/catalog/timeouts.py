@@ -1,11 +1,15 @@
-"""Decide whether a check that has timed out is a failure or a silence.
+"""Decide whether an instance whose check has timed out may still get calls.
 
-A probe cannot tell a hung instance from one whose workers are all busy. If a healthy instance of an
-unrejected version can take the calls, the timeout is a failure. Otherwise, a call that waits is
-better than one that fails, so the timeout is a silence, about which ``eviction`` decides.
+A probe cannot tell a hung instance from one whose workers are all busy. The decision therefore
+depends on whether the service has a *replacement*: another healthy instance, of a version that the
+routing rule has not rejected.
 
-The decision follows every change to the service within the same log entry, so consumers always have
-an instance when the last healthy one leaves.
+- With a replacement, the timeout counts as a failed check, and the calls go elsewhere.
+- Without one, a call that waits is better than a call that fails. The check is marked as *silent*,
+  so the instance is only suspect and still gets calls, until ``eviction`` gives up on it.
+
+The decision is made again in every log entry that changes the service. The entry that removes the
+last healthy instance thus also gives the timed-out ones back to the consumers.
 """
 
 from msgspec.structs import replace
@@ -20,7 +24,10 @@ from waypost.model import ServiceName, is_pickable
 
 def review(catalog: Catalog) -> None:
     """Decide again for the services that the current log entry has changed."""
-    catalog.services.author = Author()  # The entry's last write may be unrelated.
+    # The history attributes each change to the current author, who is still that of the entry's
+    # last write. The changes below are the registry's own, which an empty author stands for.
+    catalog.services.author = Author()
+
     for name in catalog.applied.changed | catalog.applied.rechecked:
         if name in catalog.checks.timed_out:
             _set_silent(catalog, name, is_silent=not _has_replacement(catalog, name))
@@ -35,15 +42,21 @@ def _has_replacement(catalog: Catalog, name: ServiceName) -> bool:
             continue
 
         record = service[instance_id]
-        is_rejected = tier_of(rule, record.instance.version) == REJECTED
-        # After a restore, a suspect would take all calls from the instances that were healthy.
-        if not is_rejected and (is_pickable(record) or is_unconfirmed(record)):
+        if tier_of(rule, record.instance.version) == REJECTED:
+            continue
+
+        # After a restore from a backup, the healthy instances are *unconfirmed* until their
+        # providers return. They count as replacements too. Otherwise, the timed-out instance would
+        # become an ordinary suspect, which consumers prefer, and would get all of their calls.
+        if is_pickable(record) or is_unconfirmed(record):
             return True
     return False
 
 
 def _set_silent(catalog: Catalog, name: ServiceName, *, is_silent: bool) -> None:
-    # Sort the index, because a node that has loaded a snapshot has it in another order.
+    """Mark all timed-out checks of a service as silent, or as failed."""
+    # All nodes must make the same changes in the same order. The ids are sorted because a node that
+    # has loaded a snapshot has them in ``timed_out`` in another order.
     for instance_id in sorted(catalog.checks.timed_out[name]):
         checked = catalog.checks.instances[name, instance_id]
         states = list(checked.checks)

@@ -195,7 +195,7 @@ class HttpConnection(asyncio.Protocol):
         )
 
         self._peer = client_info.address, client_info.is_exposed
-        client_info.refuse = self._refuse_input
+        client_info.try_refuse_request = self._refuse_input
         self._network = self._dispatcher.connection_tracker.network_of(client_info.address)
 
         # For an agent's connection, ``HttpServer.accept_tunnel`` has already made room.
@@ -246,7 +246,7 @@ class HttpConnection(asyncio.Protocol):
 
         # Break the reference cycles, because full garbage collections are rare on a busy node.
         self._requests.clear()
-        self._client.info.refuse = None
+        self._client.info.try_refuse_request = None
         self._reading = None
         self._parser.close()
         self._connections.remove(self)

@@ -4,8 +4,9 @@ A session is the TTL check ``serfHealth`` of the agent's machine. Renewing it th
 nothing to the log. When it expires, the machine's lock sessions end and its instances are silent
 (see ``catalog.eviction``). ``machines`` decides which agent may have a session.
 
-A report, which renews the session, costs the same whatever runs on the machine, and uses none of
-the limits that results, listings and DNS queries count toward.
+The agent renews its session with a *report*. A busy machine must not lose its session, so the cost
+of a report does not grow with the number of instances and checks. For the same reason, a report is
+exempt from the limits on the agent's other requests (check results, listings and DNS queries).
 
 The response to a report has a *summary of changes* (see ``change_counters``), from which the agent
 finds its outdated cache entries. A *listing* is the response of ``entries``.
@@ -159,7 +160,9 @@ class AgentOperations:
         require_request(wire.AGENT_REPORT, RUN_AGENT, report.name)
         validate_node(NodeEntry(report.name, report.address))
         if report.has_unsent_failures and not is_live_agent(self.machines.session_of(report.name)):
-            # A machine that returns must not show its old results as current.
+            # The session has ended, and the catalog lacks some failures that the agent has seen.
+            # Reviving the session now would show those checks as passing. The report is therefore
+            # refused until the agent has sent its results.
             raise Unavailable("The agent is sending the results of its checks to the registry.")
 
         is_new_session = await self.machines.join(report)
@@ -169,15 +172,23 @@ class AgentOperations:
             with suppress(Overloaded):  # The session is renewed, and the next report tries again.
                 await self._fail_lost(report)
 
-        checks = node.catalog.checks
-        version = secrets.token_bytes(_VERSION_BYTES)
-        if checks.of_node(report.name):
-            version = checks.versions.setdefault(report.name, version)
-
+        version = self._listing_version(report.name)
         session = self._session_id(report.name)
         namespace = identity_namespace(PRINCIPAL.get())
         changes = self._summarize_changes()
         return agent_wire.AgentState(session, version, changes, namespace, node.settings.apis)
+
+    def _listing_version(self, name: NodeName) -> bytes:
+        """Return a random value that changes whenever a machine's listing may have changed.
+
+        The value is stored in the catalog, which deletes it at such a change. The next call then
+        stores a new one. Nothing is stored for a machine without checks.
+        """
+        checks = self._node.catalog.checks
+        new_version = secrets.token_bytes(_VERSION_BYTES)
+        if not checks.of_node(name):
+            return new_version
+        return checks.versions.setdefault(name, new_version)
 
     def _session_id(self, name: NodeName) -> str:
         entry = self._node.catalog.nodes.entries.get(name) or NodeEntry(name)
@@ -194,7 +205,7 @@ class AgentOperations:
         lost = list[CheckState]()
         states = await self._states(report.name)
         async for state in cooperatively(_probed(report.name, states)):
-            if failed is None or not state.output or check_hash(state) in failed:
+            if failed is None or _has_no_result(state) or check_hash(state) in failed:
                 lost.append(state)
 
         await self._fail(lost, _LOST_OUTPUT)
@@ -223,9 +234,10 @@ class AgentOperations:
 
         principal = PRINCIPAL.get()
         if principal is not None and principal.usage is not None:
-            # Count the commands toward the identity's write rate.
-            principal.usage.begin_write(len(commands), 0)
-            principal.usage.end_write(len(commands), 0)
+            # Count the commands toward the identity's write rate only. The write ends here at once,
+            # because ``_write_results`` counts pending results toward a limit of their own.
+            principal.usage.begin_write(len(commands), size=0)
+            principal.usage.end_write(len(commands), size=0)
         await self._write_results(commands)
 
     async def _write_results(self, commands: list[Command]) -> None:
@@ -239,17 +251,14 @@ class AgentOperations:
             validate_fields(command)
 
         node.admit("register")
-        end = node.pending_results.begin(current_account(), len(commands), len(part))
+        stop_counting = node.pending_results.begin(current_account(), len(commands), len(part))
+
         done: asyncio.Future[Outcomes] = asyncio.get_running_loop().create_future()
         request_id = node.awaited.expect([(done, len(commands))])
-        done.add_done_callback(lambda _: end())
+        done.add_done_callback(lambda _: stop_counting())
         node.offer(part, node.awaited, request_id, None, PROTOCOL.get())
 
-        # Canceling this request must not cancel ``done``. asyncio.shield would ensure that too, but
-        # would log a traceback if the write failed later. The callback marks such an error as read.
-        done.add_done_callback(lambda _: done.cancelled() or done.exception())
-        await asyncio.wait([done])
-        done.result()
+        await _wait_without_canceling(done)
 
     def _runs_on(self, name: NodeName, result: ReportCheck) -> bool:
         """Return True if a result is for a check that the named agent runs on its own machine."""
@@ -322,11 +331,36 @@ class AgentOperations:
         commands: list[Command] = [
             ReportCheck(state.service, state.id, state.node, state.check.id, "critical", output)
             for state in states
-            if state.status != "critical" or state.has_timed_out or not state.output
+            if not _is_reported_as_failed(state)
         ]
 
         for start in range(0, len(commands), ITEMS_MAX):
             await self._write_results(commands[start : start + ITEMS_MAX])
+
+
+async def _wait_without_canceling(write: asyncio.Future[Outcomes]) -> None:
+    """Wait for a write and raise its error. If the caller is canceled, the write goes on.
+
+    ``asyncio.shield`` does the same, but logs a traceback if the write fails after a cancellation.
+    """
+
+    def mark_error_as_read(_: object) -> None:
+        if not write.cancelled():
+            write.exception()
+
+    write.add_done_callback(mark_error_as_read)
+    await asyncio.wait([write])
+    write.result()
+
+
+def _has_no_result(state: CheckState) -> bool:
+    """Return True if a check has never had a result, which its empty output shows."""
+    return not state.output
+
+
+def _is_reported_as_failed(state: CheckState) -> bool:
+    """Return True if a check is critical because of a result other than a timeout."""
+    return state.status == "critical" and not state.has_timed_out and not _has_no_result(state)
 
 
 def _probed(name: NodeName, states: list[CheckState]) -> list[CheckState]:

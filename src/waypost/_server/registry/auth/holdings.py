@@ -1,12 +1,17 @@
-"""Count the files and the memory that client connections hold, toward the accounts in ``limits``.
+"""Count the files and the memory that client connections hold, and enforce the limits on them.
 
-``tenants`` defines accounts and tenants, and ``connections`` decides which account a connection
-counts toward. A connection holds one *unit* of each resource in ``connection_limits``, and also
-bytes for its unfinished requests and its watches. The parameter ``what`` names a resource.
+Each connection counts toward an *account*, which is the client's identity or, without a token, its
+address. A ``Usage`` has the counters of one account. Accounts are grouped into *tenants* (see
+``tenants``), and ``connections`` decides which account a connection counts toward.
 
-Every client begins in the tenant of the clients without a token, so a full tenant would lock out
-everyone. To make room for a newcomer, the node then *displaces* (closes) a connection of the
-network that holds the most.
+A connection holds two kinds of resources, which the parameter ``what`` names:
+
+- One *unit* of each resource in ``connection_limits``, such as one file.
+- The bytes of its unfinished requests (``UNFINISHED``) and of its watches (``WATCHED``).
+
+The clients without a token share one tenant, and every client belongs to it until it has
+authenticated. If that tenant were full, nobody could connect. To make room for a newcomer, the node
+therefore *displaces* (closes) a connection of the address that holds the most.
 """
 
 import asyncio
@@ -23,7 +28,7 @@ from waypost.errors import Overloaded
 
 _CONNECTIONS: Final = "connections"
 _PER_TENANT: Final = (_CONNECTIONS, UNFINISHED, WATCHED)
-"""The resources of a connection of which each tenant has the whole limit."""
+"""The resources whose limit applies to each tenant separately. Tenants share all other limits."""
 _WITHOUT_TOKEN: Final = tenant_of(account_at(""))
 
 
@@ -38,8 +43,8 @@ class Holder(ABC):
         "_usage",
         "is_dropped",
         "protocol",
-        "refuse",
         "transport",
+        "try_refuse_request",
     )
 
     def __init__(self, holdings: "Holdings", protocol: str) -> None:
@@ -54,8 +59,11 @@ class Holder(ABC):
         """The usage that counts the client's unread responses, or None if none are counted."""
         self.protocol = protocol
         self.transport: asyncio.BaseTransport | None = None
-        self.refuse: Callable[[], bool] | None = None
-        """A function that refuses the current request and closes, or returns False if it cannot."""
+        self.try_refuse_request: Callable[[], bool] | None = None
+        """A function that refuses the current request, closes the connection and returns True.
+
+        It returns False if it cannot do that now. Only HTTP connections have such a function.
+        """
         self.is_dropped = False
         """Whether the connection has ended in a way that the client may not have noticed.
 
@@ -67,11 +75,20 @@ class Holder(ABC):
     def usage(self) -> Usage | None:
         """The counters that this client's memory counts toward, or None if it has no limits."""
 
+    @property
+    def is_http(self) -> bool:
+        """Whether this is an open connection of the HTTP server."""
+        return self.try_refuse_request is not None
+
     def _count_for(self, usage: Usage | None) -> None:
         """Count the connection's units toward ``usage``, or release them if it is None."""
-        if usage is not self._usage and (usage is None or not self._has_left):
-            self._move_units(usage)
-        # This comes last, so that the connection's own lapsed units cannot cause a refusal.
+        if usage is not self._usage:
+            is_release = usage is None
+            if is_release or not self._has_left:  # After ``leave``, no new units are taken.
+                self._move_units(usage)
+
+        # The connection may still be counted for a finished request (see ``Holdings.lapsed``). It
+        # stays in that set during the move, so that a limit releases its old units before refusing.
         self._holdings.lapsed.discard(self)
 
     def _move_units(self, usage: Usage | None) -> None:
@@ -83,7 +100,7 @@ class Holder(ABC):
         if usage is not None:
             for taken, (what, limit) in enumerate(limits):
                 try:
-                    self._take(usage, what, limit, 1)
+                    self._adjust(usage, what, limit, 1)
                 except Overloaded:
                     for resource, _ in limits[:taken]:
                         self._give_back(usage, resource, 1)
@@ -98,11 +115,11 @@ class Holder(ABC):
         """Release the connection's units, but not its bytes."""
         self._count_for(None)
 
-    def _take(self, usage: Usage, what: str, limit: int, count: int) -> None:
-        """Reserve connections or bytes, or raise ``Overloaded``.
+    def _adjust(self, usage: Usage, what: str, limit: int, count: int) -> None:
+        """Reserve ``count`` units or bytes, or release some if ``count`` is negative.
 
-        At a limit, this first releases the lapsed connections, and then displaces connections
-        without a token, until there is room or nothing is left to displace.
+        At a limit, this first releases the connections whose requests have ended. It then displaces
+        connections without a token. If that does not make room either, it raises ``Overloaded``.
         """
         while True:
             try:
@@ -131,7 +148,7 @@ class Holder(ABC):
             elif usage is before:
                 continue
             else:
-                self._take(usage, what, usage.bytes_max(what), size)
+                self._adjust(usage, what, usage.bytes_max(what), size)
                 self._held[what] = usage, size
             self._give_back(before, what, size)
 
@@ -157,7 +174,7 @@ class Holder(ABC):
             return
 
         if before + size > 0:
-            self._take(usage, what, usage.bytes_max(what), size)
+            self._adjust(usage, what, usage.bytes_max(what), size)
             self._held[what] = usage, before + size
         else:
             self._give_back(usage, what, before)
@@ -208,11 +225,16 @@ class Holder(ABC):
 
     def give_way(self) -> bool:
         """Close the connection and release its resources. Return False if that is not possible."""
-        if self.transport is None or (self.refuse is not None and not self.refuse()):
+        if self.transport is None:
             return False
 
+        if self.try_refuse_request is not None:
+            is_refused = self.try_refuse_request()
+            if not is_refused:
+                return False
+
         self.is_dropped = True
-        if self.refuse is None:
+        if not self.is_http:
             cast("asyncio.WriteTransport", self.transport).abort()
         self.leave()
         return True
@@ -280,25 +302,36 @@ class Holdings:
     def displace(self, client: Holder, account: str, what: str, count: int) -> bool:
         """Close an older connection without a token, and return True if there was one.
 
-        It belongs to an address that holds far more than ``account``. An HTTP request may also
-        displace the unfinished requests of its own address, which any tenant may share through a
-        proxy or an agent.
+        ``client`` needs ``count`` more of the resource ``what`` for ``account``.
+        """
+        far_larger = self._far_larger_account(account, what, count)
+        # Clients of any tenant may share an address through a proxy or an agent, and must not block
+        # each other there. An HTTP request may thus displace the unfinished ones of its address.
+        may_displace_own = what == UNFINISHED and client.is_http
+
+        if far_larger is not None and self._close_oldest(far_larger, what, before=client):
+            return True
+        return may_displace_own and self._close_oldest(account, what, before=client)
+
+    def _far_larger_account(self, account: str, what: str, count: int) -> str | None:
+        """Return the account without a token that holds the most, if far more than ``account``.
+
+        The result is always None if ``account`` itself belongs to another tenant.
         """
         resource = self._ledger.resources[what]
-        accounts = list[str]()
-        if tenant_of(account) == _WITHOUT_TOKEN and resource.held_by_tenant(_WITHOUT_TOKEN):
-            largest = resource.largest(_WITHOUT_TOKEN)
-            # The factor keeps two busy addresses from closing each other's connections in turn.
-            if resource.held(largest) >= 2 * (resource.held(account) + count):
-                accounts.append(largest)
-        if what == UNFINISHED and client.refuse is not None:
-            accounts.append(account)
+        if tenant_of(account) != _WITHOUT_TOKEN or not resource.held_by_tenant(_WITHOUT_TOKEN):
+            return None
 
-        for candidate in accounts:
-            for older in self.displaceable.get((candidate, what), ()):
-                # The connections are listed oldest first, so all further ones are newer.
-                if older is client:
-                    break
-                if older.give_way():
-                    return True
+        largest = resource.largest(_WITHOUT_TOKEN)
+        # The factor keeps two busy addresses from closing each other's connections in turn.
+        holds_far_more = resource.held(largest) >= 2 * (resource.held(account) + count)
+        return largest if holds_far_more else None
+
+    def _close_oldest(self, account: str, what: str, *, before: Holder) -> bool:
+        """Close an account's oldest connection that can give way. Return True if there was one."""
+        for holder in self.displaceable.get((account, what), ()):
+            if holder is before:  # The connections are listed oldest first, so the rest are newer.
+                return False
+            if holder.give_way():
+                return True
         return False

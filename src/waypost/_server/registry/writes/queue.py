@@ -3,8 +3,13 @@
 New writes collect in an open batch while the previous batch is being written to disk. The open
 batch is appended as soon as the disk write finishes.
 
-While many clients connect, the writes that attach their sessions gather for ``GATHER_S``. Any other
-write ends the wait.
+When many clients connect at once, each one writes to attach its session. The queue *gathers* these
+writes, so that they share log entries:
+
+1. Normally, such a write is flushed at once, like any other.
+2. If it arrives while the write of another client is pending, the queue is *crowded*.
+3. When a flush has emptied a crowded queue, gathering begins, and further flushes are postponed.
+4. Gathering ends after ``GATHER_S``, or as soon as any other kind of write arrives.
 
 Pending writes are rerouted when the leader changes. A write that definitely did not reach the log
 is retried. A write with an unknown outcome is retried only if it has a deduplication id
@@ -37,10 +42,11 @@ RETRY_S: Final = 0.005
 The delay is long enough to avoid a busy loop, and short enough to add little latency.
 """
 GATHER_S: Final = 0.05
-"""The shortest time between two batches that attach sessions, while sessions wait for each other.
+"""The longest time for which the writes that attach sessions are gathered into one batch.
 
-A log entry costs every node about as much as a TLS handshake, and the handshakes space the clients
-too far apart to share a disk sync. Up to 25 of them arrive in this time.
+Connecting clients arrive one TLS handshake apart, which is too far apart to share a disk sync. Each
+would thus get its own log entry, which costs every node about as much as the handshake. In this
+time, up to 25 clients arrive and share one entry.
 """
 FORWARDED_BYTES_MAX: Final = 32 << 20
 """The queue size above which the leader rejects forwarded writes.
@@ -84,16 +90,14 @@ class WriteQueue:
         self._is_retry_due = False
         """Whether a call of ``_retry`` is already scheduled."""
         self._is_gathering = False
-        """Whether flushes are postponed so that more sessions can join the open batch.
-
-        Gathering starts when a flush has emptied the queue while ``_is_crowded`` was set. It ends
-        after ``GATHER_S``, or with the first write that does not come through ``gather``.
-        """
+        """Whether flushes are postponed so that more sessions can join the open batch."""
         self._gathering_end: Timer | None = None
-        self._latest_session = ""
-        """The session of the last ``gather``, so that a client does not count as its own crowd."""
+        """The timer that ends the latest gathering."""
         self._is_crowded = False
-        """Whether a session in the open batch has arrived while another write was pending."""
+        """Whether gathering begins after the next flush that empties the queue."""
+        self._latest_session = ""
+        """The session of the last ``gather``. Its own pending writes do not make a crowd."""
+
         self._timers = timers
         self.slow_log = SlowLog(clock())
 
@@ -152,7 +156,7 @@ class WriteQueue:
         else:
             self.forwarding.offer(part, commands, owner, request_id, origin, protocol)
 
-        self._is_gathering = False
+        self._is_gathering = False  # An ordinary write must not wait for the gathered ones.
         if not self._is_flush_due:
             self.flush_soon()
 
@@ -162,14 +166,20 @@ class WriteQueue:
 
     def gather(self, session: str, offer: Callable[[], None]) -> None:
         """Call ``offer``, whose write may wait for other clients that attach their sessions."""
+        self._note_crowding(session)
+        self._offer_without_flush(offer)
+        self.flush_soon()  # This does nothing while the queue is gathering.
+
+    def _note_crowding(self, session: str) -> None:
+        """Mark the queue as crowded if another session arrives while writes are pending."""
         if session != self._latest_session:
             pending_commands, _ = self.waiting()
             if pending_commands:
                 self._is_crowded = True
         self._latest_session = session
 
-        # ``offer`` normally ends the gathering and schedules a flush. This write must do neither,
-        # so both flags are restored afterwards.
+    def _offer_without_flush(self, offer: Callable[[], None]) -> None:
+        """Call ``offer``, but keep its write from ending the gathering or scheduling a flush."""
         was_gathering = self._is_gathering
         was_flush_due = self._is_flush_due
         self._is_flush_due = True  # Keep ``offer`` from scheduling a flush.
@@ -178,8 +188,6 @@ class WriteQueue:
         finally:
             self._is_gathering = was_gathering
             self._is_flush_due = was_flush_due
-
-        self.flush_soon()
 
     def _start_gathering(self) -> None:
         if self._gathering_end is not None:
@@ -214,7 +222,10 @@ class WriteQueue:
             return
 
         if self.leads and self.reserve is not None and not log.is_busy:
+            # The disk is full. Fail the writes that may not use the log's reserved space, which
+            # may leave the open batch empty.
             self.reserve.reject_others(self._replica)
+
         if not self.leads:
             self.forwarding.flush(self.leader_nid)
         elif self._replica.has_open_batch and not log.is_busy:
@@ -235,11 +246,25 @@ class WriteQueue:
 
     def changed(self, log: OrderedLog) -> bool:
         """Reroute pending writes after a leader change. Return True if this node became leader."""
+        was_leader = self.leads
+        previous_leader = self.leader_nid
+        leader = log.leader_nid
+
         self._log = log
+        self._reroute(log)
+
+        is_leader = self.leads and leader != 0  # With the etcd engine, no node is the leader.
+        has_led_already = was_leader and previous_leader == leader
+        return is_leader and not has_led_already
+
+    def _reroute(self, log: OrderedLog) -> None:
+        """Adopt the log's leader, and move the pending writes to where they now belong.
+
+        They belong in the open batch if this node appends, and otherwise in ``forwarding``.
+        """
         replica = self._replica
         forwarding = self.forwarding
-        previous_leader = self.leader_nid
-        was_leader = self.leads
+        has_stepped_down = self.leads and not log.can_append
 
         self.leads = log.can_append
         leader = log.leader_nid
@@ -248,7 +273,7 @@ class WriteQueue:
         # forwarded to it. Do not retry those writes.
         every_node_appends = self.leads and not leader
 
-        if was_leader and not self.leads and replica.has_open_batch:
+        if has_stepped_down and replica.has_open_batch:
             forwarding.take_back(replica.take_open())
         if leader != self.leader_nid:
             self.leader_nid = leader
@@ -261,8 +286,6 @@ class WriteQueue:
                 replica.offer(*item)
 
         self.flush_soon()
-        has_led_already = was_leader and previous_leader == leader
-        return self.leads and leader != 0 and not has_led_already
 
     def settled(self) -> None:
         """Complete the forwarded writes that this node has applied, and schedule the next batch."""
@@ -324,7 +347,7 @@ class WriteQueue:
         if self._log is not None and self.failure is None:
             # The writes to retry wait in ``forwarding``. Rerouting sends them to the leader, or
             # moves them to the open batch if this node leads.
-            self.changed(self._log)
+            self._reroute(self._log)
 
     def take(self, src: int, kind: int, body: bytes) -> None:
         """Handle a peer frame that contains forwarded writes or their outcomes."""
