@@ -39,7 +39,9 @@ from waypost._balance.working_set import WorkingSet
 _UNREPORTED_MAX: Final = 1_000
 """The number of picks without an outcome after which all instances are used again.
 
-Only outcomes resize and rotate the working set. Fewer calls than this fit in ``pool.KNOWN_S``.
+Only outcomes resize and rotate the working set, so a consumer that reports none would keep its
+first members forever. Other consumers also skip the outcomes of fast calls for ``pool.KNOWN_S``,
+but they make fewer calls than this in that time.
 """
 
 
@@ -100,7 +102,9 @@ class LeastResponseTime:
         working_set = self._working_set
         working_set.calls += 1
         best = self._better_of_two(self._tickets)
-        # No outcomes arrive to rotate the working set, so let any similar instance compete.
+
+        # Outcomes regularly reset ``calls``, so a high count means that none arrive. The working
+        # set then never rotates, so let a random similar instance compete with its member.
         if self._overflow and working_set.calls > _UNREPORTED_MAX:
             best = self._better(working_set.any_like(best), best)
 
@@ -122,31 +126,38 @@ class LeastResponseTime:
     def _better_of_two(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
         """Sample two endpoints at random, and return the one that is expected to respond sooner."""
         n = len(endpoints)
-        # Draw one of the n * (n - 1) ordered pairs with a single random number. The second endpoint
-        # is 1 to n - 1 positions before the first, wrapping around.
+        # One random number is cheaper than two, so draw one of the n * (n - 1) ordered pairs. The
+        # remainder of its division by n is the first index. The quotient, from 0 to n - 2, is the
+        # number of endpoints to skip backward to the second. A negative index wraps around.
         pair = floor(self._random() * (n * (n - 1)))
-        i = pair % n
-        return self._better(endpoints[i], endpoints[i - 1 - pair // n])
+        first = pair % n
+        return self._better(endpoints[first], endpoints[first - 1 - pair // n])
 
     def _better(self, a: TrackedEndpoint, b: TrackedEndpoint) -> TrackedEndpoint:
         """Return the endpoint that is expected to respond sooner, or ``a`` in a tie."""
         self.compared = a, b
         b_in_flight = b.in_flight
         if b.is_unmeasured and not a.is_unmeasured:
+            # b may be idle only because it returns errors at once, so it counts as no less busy
+            # than a. The reverse case is not adjusted.
             b_in_flight = max(b_in_flight, a.in_flight)
 
         are_alike = a.cost <= ALIKE * b.cost and b.cost <= ALIKE * a.cost
         if are_alike:
-            # Compare the calls in flight per unit of weight. The new call counts for b, or else an
-            # instance with a low weight would win whenever it is idle.
-            is_busier = a.in_flight and a.in_flight * b.weight >= (b_in_flight + 1) * a.weight
-            return b if is_busier else a
+            # Stay with a, the random choice, unless b would be no busier even with the new call:
+            #     (b_in_flight + 1) / b.weight <= a.in_flight / a.weight
+            # Without the + 1, an instance with a low weight would win whenever it is idle. The test
+            # below is multiplied by both weights, and is skipped if a is idle.
+            is_a_busier = a.in_flight and a.in_flight * b.weight >= (b_in_flight + 1) * a.weight
+            return b if is_a_busier else a
 
-        # An estimate decays so that an idle instance is tried again. Undo the decay for an instance
-        # that has a call already, or one that hangs would soon appear to be the fastest.
-        unit = max(a.cost_unit, b.cost_unit)
-        a_cost = a.cost / a.cost_unit * unit if a.in_flight else a.cost
-        b_cost = b.cost / b.cost_unit * unit if b.in_flight else b.cost
+        # ``cost`` is a relative latency times ``cost_unit``, the unit when it was last set. The
+        # unit grows with time (see ``latency``), so an old cost looks low, and an idle instance is
+        # tried again. An instance that hangs gets no samples either, and would soon look fastest.
+        # The cost of an instance with calls in flight is therefore converted to the newer unit.
+        newer_unit = max(a.cost_unit, b.cost_unit)
+        a_cost = a.cost / a.cost_unit * newer_unit if a.in_flight else a.cost
+        b_cost = b.cost / b.cost_unit * newer_unit if b.in_flight else b.cost
 
         a_expected = a_cost * (a.in_flight + 1)
         b_expected = b_cost * (b_in_flight + 1)

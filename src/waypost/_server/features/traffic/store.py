@@ -454,7 +454,7 @@ def _unreported(service: StoredService) -> Unreported | None:
     total = total_of(
         excess(called.get(version) or Sums(), sums) for version, sums in served.items()
     )
-    return Unreported(total.errors, total.served)
+    return Unreported(total.errors, total.provider_requests)
 
 
 def _count_excess(service: StoredService, before: int, end: int) -> None:

@@ -26,16 +26,19 @@ from waypost._protocol.reports.traffic import (
 )
 
 STATUSES_MAX: Final = 10
-"""The number of statuses in a sum from which further failures count as "unknown".
+"""The number of distinct statuses at which a sum is full. Further failures count as "unknown".
 
-Client errors may only fill half of it, so that they cannot displace the failures.
+A client error gets a new entry only while the sum is less than half full, so that room remains for
+failures. Otherwise, it is counted without its status.
 """
 _FAILURES: Final = FAILURES | {NO_INSTANCE}
+"""The statuses that count as errors. All others are client errors."""
 _ALWAYS_LISTED: Final = (CANCELED, CONNECT, NO_INSTANCE)
-"""The statuses that ``excess`` and the views depend on."""
+"""The statuses that get an entry even in a full sum, because ``excess`` and the views read them."""
 _BITS: Final[dict[TrafficSource, int]] = {
     source: 1 << at for at, source in enumerate(get_args(TrafficSource))
 }
+"""One bit for each source of reports, so that a set of sources fits in an integer."""
 _EMPTY: Final = {code: array(code, [0.0] * BUCKETS) for code in "fd"}
 """An empty histogram with single ("f") and with double ("d") precision, for copying."""
 
@@ -43,14 +46,16 @@ _EMPTY: Final = {code: array(code, [0.0] * BUCKETS) for code in "fd"}
 class Sums:
     """The equivalent of ``Counts`` with fractional numbers. It takes 0.6 to 1.3 KB."""
 
-    __slots__ = ("client_errors", "errors", "latency", "overdue", "redirects", "requests",
-                 "served", "source_bits", "statuses", "unaccounted")  # fmt: skip
+    __slots__ = ("client_errors", "errors", "latency", "overdue", "provider_requests", "redirects",
+                 "requests", "source_bits", "statuses", "unaccounted")  # fmt: skip
 
     def __init__(self, *, is_counter: bool = False) -> None:
         """A counter grows forever, so its histogram needs double precision."""
         self.requests = self.errors = self.client_errors = self.overdue = self.redirects = 0.0
-        self.served = self.unaccounted = 0.0
-        """The providers' requests, and those among them that no consumer accounts for."""
+        self.provider_requests = 0.0
+        """The number of requests that providers have reported. It originates in ``excess``."""
+        self.unaccounted = 0.0
+        """The number of those requests that no consumer has reported."""
         self.latency = _EMPTY["d" if is_counter else "f"][:]
         self.statuses: dict[str, float] = {}
         self.source_bits = 0
@@ -87,7 +92,7 @@ class Sums:
         self.client_errors += other.client_errors * factor
         self.overdue += other.overdue * factor
         self.redirects += other.redirects * factor
-        self.served += other.served * factor
+        self.provider_requests += other.provider_requests * factor
         self.unaccounted += other.unaccounted * factor
         self.source_bits |= other.source_bits
         self.add_statuses(other.statuses, factor)
@@ -129,7 +134,9 @@ class Sums:
     @property
     def unaccounted_share(self) -> float | None:
         """The share of the providers' requests that no consumer accounts for, if they report."""
-        return round(self.unaccounted / self.served, 3) if self.served else None
+        if not self.provider_requests:
+            return None
+        return round(self.unaccounted / self.provider_requests, 3)
 
     def by_status(self) -> dict[str, float]:
         """Return the errors and then the client errors by status, the most frequent first."""
@@ -211,45 +218,79 @@ def merge(called: Sums | None, served: Sums | None) -> Sums:
     part = excess(called, served)
     total = total_of((called, part))
     if called.source_bits & _BITS["grpc"]:
-        # A load report counts NOT_FOUND as an error. The providers know that it is a client error.
-        accounted = part.client_errors * (1 - (part.unaccounted_share or 0))
-        unknown = called.statuses.get(UNKNOWN, 0)
-        mistaken = min(unknown, accounted, called.errors - served.errors)
+        mistaken = _mistaken_errors(called, served, part)
         if mistaken > 0:
             total.errors -= mistaken
             total.statuses[UNKNOWN] -= mistaken
     return total
 
 
+def _mistaken_errors(called: Sums, served: Sums, part: Sums) -> float:
+    """Estimate how many errors in gRPC's load reports are really client errors. It may be negative.
+
+    A load report has no statuses, so it counts NOT_FOUND as an unknown error, while the provider
+    counts a client error. ``part`` is the providers' excess. Three numbers limit the estimate.
+    """
+    # The consumers have reported each such call as an unknown error.
+    unknown_errors = called.statuses.get(UNKNOWN, 0)
+    # Only the providers have it as a client error, and it came from a consumer that reports.
+    accounted_client_errors = part.client_errors * (1 - (part.unaccounted_share or 0))
+    # The providers do not have it as an error.
+    unconfirmed_errors = called.errors - served.errors
+    return min(unknown_errors, accounted_client_errors, unconfirmed_errors)
+
+
 def excess(called: Sums, served: Sums) -> Sums:
     """Return the part of the providers' sums that the consumers' side does not have."""
+    # Start with only the latencies that the consumers lack. The counts are set one by one below.
+    untimed_share = _missing_share(sum(called.latency), sum(served.latency))
+    part = served.scaled(factor=0, latency_factor=untimed_share)
+
     # Attempts that could not connect never reached a provider, so they account for no request.
     unreached = called.statuses.get(CONNECT, 0)
-    untimed_share = _missing_share(sum(called.latency), sum(served.latency))
-    # Start with only the latencies that the consumers lack. The counts are set one by one below.
-    part = served.scaled(factor=0, latency_factor=untimed_share)
-    share = _missing_share(called.requests - unreached, served.requests)
-    part.served = served.requests
-    part.requests = part.unaccounted = served.requests * share
+    unaccounted_share = _missing_share(called.requests - unreached, served.requests)
+    part.provider_requests = served.requests
+    part.unaccounted = served.requests * unaccounted_share
+    part.requests = part.unaccounted
 
-    part.overdue = max(0, served.overdue - called.overdue)
     # A provider counts a request that its consumer abandoned as canceled. If that consumer reports,
     # its own account of the call is used, so the cancellation is not an additional error.
-    explained = served.statuses.get(CANCELED, 0) * (1 - share)
-    part.errors = max(0, served.errors - explained - (called.errors - unreached))
+    accounted_cancellations = served.statuses.get(CANCELED, 0) * (1 - unaccounted_share)
+    provider_errors = served.errors - accounted_cancellations
+    consumer_errors = called.errors - unreached
+    part.errors = max(0, provider_errors - consumer_errors)
+
+    part.overdue = max(0, served.overdue - called.overdue)
     part.client_errors = max(0, served.client_errors - called.client_errors)
     part.redirects = max(0, served.redirects - called.redirects)
+    _label_errors(part, _status_surplus(called, served, unaccounted_share))
+    return part
 
+
+def _status_surplus(called: Sums, served: Sums, unaccounted_share: float) -> dict[str, float]:
+    """Return the providers' count of each status minus the consumers' count.
+
+    As in ``excess``, only the cancellations by consumers that do not report are included.
+    """
     surplus = dict[str, float]()
     for status, count in served.statuses.items():
-        unexplained = count * share if status == CANCELED else count
-        surplus[status] = unexplained - called.statuses.get(status, 0)
+        included = count * unaccounted_share if status == CANCELED else count
+        surplus[status] = included - called.statuses.get(status, 0)
+    return surplus
+
+
+def _label_errors(part: Sums, surplus: dict[str, float]) -> None:
+    """Replace the statuses of the providers' excess with those in ``surplus``.
+
+    The sides may label one error differently, such as "500" and "exception". The surplus can then
+    be larger than the number of errors in the excess, so it is scaled down to that number.
+    """
     part.statuses = {}
-    # The sides may label one error differently, such as "500" and "exception".
-    for total, are_failures in (part.errors, True), (part.client_errors, False):
-        if total and (statuses := _statuses_of_kind(surplus, are_failures=are_failures)):
+    failures = _statuses_of_kind(surplus, are_failures=True)
+    client_errors = _statuses_of_kind(surplus, are_failures=False)
+    for total, statuses in (part.errors, failures), (part.client_errors, client_errors):
+        if total and statuses:
             part.add_statuses(statuses, min(1, total / sum(statuses.values())))
-    return part
 
 
 def _missing_share(called: float, served: float) -> float:

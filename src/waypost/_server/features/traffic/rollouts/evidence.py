@@ -16,7 +16,7 @@ mixture. A tenant's *subjects* are the identities that report its calls, and eac
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from math import exp, inf, log, log1p, sqrt
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._protocol.reports.traffic import BUCKETS_PER_DOUBLING
 
@@ -39,10 +39,12 @@ With a floor, neither a good start nor one consumer's reports can hide a later f
 """
 _STEP_FLOOR: Final = -1.0
 """The lowest evidence when a step begins. A larger share can overload a version that was good."""
-_GAIN_MAX: Final = 9.0
-"""The evidence that the required number of report intervals can add together.
+_GAIN_BASE: Final = 9.0
+"""The number from which the limit on the evidence of one report interval is derived.
 
-The calls that one pause or reset affects are not independent, so one interval is never a proof.
+The calls that one pause or reset affects are not independent, so a proof must span two or three
+intervals. This number is halved for each required interval after the first, which gives a limit of
+4.5 or 2.25. In both cases, one interval too few adds at most 4.5, which is just below ``PROOF``.
 """
 COLD_SLOWDOWN: Final = 3.0
 """The slowdown that an instance is allowed while it fills its caches and compiles its code."""
@@ -57,6 +59,16 @@ _COLD_STANDARD_ERRORS: Final = 4.25
 _COLD_CALLS_MIN: Final = 10
 """The number of calls from which their variance is a usable estimate."""
 _LOG_PER_BUCKET: Final = log(2) / BUCKETS_PER_DOUBLING
+_SLOW_INTERVALS_KEPT: Final = 3
+"""The highest ``intervals_min`` of any comparison. A proof never needs more slow intervals."""
+
+
+class _Peak(NamedTuple):
+    """The largest contribution of a single report interval to a logarithm."""
+
+    gain: float
+    """The part of the contribution that is above 0, and has not been lost again since."""
+    interval: int
 
 
 class Evidence:
@@ -66,11 +78,11 @@ class Evidence:
 
     def __init__(self, intervals_min: int) -> None:
         """``intervals_min`` is the number of report intervals that a proof needs at least."""
-        self.gain_max = _GAIN_MAX / 2 ** (intervals_min - 1)
+        self.gain_max = _GAIN_BASE / 2 ** (intervals_min - 1)
         """The most that one report interval can add to a logarithm."""
         self.logs = [0.0] * len(_TIMES_WORSE)
-        self.peaks = [(0.0, 0)] * len(_TIMES_WORSE)
-        """For each logarithm, the most that one interval has added above 0, and that interval."""
+        self.peaks = [_Peak(gain=0.0, interval=0)] * len(_TIMES_WORSE)
+        """The peak of each logarithm, with which ``strength_of`` discounts a shared event."""
         self.begin_interval(0)
 
     def begin_interval(self, interval: int) -> None:
@@ -85,63 +97,91 @@ class Evidence:
 
     def add(self, bad_new: float, bad_old: float, allowed_odds: float) -> None:
         """Add one period's bad calls. ``allowed_odds`` is the tolerated ratio of the two counts."""
+        # At the tolerated limit, this is the chance that a bad call was served by the new version.
         chance = allowed_odds / (1 + allowed_odds)
-        for at, times in enumerate(_TIMES_WORSE):
-            gain = bad_new * log(times) - (bad_new + bad_old) * log1p((times - 1) * chance)
-            start = self._starts[at]
-            total = max(self.logs[at] + gain, _FLOOR)
-            total = min(total, start + self.gain_max)
-            self.logs[at] = total
+        for alternative, times in enumerate(_TIMES_WORSE):
+            gain = _log_likelihood_ratio(bad_new, bad_old, chance, times)
+            self._add_within_limits(alternative, gain)
+            self._update_peak(alternative)
 
-            peak, peak_in = self.peaks[at]
-            added = total - max(start, 0)
-            if added > peak:
-                self.peaks[at] = added, self._interval
-            elif peak and total < peak:
-                # The logarithm has fallen, so only this much of the peak remains in it.
-                self.peaks[at] = max(total, 0), peak_in
+    def _add_within_limits(self, alternative: int, gain: float) -> None:
+        """Change a logarithm, but keep it above the floor and within this interval's limit."""
+        ceiling = self._starts[alternative] + self.gain_max
+        floored = max(self.logs[alternative] + gain, _FLOOR)
+        self.logs[alternative] = min(floored, ceiling)
+
+    def _update_peak(self, alternative: int) -> None:
+        """Adjust the peak of a logarithm that has just changed."""
+        total = self.logs[alternative]
+        peak = self.peaks[alternative]
+        gain_above_zero = total - max(self._starts[alternative], 0)
+        if gain_above_zero > peak.gain:
+            self.peaks[alternative] = _Peak(gain_above_zero, self._interval)
+        elif peak.gain and total < peak.gain:
+            # The logarithm has fallen, so only this much of the peak remains in it.
+            self.peaks[alternative] = _Peak(max(total, 0), peak.interval)
+
+
+def _log_likelihood_ratio(bad_new: float, bad_old: float, chance: float, times: int) -> float:
+    """Return the logarithm of how much likelier the bad calls are under an alternative.
+
+    At the tolerated limit, a bad call belongs to the new version with ``chance``, and to the old
+    one with ``1 - chance``. The alternative multiplies the first by ``times``, and divides both by
+    their new sum, ``1 + (times - 1) * chance``. The ratio thus has a factor of ``times`` for each
+    bad call of the new version, and is divided by that sum for each bad call of either version.
+    """
+    return bad_new * log(times) - (bad_new + bad_old) * log1p((times - 1) * chance)
 
 
 def strength_of(tenants: Sequence[Sequence[Evidence]]) -> float:
     """Return the strength of the joint evidence of some tenants, given that of their subjects."""
-    logs = [_tenant_logs(subjects) for subjects in tenants]
-    if not logs:
+    if not tenants:
         return 0.0
-
-    gain_max = tenants[0][0].gain_max
-    joint = [sum(column) for column in zip(*logs, strict=True)]
-    for at, total in enumerate(joint):
-        if total > gain_max:
-            # All reporters see the same pause or reset, so their sum counts it several times.
-            # Subtract what such an event may have added beyond the limit of one interval.
-            burst = _burst(tenants, [of_tenant[at] for of_tenant in logs], at)
-            joint[at] = max(gain_max, total - max(0, burst - gain_max))
-    return _mixed(joint)
+    return _mixed([_joint_log(tenants, alternative) for alternative in range(len(_TIMES_WORSE))])
 
 
-def _tenant_logs(subjects: Sequence[Evidence]) -> list[float]:
-    """Add up the logarithms of a tenant's subjects for each alternative."""
-    by_alternative = zip(*(evidence.logs for evidence in subjects), strict=True)
-    return [max(sum(logs), _FLOOR) for logs in by_alternative]
+def _joint_log(tenants: Sequence[Sequence[Evidence]], alternative: int) -> float:
+    """Add up the logarithms of all tenants for the alternative with the given index."""
+    tenant_logs = [_tenant_log(subjects, alternative) for subjects in tenants]
+    total = sum(tenant_logs)
+    gain_max = tenants[0][0].gain_max  # All evidence that is combined has the same limit.
+    if total > gain_max:
+        # All reporters see the same pause or reset, so their sum counts it several times. Such an
+        # event may count as much as one interval of one reporter, so subtract only the remainder.
+        overcounted = max(0, _largest_event(tenants, tenant_logs, alternative) - gain_max)
+        return max(gain_max, total - overcounted)
+    return total
 
 
-def _burst(tenants: Sequence[Sequence[Evidence]], logs: Sequence[float], at: int) -> float:
-    """Return the most evidence for one alternative that one event may have given all tenants.
+def _tenant_log(subjects: Sequence[Evidence], alternative: int) -> float:
+    """Add up the logarithms of a tenant's subjects for one alternative."""
+    return max(sum(evidence.logs[alternative] for evidence in subjects), _FLOOR)
 
-    ``at`` is the index of the alternative, and ``logs`` has each tenant's logarithm for it.
+
+def _largest_event(
+    tenants: Sequence[Sequence[Evidence]], tenant_logs: Sequence[float], alternative: int
+) -> float:
+    """Return the most evidence for one alternative that one event may have given all tenants."""
+    joint_gains = defaultdict[int, float](float)
+    for subjects, tenant_log in zip(tenants, tenant_logs, strict=True):
+        for interval, gain in _event_gains(subjects, alternative).items():
+            # The result is subtracted from the joint evidence. Without this limit, one tenant's
+            # peaks could remove evidence that the other tenants have added.
+            joint_gains[interval] += min(gain, max(tenant_log, 0))
+    return max(joint_gains.values())
+
+
+def _event_gains(subjects: Sequence[Evidence], alternative: int) -> dict[int, float]:
+    """Return, by interval, the sum of the subjects' peaks in that interval and the previous one.
+
+    The reports of one event arrive in two adjacent intervals, so these peaks may share a cause.
     """
-    bursts = defaultdict[int, float](float)
-    for subjects, total in zip(tenants, logs, strict=True):
-        own = defaultdict[int, float](float)
-        for evidence in subjects:
-            peak, interval = evidence.peaks[at]
-            # The reports of one event arrive in two adjacent intervals.
-            own[interval] += peak
-            own[interval + 1] += peak
-        for interval, peak in own.items():
-            # A tenant must not be able to subtract more than it has added.
-            bursts[interval] += min(peak, max(total, 0))
-    return max(bursts.values())
+    gains = defaultdict[int, float](float)
+    for evidence in subjects:
+        peak = evidence.peaks[alternative]
+        gains[peak.interval] += peak.gain
+        gains[peak.interval + 1] += peak.gain
+    return gains
 
 
 def _mixed(logs: Sequence[float]) -> float:
@@ -170,21 +210,27 @@ class Slowdown:
         self.intervals = set[int]()
         """The latest report intervals in which the calls were slower than a cold start explains."""
 
-    def add(self, latency: Mapping[int, int], limit: float, old_calls: int, interval: int) -> None:
-        """Add a histogram. ``limit`` is the fractional bucket that stands for the factor 1."""
+    def add(
+        self, latency: Mapping[int, int], limit_bucket: float, old_calls: int, interval: int
+    ) -> None:
+        """Add a histogram, which has the number of calls in each bucket.
+
+        ``limit_bucket`` is the allowed latency as a bucket number, which need not be whole. The
+        buckets are logarithmic, so a call's distance from it gives the logarithm of its factor.
+        """
         calls = sum(latency.values())
         total = 0.0
         for bucket, count in latency.items():
-            excess = (bucket - limit) * _LOG_PER_BUCKET
-            total += count * excess
-            self.squares += count * excess**2
+            log_factor = (bucket - limit_bucket) * _LOG_PER_BUCKET
+            total += count * log_factor
+            self.squares += count * log_factor**2
 
         self.calls += calls
         self.old_calls += old_calls
         self.total += total
         if total > calls * log(COLD_SLOWDOWN):
-            latest_two = sorted(self.intervals)[-2:]
-            self.intervals = {interval, *latest_two}
+            earlier = sorted(self.intervals)[-(_SLOW_INTERVALS_KEPT - 1) :]
+            self.intervals = {interval, *earlier}
 
     @property
     def factor(self) -> float:

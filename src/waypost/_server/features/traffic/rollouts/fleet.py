@@ -2,6 +2,7 @@
 
 An instance is *usable* if clients can resolve it, and *suspect* if the registry has lost contact
 with it. Its *incarnation* identifies the process, and is higher for one that has started later.
+The *path* of a call is the pair of its consumer's zone and its instance's zone.
 """
 
 from collections import Counter, defaultdict
@@ -29,9 +30,17 @@ Kubernetes delays a restart by up to five minutes.
 """
 _UNKNOWN_ZONE: Final = "\1"
 """The zone of calls that may have gone to any of several zones. No real zone has this name."""
+_ANY_CONSUMER_ZONE: Final = ""
+"""The consumer's zone in the path of a provider's report, which covers all its consumers."""
+_UNNAMED: Final = ""
+"""The instance id in the rows of a source that names only the version."""
 
-_Process = tuple[InstanceId, int]
-"""The primary id and the incarnation, which a process keeps if it gets a secondary id."""
+
+class _Process(NamedTuple):
+    """The identity of a process, which stays the same if its instance gets a secondary id."""
+
+    primary_id: InstanceId
+    incarnation: int
 
 
 class _Member(NamedTuple):
@@ -44,18 +53,23 @@ class _Member(NamedTuple):
 
 
 class Fleet:
-    """The instances of a service at one time."""
+    """The instances of a service at one time.
+
+    A version *runs* if it has an instance that is not draining, even an unusable one. The keys of
+    ``running`` and ``healthy`` are exactly these versions. ``version in running`` therefore tests
+    whether a version runs, and ``running[version]`` may still be 0.
+    """
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.members: dict[InstanceId, _Member] = {}
         self.running = Counter[str]()
-        """The usable instances of each version that has an instance which is not draining."""
+        """The number of usable instances of each version that runs."""
         self.healthy = Counter[str]()
-        """The usable instances of the same versions that are not suspect."""
+        """The number of those instances that are not suspect."""
         self._arrivals: dict[str, int] = {}
         """The lowest incarnation of each running version."""
         self._candidates = Counter[Candidate]()
-        """The usable instances, in the form from which ``Offers`` computes the shares."""
+        """The number of usable instances of each kind, from which ``Offers`` computes shares."""
         self._zones = defaultdict[str, set[str]](set)
         """The zones of each version's usable instances."""
         self.add(records)
@@ -115,17 +129,18 @@ class Restarts:
         self._healthy = set[_Process]()
         """The processes that were healthy in the latest fleet."""
         self._missing: dict[_Process, int] = {}
-        """The time until which each instance that has left can be replaced."""
+        """For each process that has left, the deadline for a new one to count as its restart."""
         self._crashed = set[_Process]()
         """The instances that have crashed, for as long as a fleet may still list them."""
         self.count = 0
+        """The number of crashes, failed checks and replacements so far."""
         self.instances = 1
         """The highest number of healthy instances so far."""
 
     def note_crash(self, last: Record) -> None:
         """Count a crash that a provider has reported, even if no fleet has listed the instance."""
         if self._includes(last.instance.version):
-            process = primary_id(last.instance.id), last.instance.incarnation
+            process = _Process(primary_id(last.instance.id), last.instance.incarnation)
             # An instance that has failed its checks is already counted.
             if last.health != "critical" or process in self._healthy:
                 self.count += 1
@@ -135,41 +150,67 @@ class Restarts:
 
     def observe(self, fleet: Fleet, now_ms: int) -> list[InstanceId]:
         """Take note of the current instances, and return those that have just started."""
-        healthy = {
-            (primary_id(name), member.incarnation)
+        healthy = self._healthy_processes(fleet)
+        self._ignore_crashed(healthy)
+        lost = self._healthy - healthy
+        appeared = healthy - self._healthy
+
+        self._expire_missing(now_ms)
+        for process in lost:
+            self._note_lost(process, fleet, now_ms)
+        started = self._note_appeared(appeared)
+
+        self._healthy = healthy
+        self.instances = max(self.instances, len(healthy))
+        return [process.primary_id for process in started]
+
+    def _healthy_processes(self, fleet: Fleet) -> set[_Process]:
+        return {
+            _Process(primary_id(name), member.incarnation)
             for name, member in fleet.members.items()
             if self._includes(member.version) and member.is_usable and not member.is_suspect
         }
-        # A fleet may still list a crashed process as healthy. Ignore it until it has disappeared.
-        self._crashed &= healthy
-        healthy -= self._crashed
 
-        # A process that is no longer healthy counts at once if it fails its checks. Otherwise, it
-        # is missing, and counts only if another process starts in time.
-        missing = {process: at_ms for process, at_ms in self._missing.items() if at_ms > now_ms}
-        for process in self._healthy - healthy:
-            name, incarnation = process
-            member = fleet.members.get(secondary_id(name, incarnation)) or fleet.members.get(name)
-            if member is not None and member.is_critical:
-                self.count += 1
-            else:
-                is_silent = member is not None and member.is_suspect
-                missing[process] = now_ms + (RESTARTED_MS if is_silent else REPLACED_MS)
+    def _ignore_crashed(self, healthy: set[_Process]) -> None:
+        """Remove from ``healthy`` the crashed processes that a fleet still lists as healthy.
 
+        Once a fleet no longer does so, the crash need not be remembered.
+        """
+        still_listed = self._crashed & healthy
+        healthy.difference_update(still_listed)
+        self._crashed = still_listed
+
+    def _expire_missing(self, now_ms: int) -> None:
+        """Forget the missing processes that were not replaced in time."""
+        self._missing = {
+            process: deadline_ms
+            for process, deadline_ms in self._missing.items()
+            if deadline_ms > now_ms
+        }
+
+    def _note_lost(self, process: _Process, fleet: Fleet, now_ms: int) -> None:
+        """Count a process that fails its checks now. Any other counts only if it is replaced."""
+        secondary = secondary_id(process.primary_id, process.incarnation)
+        member = fleet.members.get(secondary) or fleet.members.get(process.primary_id)
+        if member is not None and member.is_critical:
+            self.count += 1
+        else:
+            is_silent = member is not None and member.is_suspect
+            self._missing[process] = now_ms + (RESTARTED_MS if is_silent else REPLACED_MS)
+
+    def _note_appeared(self, appeared: Iterable[_Process]) -> list[_Process]:
+        """Count the replacements among newly healthy processes. Return those that have started."""
         started = list[_Process]()
-        for process in healthy - self._healthy:
-            has_returned = missing.pop(process, None) is not None
+        for process in appeared:
+            has_returned = self._missing.pop(process, None) is not None
             if not has_returned:
                 started.append(process)
-        # Each new process replaces the one that has been missing longest, which is a restart.
-        for replaced in list(missing)[: len(started)]:
-            del missing[replaced]
-            self.count += 1
 
-        self._healthy = healthy
-        self._missing = missing
-        self.instances = max(self.instances, len(healthy))
-        return [name for name, _ in started]
+        # Each new process replaces the one that has been missing longest, which is a restart.
+        for replaced in list(self._missing)[: len(started)]:
+            del self._missing[replaced]
+            self.count += 1
+        return started
 
 
 class Sampler:
@@ -180,14 +221,15 @@ class Sampler:
         self._rollout = rule.rollout
         self._is_old = rule.accepts
         self._first_ms: dict[InstanceId, int] = {}
-        """The time of each new instance's first report. The id "" stands for unnamed instances."""
+        """The time of each new instance's first report. Unnamed instances share ``_UNNAMED``."""
         self._called = Counter[InstanceId]()
+        """The number of calls to each new instance that consumers have reported."""
         self._served = Counter[InstanceId]()
-        """The calls to each new instance that providers report. ``_called`` has the consumers'."""
+        """The number of calls to each new instance that providers have reported."""
 
     def retain(self, fleet: Fleet, started: Collection[InstanceId]) -> None:
         """Forget the instances that have left or restarted."""
-        departed = self._first_ms.keys() - fleet.members.keys() - {""}
+        departed = self._first_ms.keys() - fleet.members.keys() - {_UNNAMED}
         for name in departed.union(started):
             self._first_ms.pop(name, None)
             del self._called[name], self._served[name]
@@ -196,37 +238,44 @@ class Sampler:
         self, rows: Sequence[InstanceCounts], fleet: Fleet, now_ms: int, *, is_provider: bool
     ) -> list[Sample]:
         """Return the samples for the rows of a report, and advance the warm-up by their calls."""
-        version = self._rollout.version
-        zones = [fleet.zone_of(row) for row in rows]
-        old_calls = Counter[str]()
-        for row, zone in zip(rows, zones, strict=True):
-            if row.version != version:
-                old_calls[zone] += row.counts.requests
-
-        # A report does not name its consumer's zone. Consumers prefer their own zone, so take the
-        # one that has received most of the calls to the old version.
-        origin = max(old_calls, key=old_calls.__getitem__, default=None)
-        if origin is None:
-            origin = fleet.only_zone(filter(self._is_old, fleet.running))
-
+        consumer_zone = _ANY_CONSUMER_ZONE if is_provider else self._guess_zone(rows, fleet)
         samples = list[Sample]()
-        for row, zone in zip(rows, zones, strict=True):
-            is_new = row.version == version
-            path = ("" if is_provider else origin, zone)
+        for row in rows:
+            is_new = row.version == self._rollout.version
+            path = (consumer_zone, fleet.zone_of(row))
             warmth = self._warmth(row.id, fleet, now_ms) if is_new else "warm"
             samples.append(Sample(is_new, path, warmth, row.counts))
 
-        calls = self._served if is_provider else self._called
+        self._advance_warm_up(rows, self._served if is_provider else self._called, now_ms)
+        return samples
+
+    def _guess_zone(self, rows: Sequence[InstanceCounts], fleet: Fleet) -> str:
+        """Return the likely zone of a report's consumer, which the report does not name.
+
+        Consumers prefer their own zone, so it is the one with the most calls to the old version.
+        """
+        old_calls = Counter[str]()
         for row in rows:
-            if row.version == version:
+            if row.version != self._rollout.version:
+                old_calls[fleet.zone_of(row)] += row.counts.requests
+
+        if old_calls:
+            return max(old_calls, key=old_calls.__getitem__)
+        return fleet.only_zone(filter(self._is_old, fleet.running))
+
+    def _advance_warm_up(
+        self, rows: Sequence[InstanceCounts], calls: Counter[InstanceId], now_ms: int
+    ) -> None:
+        """Add the new version's calls to ``calls``, and note each instance's first report."""
+        for row in rows:
+            if row.version == self._rollout.version:
                 self._first_ms.setdefault(row.id, now_ms)
                 calls[row.id] += row.counts.requests
-        return samples
 
     def _warmth(self, name: InstanceId, fleet: Fleet, now_ms: int) -> Warmth:
         if now_ms - self._first_ms.get(name, now_ms) < self._rollout.plan.warm_up_ms:
             return "ignored"
         # The calls without an instance id are spread over all instances of the new version.
-        instances = 1 if name else max(1, fleet.running[self._rollout.version])
+        instances = max(1, fleet.running[self._rollout.version]) if name == _UNNAMED else 1
         calls = max(self._called[name], self._served[name])
         return "cold" if calls < COLD_CALLS * instances else "warm"

@@ -4,11 +4,13 @@ A client may retry any action. Starting a rollout again has no effect while it i
 
 A rollout is *started* by a request, and has *begun* once its version runs. Starting a newer version
 *overtakes* the active rollout, which ends it. The *origin* of a webhook limits the addresses to
-which a node may connect for it.
+which a node may connect for it. If a plan names *witnesses*, they are the only consumers whose
+reports count in the rollout.
 """
 
 import re
 from collections.abc import Callable
+from functools import partial
 from shlex import quote
 from typing import Final
 
@@ -109,7 +111,11 @@ class RolloutOperations:
     async def _update(
         self, service: ServiceName, change: Callable[[RoutingRule, Running], RoutingRule]
     ) -> None:
-        """Store the result of ``change`` unless it is the same rule. Retry after a conflict."""
+        """Store the result of ``change`` unless it is the same rule. Retry after a conflict.
+
+        ``change`` gets the current rule, and the number of healthy instances of each version that
+        runs. A version whose instances are all unhealthy is included, with 0.
+        """
         for attempts_left in reversed(range(_ATTEMPTS)):
             before = self._node.catalog.rule_of(service)
             fleet = await in_slices(self._controller.fleet_of(service))
@@ -127,33 +133,25 @@ class RolloutOperations:
         """End the rollout of any other version, and start the requested one, in two writes."""
         service = request.service
         version = request.version
-        plan = request.plan
         origin = await self._admit_webhooks(service, request, client)
         now_ms = self._controller.now_ms
 
-        def end_other(rule: RoutingRule, running: Running) -> RoutingRule:
-            return overtaken(rule, version, running, now_ms)
-
-        def start(rule: RoutingRule, running: Running) -> RoutingRule:
-            active = rule.active_rollout
-            if active is not None and (active.version, active.plan) == (version, plan):
-                return rule
-            without_split = replace(end_other(rule, running), shares={})
-            rule = started(without_split, version, plan, origin, now_ms)
-
-            if version not in running:
-                return rule
-            callers = self._controller.callers_of(service)
-            return begun(rule, running, now_ms).with_rollout(callers=callers)
+        # Check the request before the first write, or an invalid one would end the other rollout.
+        validate_rule(started(RoutingRule(), version, request.plan, origin, now_ms))
+        await self._require_newer_than_canary(service, version)
 
         # The other rollout ends in a separate write, so that its end has its own history entry.
-        # Validate the new rollout first, or an invalid request would still end the other one.
-        validate_rule(started(RoutingRule(), version, plan, origin, now_ms))
+        await self._update(service, lambda rule, healthy: overtaken(rule, version, healthy, now_ms))
+        await self._update(service, partial(self._with_new_rollout, request, origin, now_ms))
 
+    async def _require_newer_than_canary(self, service: ServiceName, version: str) -> None:
+        """Raise ``Rejected`` if another version runs as the canary, and this one is not newer.
+
+        Overtaking a running canary can accept it. A typo, or an attempt to go back to an old
+        version, must not have that effect, so the version must have registered after the canary.
+        """
         canary = self._node.catalog.rule_of(service).canary
         fleet = await in_slices(self._controller.fleet_of(service))
-        # Overtaking a running canary can accept it. Allow that only for a version that registered
-        # later, so that a typo or an attempt to go back to an old version accepts nothing.
         is_other_running = canary != version and canary in fleet.running
         if canary and is_other_running and not fleet.is_newer(version, canary):
             raise Rejected(
@@ -162,12 +160,30 @@ class RolloutOperations:
                 "or promote the canary."
             )
 
-        await self._update(service, end_other)
-        await self._update(service, start)
+    def _with_new_rollout(
+        self, request: RolloutRequest, origin: str, now_ms: int, rule: RoutingRule, healthy: Running
+    ) -> RoutingRule:
+        """Return the rule with the requested rollout, or the same rule if it is already active."""
+        version = request.version
+        active = rule.active_rollout
+        if active is not None and (active.version, active.plan) == (version, request.plan):
+            return rule
+
+        # Yet another rollout may have started since the first write, so end that one too.
+        rule = overtaken(rule, version, healthy, now_ms)
+        # The rollout decides the shares from now on, so it replaces any split that was set by hand.
+        rule = replace(rule, shares={})
+        rule = started(rule, version, request.plan, origin, now_ms)
+        if version not in healthy:
+            return rule  # The version does not run yet, so the rollout waits for an instance.
+
+        callers = self._controller.callers_of(request.service)
+        return begun(rule, healthy, now_ms).with_rollout(callers=callers)
 
     async def _cancel(self, service: ServiceName, version: str) -> None:
-        def cancel(rule: RoutingRule, running: Running) -> RoutingRule:
-            if version in running:  # Without a rollout, nothing would limit its share.
+        def cancel(rule: RoutingRule, healthy: Running) -> RoutingRule:
+            is_running = version in healthy
+            if is_running:  # Without a rollout, nothing would limit its share.
                 raise Rejected(f"Version {version} still runs. Stop it, or abort its rollout.")
             return canceled(rule, version, self._controller.now_ms)
 
@@ -194,20 +210,26 @@ class RolloutOperations:
         if before and (before.version, before.plan) == (request.version, plan):
             return before.origin  # A repeated request must succeed even if a lookup fails now.
 
-        origin = self._webhooks.origin_of(origin_of(client, PRINCIPAL.get()))
-        catalog = self._node.catalog
-        declared = catalog.declarations.plan_of(service)
-        declared_urls = (declared.check_url, declared.notify_url)
-        has_own_urls = any(
-            url and url not in declared_urls for url in (plan.check_url, plan.notify_url)
-        )
-        if not has_own_urls:  # Declared URLs keep the origin of whoever has declared them.
-            origin = catalog.declarations.of(service).origin or origin
-
+        origin = self._webhook_origin(request, client)
         for field, url in (("check_url", plan.check_url), ("notify_url", plan.notify_url)):
             if url:
                 await self._webhooks.validate(url, origin, field)
         return origin
+
+    def _webhook_origin(self, request: RolloutRequest, client: str) -> str:
+        """Return the origin of whoever has chosen the URLs of a request's plan."""
+        client_origin = origin_of(client, PRINCIPAL.get())
+        # A loopback address becomes this node's host, because another node may send the requests.
+        requester_origin = self._webhooks.origin_of(client_origin)
+
+        declarations = self._node.catalog.declarations
+        declared = declarations.plan_of(request.service)
+        declared_urls = (declared.check_url, declared.notify_url)
+        requested_urls = (request.plan.check_url, request.plan.notify_url)
+        if any(url and url not in declared_urls for url in requested_urls):
+            return requester_origin
+        # The request adds no URL, so the origin of the declaration applies, if it has one.
+        return declarations.of(request.service).origin or requester_origin
 
     def _act(self, request: RolloutRequest, rule: RoutingRule) -> RoutingRule:
         """Return the rule after a pause, resume, abort or promote request.
