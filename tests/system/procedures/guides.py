@@ -143,6 +143,11 @@ class GuideMachines(Machines):
         def is_healthy(name: str) -> bool:
             result = self.run(name, "waypost cluster status", code=None)
             members = result.json["members"] if result.code == 0 else []
+
+            # A lost member votes under the name and the address of its successor for a few seconds.
+            if any(member["name"] == name and not member["votes"] for member in members):
+                return False
+
             voters = {each["name"]: each["address"] for each in members if each["votes"]}
             return voters in (expected, alone) and all(each["role"] != "away" for each in members)
 
