@@ -449,3 +449,12 @@ def test_learner_switches_away_from_an_isolated_source() -> None:
     cluster.run(500)
     assert cluster.nodes[cluster.leader()].done[request_id].what == "committed"
     assert cluster.nodes[4].applied == cluster.log
+
+
+def test_next_epoch_names_the_earlier_members_as_sources_of_the_log() -> None:
+    cluster = running_cluster("raft", 1, 2, 3)
+
+    cluster.change(1, "raft", 1, 2, first_leader=1)
+    leader = makes_progress(cluster, 2)
+
+    assert cluster.nodes[leader].status.epoch.sources.keys() == {1, 2, 3}
