@@ -25,11 +25,12 @@ AffinityKey = str | bytes | int
 """A value that identifies related calls. A number or a string equals its text in UTF-8."""
 
 _BROKEN_FAILURES: Final = 5
-_BROKEN_NS: Final = 2_000_000_000
-"""The consecutive failures after which a caller leaves its instance, and their shortest duration.
+"""The number of consecutive failures after which a caller may leave its instance.
 
-Leaving ends the caller's sessions, so a few bad requests or a brief fault must not be enough.
+Leaving ends the caller's sessions, so a few bad requests must not be enough.
 """
+_BROKEN_NS: Final = 2_000_000_000
+"""How long the instance must also have kept failing, so that a brief fault is not enough."""
 _COLUMNS: Final = 1024
 """The number of precomputed bytes per instance. The instances' shares of the keys vary by 3%."""
 _LEVELS: Final = bytes(range(256))
@@ -121,27 +122,35 @@ class Ranking:
             for endpoint in endpoints
         )
 
-    def of(self, digest: bytes) -> Iterator[TrackedEndpoint]:
-        """Yield all instances, beginning with the key's first choice."""
-        # The key selects a column of the table, and adds an offset to its bytes, modulo 256.
-        column = int.from_bytes(digest[:4]) % _COLUMNS
+    def _levels_for(self, digest: bytes) -> bytes:
+        """Return each instance's level for a key, as one byte per instance."""
+        column_index = int.from_bytes(digest[:4]) % _COLUMNS
+        column = self._table[column_index::_COLUMNS]
+
+        # Add the key's offset to every byte, modulo 256. ``translate`` does so without a loop, by
+        # looking each byte up in a table. For an offset of 2, the table is 2, 3, ..., 255, 0, 1.
         offset = digest[4]
         add_offset = _LEVELS[offset:] + _LEVELS[:offset]
-        levels = self._table[column::_COLUMNS].translate(add_offset)
+        return column.translate(add_offset)
+
+    def of(self, digest: bytes) -> Iterator[TrackedEndpoint]:
+        """Yield all instances by ascending weighted distance. The key's first choice is nearest."""
+        levels = self._levels_for(digest)
 
         # Sorting pays off only if most levels have no instance.
         is_large = len(levels) > len(_LEVELS) // 4
         ascending_levels = _LEVELS if is_large else sorted(set(levels))
 
-        # The heap has the distance and the index of each instance that waits for its turn.
+        # The distance and the index of each instance that has been hashed, but not yet yielded.
         heap: list[tuple[float, int]] = []
         for level in ascending_levels:
-            # An instance on this level or a higher one has at least the distance below, even if it
-            # is the heaviest. The waiting instances within that distance therefore come first.
+            # No instance on this level or a higher one can be nearer than the heaviest instance
+            # would be at the start of this level. Yield the instances that are within that bound.
             while heap and heap[0][0] <= distance(level / 256) / self._heaviest:
                 _, index = heappop(heap)
                 yield self._endpoints[index]
 
+            # Compute the exact distance of each instance on this level.
             index = levels.find(level)
             while index >= 0:
                 endpoint = self._endpoints[index]

@@ -1,19 +1,22 @@
-"""The retry budget, which limits the retries while most instances of a service fail.
+"""The retry budget, which limits the retries while many instances of a service fail.
 
-A retry helps if some instances fail, and only adds load if all of them do. An instance is *failing*
-if one of its last calls failed or timed out. Failures are *general* if most instances are
-failing, unless the consumer knows a better place for the retry: an instance that has just served a
-call, or a version or zone without failures.
+A retry helps if only some instances fail. If all of them do, it just adds load. An instance counts
+as *failing* if a call to it has recently failed or timed out. ``RetryBudget.to_avoid`` decides
+about each retry in three steps:
 
-While failures are general, a retry needs a token, and only responses earn tokens. A process has one
-spare token, because it cannot tell one hung instance from a stalled service before it has tried.
+1. If at most three instances are failing, and at most half of them, the retry is allowed.
+2. If some instances are likely to work, the retry is allowed, and should go to one of those.
+3. Otherwise, the whole service seems to be failing, and the retry needs a token.
+
+Ten responses earn one token. A process also has one spare token, because it cannot tell one hung
+instance from a stalled service until it has tried another instance.
 
 Threads use a budget without a lock, because a lost update only makes it slightly less accurate.
 
 Sources: the retry throttling of gRFC A6, and the retry quota of the AWS SDKs.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import inf
 from operator import attrgetter
 from typing import Final
@@ -35,32 +38,39 @@ _RESET_COST: Final = 1 / 16
 
 Servers and gateways close all idle connections at once, and the requests on those add no load.
 """
-_MEMORY_S: Final = 60.0
-"""How long a failure counts, and how long the spare token takes to return without any response.
+_FAILURE_MEMORY_S: Final = 60.0
+"""The longest time for which a failure makes its instance count as failing.
 
-The time covers several calls of a quiet process, which would otherwise retry each of them.
+The time spans several calls of a process that calls rarely. If that process forgot each failure
+before its next call, it would retry every call.
 """
+_SPARE_REFILL_S: Final = _FAILURE_MEMORY_S
+"""How long the spare token takes to refill while no response arrives."""
 _HALF_LIFE_S: Final = 1.0
-"""How quickly earned tokens expire, so that a long healthy period does not pay for a storm."""
-_CURRENT_S: Final = 1.0
-"""How long an observation is current. Errors arrive too quickly to wait for a newer one."""
+"""The half-life of earned tokens. A long healthy period must not pay for a flood of retries."""
+_RECENT_RESPONSE_S: Final = 1.0
+"""How long a response counts as evidence that its instance works."""
 _SETTLING_S: Final = 6.0
 """How long an instance counts as failing after a timeout, even if it responds in time again.
 
-The first instance to work off its queue would otherwise get the retries for all others, and fall
-behind again. At 80% load, the instances can then take turns forever.
+In an overloaded service, the first instance to work off its queue would otherwise get the retries
+for all others, and fall behind again. At 80% load, this can repeat forever.
 """
-_FEW: Final = 3
-"""The most failing instances that are not a general failure, however large the service is.
+_FEW_FAILING_MAX: Final = 3
+"""The number of failing instances up to which retries need no token, even in a large service.
 
-A quiet process would need minutes to see half of a large service fail.
+The limit of half the instances is not enough, because a process that calls rarely would need
+minutes to see half of a large service fail.
 """
-_DOMAINS: Final = (attrgetter("instance.version"), attrgetter("instance.zone"))
-"""The properties of instances that often fail together."""
+_FAILURE_DOMAINS: Final = (attrgetter("instance.version"), attrgetter("instance.zone"))
+"""Instances that have the same version, or the same zone, often fail together."""
 
 
 class _History(msgspec.Struct):
-    """The times of an instance's latest response, timeout and other failure."""
+    """The times of an instance's latest response, timeout and error.
+
+    An error is any failure other than a timeout.
+    """
 
     served_s: float = -inf
     timeout_s: float = -inf
@@ -69,12 +79,18 @@ class _History(msgspec.Struct):
     """The number of responses that the instance needs to make up for its latest error."""
 
     def is_stalled(self, now_s: float) -> bool:
-        """Return True if the latest timeout is very recent, or recent and without a response."""
-        has_no_response = self.timeout_s > max(self.served_s, now_s - _MEMORY_S)
-        return has_no_response or self.timeout_s > now_s - _SETTLING_S
+        """Return True if the instance counts as failing because of a timeout."""
+        is_settling = self.timeout_s > now_s - _SETTLING_S
+        is_remembered = self.timeout_s > now_s - _FAILURE_MEMORY_S
+        has_responded_since = self.served_s >= self.timeout_s
+        return is_settling or (is_remembered and not has_responded_since)
 
     def has_errors(self, now_s: float) -> bool:
-        return self.responses_owed > 0 and self.error_s > now_s - _MEMORY_S
+        """Return True if the instance counts as failing because of an error."""
+        return self.responses_owed > 0 and self.error_s > now_s - _FAILURE_MEMORY_S
+
+
+_Histories = Mapping[TrackedEndpoint, _History]
 
 
 class RetryBudget:
@@ -82,12 +98,12 @@ class RetryBudget:
 
     def __init__(self, now_s: float) -> None:
         self._tokens = 1.0
-        """The first token is the spare one, which returns with time. Those above it are earned."""
+        """The balance. The part up to 1 is the spare token, and the rest has been earned."""
         self._aged_s = now_s
         """The time up to which ``_age`` has been applied."""
         self._histories = WeakKeyDictionary[TrackedEndpoint, _History]()
         self._retried: TrackedEndpoint | None = None
-        """The target of the latest retry, whose response returns the spare token."""
+        """The target of the latest retry. If it responds, the spare token is refilled at once."""
 
     def _ensure_history(self, endpoint: TrackedEndpoint) -> _History:
         history = self._histories.get(endpoint)
@@ -136,57 +152,79 @@ class RetryBudget:
             The instances that the retry should avoid, or None if it must not be sent.
         """
         histories = self._known_histories(endpoints)
-        failing = {endpoint for endpoint, history in histories if history.is_stalled(now_s)}
-        # The errors of one broken path must not prevent the retries after a timeout.
-        if kind != "attempt_timeout":
-            failing |= {endpoint for endpoint, history in histories if history.has_errors(now_s)}
-            # An error is quick, so a response from shortly before the attempt counts too.
-            began_s = min(began_s, now_s - _CURRENT_S)
+        failing = _failing(histories, kind, now_s)
 
-        are_few_failing = len(failing) <= min(len(endpoints) / 2, _FEW)
+        are_few_failing = len(failing) <= min(len(endpoints) / 2, _FEW_FAILING_MAX)
         if are_few_failing:
             return _ids_of(failing)
 
-        just_served = {endpoint for endpoint, history in histories if history.served_s > began_s}
-        working = (just_served - failing) | _in_unaffected_domains(endpoints, failing)
-        if working:
-            return _ids_of(set(endpoints) - working)
+        just_served = _just_served(histories, kind, began_s, now_s)
+        likely_working = (just_served - failing) | _in_unaffected_domains(endpoints, failing)
+        if likely_working:
+            return _ids_of(set(endpoints) - likely_working)
 
-        # The failures are general, so the retry needs a token.
+        # The whole service seems to be failing, so the retry needs a token.
         self._age(now_s)
         if self._tokens >= _cost(kind):
             return _ids_of(failing)
         return None
 
-    def _known_histories(
-        self, endpoints: Sequence[TrackedEndpoint]
-    ) -> list[tuple[TrackedEndpoint, _History]]:
-        histories: list[tuple[TrackedEndpoint, _History]] = []
+    def _known_histories(self, endpoints: Sequence[TrackedEndpoint]) -> _Histories:
+        histories: dict[TrackedEndpoint, _History] = {}
         for endpoint in endpoints:
             history = self._histories.get(endpoint)
             if history is not None:
-                histories.append((endpoint, history))
+                histories[endpoint] = history
         return histories
 
     def note_retry(self, endpoint: TrackedEndpoint, kind: FailureKind, now_s: float) -> None:
-        """Record a retry. It uses a token even if it needed none, as it may be the first probe."""
+        """Record a retry, and take its cost from the tokens.
+
+        A retry that was allowed without a token pays too. It tests whether another instance works,
+        which is the purpose of the spare token.
+        """
         self._age(now_s)
         self._tokens = max(self._tokens - _cost(kind), 0)
         self._retried = endpoint
 
     def _age(self, now_s: float) -> None:
-        """Let the earned tokens expire, or the spare token return, for the time that has passed."""
+        """Let the earned tokens expire, or the spare token refill, for the time that has passed."""
         elapsed_s = max(now_s - self._aged_s, 0)
         self._aged_s = now_s
 
         if self._tokens > 1:
             self._tokens = 1 + (self._tokens - 1) * 0.5 ** (elapsed_s / _HALF_LIFE_S)
         else:
-            self._tokens = min(self._tokens + elapsed_s / _MEMORY_S, 1)
+            self._tokens = min(self._tokens + elapsed_s / _SPARE_REFILL_S, 1)
 
 
 def _cost(kind: FailureKind) -> float:
     return _RESET_COST if kind == "reset" else 1
+
+
+def _failing(histories: _Histories, kind: FailureKind, now_s: float) -> set[TrackedEndpoint]:
+    """Return the instances that count as failing, for a retry after this kind of failure."""
+    stalled = {endpoint for endpoint, history in histories.items() if history.is_stalled(now_s)}
+    if kind == "attempt_timeout":
+        # If one URL path always returns an error, every instance has errors. Those errors must not
+        # prevent the retry of another request, whose instance hangs.
+        return stalled
+
+    erring = {endpoint for endpoint, history in histories.items() if history.has_errors(now_s)}
+    return stalled | erring
+
+
+def _just_served(
+    histories: _Histories, kind: FailureKind, began_s: float, now_s: float
+) -> set[TrackedEndpoint]:
+    """Return the instances that have responded at about the time of the failed attempt."""
+    if kind == "attempt_timeout":
+        since_s = began_s
+    else:
+        # An attempt can fail so quickly that no other response arrives while it lasts. A response
+        # from shortly before the attempt therefore counts too.
+        since_s = min(began_s, now_s - _RECENT_RESPONSE_S)
+    return {endpoint for endpoint, history in histories.items() if history.served_s > since_s}
 
 
 def _in_unaffected_domains(
@@ -194,7 +232,7 @@ def _in_unaffected_domains(
 ) -> set[TrackedEndpoint]:
     """Return the instances whose version or whose zone has no failing instance."""
     unaffected: set[TrackedEndpoint] = set()
-    for domain_of in _DOMAINS:
+    for domain_of in _FAILURE_DOMAINS:
         affected = {domain_of(endpoint) for endpoint in failing}
         unaffected.update(endpoint for endpoint in endpoints if domain_of(endpoint) not in affected)
     return unaffected

@@ -60,6 +60,8 @@ class Custom:
         # Copy the shares, because another thread may update them.
         shares = [endpoint.share for endpoint in endpoints]
         largest = max(shares)
+
+        # Offer each endpoint with the probability share / largest, so at least one is offered.
         offered = tuple(
             endpoint
             for endpoint, share in zip(endpoints, shares, strict=True)

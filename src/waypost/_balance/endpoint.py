@@ -18,33 +18,8 @@ class TrackedEndpoint:
     """A registered instance, together with one consumer's statistics about it.
 
     A ``ServicePool`` creates and updates endpoints. Users see only the attributes of ``Endpoint``.
-    Times are on the pool's clock unless noted otherwise.
-
-    Attributes:
-        id: The instance id.
-        record: The latest record from the registry.
-        in_flight: The number of calls that have started but not ended.
-        failed_at_ns: The time of the first failure since the last response, or None.
-        is_out: Whether two consecutive calls have failed.
-        is_unmeasured: Whether the latest call ended without a latency sample.
-        is_withdrawn: Whether the instance is unusable, although its group may still list it.
-        waited_ns: The total duration of abandoned calls since the last success or failure.
-        sampled_at_ns: The end of the latest call, on the decay clock of ``Latency``, or None.
-        cost: A positive latency score, which is only meaningful relative to other costs in the same
-            pool.
-        cost_unit: The cost of an average instance when ``cost`` was last set.
-        share: The fraction of its normal traffic that the instance receives, from 0 to 1.
-        is_ejected: Whether an ejection has set the share to 0.
-        why: The reason why the share is reduced, or "".
-        load_weight: The weight that the registry derived from load reports, where 1 is normal.
-        joined_ns: The start of the current or upcoming slow start, or None if there is none.
-        used_ns: The end of the latest call that the working set has seen.
-        ended_s: The end of the latest HTTP response, including its body.
-        keep_alive_s: The idle time for which the server is known to keep a connection open.
-        known_until_s: The time until which fast, successful calls need not be measured.
-        skips: How many more calls that cannot be repeated avoid the instance after a failure.
-        ejection: The evidence from failures and response times.
-        overload: The evidence from rejected calls.
+    Times are on the pool's clock unless noted otherwise. ``__init__`` describes the attributes,
+    grouped by the modules that maintain them.
     """
 
     __slots__ = (
@@ -57,7 +32,6 @@ class TrackedEndpoint:
         "id",
         "in_flight",
         "is_ejected",
-        "is_out",
         "is_unmeasured",
         "is_withdrawn",
         "joined_ns",
@@ -67,6 +41,7 @@ class TrackedEndpoint:
         "overload",
         "record",
         "sampled_at_ns",
+        "seems_down",
         "share",
         "skips",
         "used_ns",
@@ -76,33 +51,60 @@ class TrackedEndpoint:
 
     def __init__(self, record: Record) -> None:
         self.id: InstanceId = record.instance.id
+
+        # The calls to the instance (``pool``).
         self.record = record
+        """The latest record from the registry."""
         self.in_flight = 0
-
-        self.failed_at_ns: int | None = None
-        self.is_out = False
+        """The number of calls that have started but not ended."""
         self.is_unmeasured = False
-        self.is_withdrawn = False
-        self.is_ejected = False
-        self.waited_ns = 0
-
-        self.sampled_at_ns: int | None = None
-        self.cost = 1.0
-        self.cost_unit = 1.0
-
-        self.share = 1.0
-        self.why = ""
-        self.load_weight = 1.0
-        self.joined_ns: int | None = None
-
+        """Whether the latest recorded call was not a success, and so gave no response time."""
         self.known_until_s = 0.0
-        self.ended_s = 0.0
-        self.keep_alive_s = 0.0
-        self.used_ns = -inf
+        """The time until which callers need not record fast, successful calls."""
         self.skips = 0
-
+        """After a failure, the number of non-repeatable calls that still avoid the instance."""
         self.ejection = Ejection()
+        """The evidence against the instance from failures and response times."""
         self.overload = Overload()
+        """The evidence against the instance from rejected calls."""
+
+        # The estimate of the response time (``latency``).
+        self.cost = 1.0
+        """A positive latency score, which is only comparable with other costs in the same pool."""
+        self.cost_unit = 1.0
+        """The cost of an average instance at the time when ``cost`` was last set."""
+        self.sampled_at_ns: int | None = None
+        """The time of the latest sample, or None. ``Latency`` has its own clock for this time."""
+        self.waited_ns = 0
+        """The total duration of the abandoned calls that have not counted as a failure yet."""
+        self.failed_at_ns: int | None = None
+        """The time of the first failure since the last response, or None."""
+        self.seems_down = False
+        """Whether the instance has failed twice, or was found broken, since its last response."""
+
+        # The part of the traffic that the instance receives (``shares`` and ``pool``).
+        self.share = 1.0
+        """The fraction of its normal traffic that the instance receives, from 0 to 1."""
+        self.why = ""
+        """The reason why the share is reduced, or ""."""
+        self.is_ejected = False
+        """Whether the share is 0 because the instance is failing or slow."""
+        self.joined_ns: int | None = None
+        """The start of the current or upcoming slow start, or None if there is none."""
+        self.load_weight = 1.0
+        """The weight that the registry derived from load reports, where 1 is normal."""
+
+        # The default policy (``least_response_time`` and ``working_set``).
+        self.is_withdrawn = False
+        """Whether the instance has left or become unhealthy, but its group may still list it."""
+        self.used_ns = -inf
+        """The end of the latest call that the policy has been told about."""
+
+        # The reuse of HTTP connections (``waypost._calls``).
+        self.ended_s = 0.0
+        """The end of the latest HTTP response, including its body."""
+        self.keep_alive_s = 0.0
+        """The idle time for which the server is known to keep a connection open."""
 
     @property
     def instance(self) -> Instance:
@@ -111,7 +113,10 @@ class TrackedEndpoint:
 
     @property
     def weight(self) -> float:
-        """The registered weight of an instance that is not drained."""
+        """The registered weight, or 1 if there is none.
+
+        A weight of 0 also becomes 1. It marks a drained instance, which the pool does not pick.
+        """
         return self.record.instance.weight or 1
 
     @property

@@ -3,8 +3,15 @@
 A pool without a routing rule has one group. With a rule, each version is a group of its own, so the
 panic threshold, overload, slow start and zones never move calls from one version to another.
 
-An instance is *ejected* while this consumer avoids it as an outlier. A ``digest`` is the hash of a
-call's affinity key (see ``affinity``).
+An instance that fails or is slow gets an *ejection*, which lasts until a set time. Two tests tell
+whether an instance is ejected:
+
+- ``_has_ejection_at`` compares that time with the time of a retry. A retry avoids every instance
+  that has an ejection.
+- First attempts do not read the clock, and use the flag ``endpoint.is_ejected``. ``share_out`` sets
+  the flag for at most half of the instances, so that the others keep receiving calls.
+
+A ``digest`` is the hash of a call's affinity key (see ``affinity``).
 """
 
 from collections.abc import Container, Sequence
@@ -40,7 +47,11 @@ class Group:
         self.policy = policy
         self._random = random
         self.next_policy = policy
-        """The policy that replaces ``policy`` once ``share_out`` has given it instances."""
+        """The policy that the group should use. ``Routing.set_policy`` assigns a new one here.
+
+        A new policy cannot pick until it has instances. ``share_out`` therefore passes the
+        instances to ``next_policy`` first, and only then makes it the ``policy``.
+        """
         self._cached_ranking: tuple[tuple[TrackedEndpoint, ...], Ranking] = (), Ranking(())
         """The value of ``endpoints`` that was last ranked, and its ranking."""
 
@@ -71,8 +82,8 @@ class Group:
         return due_ns
 
     def is_ejected(self, now_ns: int) -> bool:
-        """Return True if every instance has qualified for an ejection."""
-        return all(_is_ejected_at(endpoint, now_ns) for endpoint in self.endpoints)
+        """Return True if every instance has an ejection that lasts beyond ``now_ns``."""
+        return all(_has_ejection_at(endpoint, now_ns) for endpoint in self.endpoints)
 
     def ranking(self) -> Ranking:
         """Return the ranking for keys. It is built on demand, because most services have none."""
@@ -122,7 +133,7 @@ class Group:
             return picked
 
         for reserve in self.reserves:
-            if reserve.id not in skipped and not _is_ejected_at(reserve, now_ns):
+            if reserve.id not in skipped and not _has_ejection_at(reserve, now_ns):
                 return reserve
         return None
 
@@ -131,7 +142,7 @@ class Group:
     ) -> TrackedEndpoint | None:
         """Return the key's best instance that a retry may use."""
         for endpoint in self.ranking().of(digest):
-            if _is_available(endpoint, skipped) and not _is_ejected_at(endpoint, now_ns):
+            if _is_available(endpoint, skipped) and not _has_ejection_at(endpoint, now_ns):
                 return endpoint
         return None
 
@@ -147,7 +158,7 @@ class Group:
             available = _available(self.preferred, skipped)
         if not available:
             others = _available(self.endpoints, skipped)
-            available = [endpoint for endpoint in others if not _is_ejected_at(endpoint, now_ns)]
+            available = [endpoint for endpoint in others if not _has_ejection_at(endpoint, now_ns)]
 
         return self.policy.choose(available) if available else None
 
@@ -171,7 +182,7 @@ def _is_working(endpoint: TrackedEndpoint) -> bool:
     return not has_failures and not endpoint.is_withdrawn
 
 
-def _is_ejected_at(endpoint: TrackedEndpoint, now_ns: int) -> bool:
+def _has_ejection_at(endpoint: TrackedEndpoint, now_ns: int) -> bool:
     return endpoint.ejection.returns_ns > now_ns
 
 

@@ -1,28 +1,19 @@
 """Estimates each instance's response time relative to the average of its pool.
 
-Each response time is divided by the pool's current average, so a pool-wide slowdown, such as a slow
-database, penalizes no instance. Each instance keeps a moving average of these ratios with a
-half-life of 6.9 s. Because old samples decay, a slow instance is eventually tried again.
+A *sample* is a response time divided by the pool's average response time, so 1 is normal. A
+pool-wide slowdown, such as a slow database, therefore penalizes no instance. An instance's
+*estimate* is the moving average of its samples. Without new samples, the estimate halves every
+6.9 s, so that a slow instance is eventually tried again.
 
-A single call has limited influence, because any instance can be slow once. An instance's first
-response is ignored, and later responses count as at most ``SLOWEST`` times the average. A failure
-also counts as ``SLOWEST``, so that an instance that fails quickly does not appear fast. When
-``outliers`` finds that an instance is broken, its ratio is set to ``PENALTY``. This stops traffic
-to the instance for about half a minute, even if too few instances remain to eject it.
+To avoid updating every estimate as time passes, this module uses forward decay. An endpoint stores
+a *cost*, which is its estimate multiplied by a *unit* that doubles every 6.9 s::
 
-A client error or a rejection is not a sample. It keeps the estimate from decaying, or else an
-instance that returns nothing else would soon appear to be the fastest.
+    unit = exp(time / TAU_NS)
+    estimate = endpoint.cost / unit
 
-If the caller abandons a call, the time that it waited is only a lower bound for the response time.
-Abandoned calls are ignored until their total duration without a response exceeds ``SLOW_FACTOR``
-times the average, and then count as one failure.
-
-All averages decay at the same rate, so they can be compared without applying the decay first. It is
-enough to compare ``cost = average * exp(t / TAU)``, where ``t`` is the time of the last sample.
-``t`` is measured from an origin that is moved forward before the exponential can overflow. The
-clock for ``t`` advances by at most ``SILENCE_NS_MAX`` between calls. Estimates therefore survive
-long idle periods, and a consumer that makes few calls does not keep forgetting that an instance
-hangs.
+For example, an estimate of 3 is stored as a cost of 6 while the unit is 2. After 6.9 s, the unit
+is 4, and the unchanged cost means an estimate of 1.5. All endpoints of a pool share the unit, so a
+policy can compare their costs directly.
 
 Sources: the EWMA balancers of Finagle and Linkerd (the 10 s time constant and the failure penalty),
 and Cormode, Shkapenyuk, Srivastava and Xu, Forward Decay (ICDE 2009). Normalizing by the pool's
@@ -42,21 +33,16 @@ ALIKE = 2.0
 Smaller differences are usually measurement noise.
 """
 SLOW_FACTOR = 2.0
-"""The threshold for treating abandoned calls as a failure, as a multiple of the average latency.
-
-If the total time spent waiting for an instance's abandoned calls exceeds this threshold, they count
-as one failure. Response times of up to twice the average are considered normal.
-"""
+"""How many times the pool's average a response may take, and still be considered normal."""
 SLOWEST = 8.0
-"""The cap on a recorded response time, as a multiple of the pool's average response time.
+"""The largest sample, which is also the sample for a failed call.
 
-The cap keeps a single pause from dominating an instance's latency estimate.
+Any instance can be slow once, so a single pause must not dominate its estimate.
 """
 PENALTY = 50.0
-"""The relative latency that is assigned to a broken instance.
+"""The estimate that is assigned to a broken instance.
 
-The penalty decays to a normal value in about half a minute, and the instance then receives calls
-again.
+It decays to a normal value in about half a minute, and the instance then receives calls again.
 """
 USUAL_STEP = 1 / 8
 """The weight of each new response in the pool's moving average of response times.
@@ -66,7 +52,8 @@ TCP uses the same weight to smooth round-trip times.
 SILENCE_NS_MAX = 1_000_000_000
 """The maximum time by which the decay clock advances between two calls.
 
-The limit keeps the estimates from decaying away while the consumer is idle.
+Without the limit, the estimates would decay away while the consumer is idle. A consumer that makes
+few calls would then keep forgetting that an instance hangs.
 """
 ORIGIN_AGE_MAX_NS = 300 * TAU_NS
 """How far the decay clock may advance before its origin is reset and the costs are rescaled.
@@ -84,7 +71,10 @@ appear idle.
 class Latency:
     """The latency estimates of one pool.
 
-    All endpoint costs share one scale, which depends on ``_origin_ns``.
+    Estimates decay by the *decay clock*, which follows real time but skips long idle periods.
+
+    The class also maintains each endpoint's ``seems_down``. Two consecutive failures or a penalty
+    set that flag. The instance's next response clears it, and resets the estimate to the average.
     """
 
     __slots__ = (
@@ -106,10 +96,9 @@ class Latency:
         self._last_response_ns = self.last_contact_ns
         """The time at which any instance last responded."""
         self._now_ns = 0
-        """The time used for decaying the estimates. It advances like real time, except when idle.
-        """
+        """The current time of the decay clock."""
         self._origin_ns = 0
-        """The value of ``_now_ns`` at which an average instance has a cost of 1."""
+        """The time of the decay clock at which the unit is 1."""
         self._responses = 0
         """The number of responses that ``usual_ns`` is based on."""
         self.usual_ns = 0.0
@@ -124,7 +113,7 @@ class Latency:
         before = set(self._endpoints)
         for endpoint in endpoints:
             if endpoint not in before:
-                self._forget(endpoint)
+                self._reset_estimate(endpoint)
                 endpoint.failed_at_ns = None
                 endpoint.waited_ns = 0
         self._endpoints = endpoints
@@ -132,91 +121,135 @@ class Latency:
     def observe(self, endpoint: TrackedEndpoint, elapsed_ns: int, ok: bool | None) -> bool:
         """Update the estimates with a finished call. Return False if the call was ignored.
 
-        ``ok`` is None if the caller abandoned the call.
+        Args:
+            endpoint: The instance that was called.
+            elapsed_ns: The duration of the call.
+            ok: True for a success, False for a failure, or None if the caller abandoned the call.
         """
         assert elapsed_ns >= 0, "The duration of a call must not be negative."
         if ok is None:
-            endpoint.waited_ns += elapsed_ns
-            if endpoint.waited_ns <= SLOW_FACTOR * self.usual_ns:
-                return False
-            endpoint.waited_ns = 0
+            return self._observe_abandonment(endpoint, elapsed_ns)
 
-        self._advance()
         if ok:
-            self._trust(endpoint)
-        elif endpoint.failed_at_ns is None:
-            endpoint.failed_at_ns = self.last_contact_ns
-        elif self.last_contact_ns - elapsed_ns >= endpoint.failed_at_ns:
-            # This call began after the first failure, so it is a second one. An overlapping call
-            # does not count, because one glitch may fail both.
-            endpoint.is_out = True
-
-        self._blend(endpoint, self._add_to_average(elapsed_ns) if ok else SLOWEST)
+            self._observe_success(endpoint, elapsed_ns)
+        else:
+            self._observe_failure(endpoint, elapsed_ns)
         return True
 
-    def hold(self, endpoint: TrackedEndpoint) -> None:
-        """Record a response that is not a sample. A low estimate moves toward the average."""
+    def _observe_success(self, endpoint: TrackedEndpoint, elapsed_ns: int) -> None:
         self._advance()
-        self._trust(endpoint)
-        self._blend(endpoint, max(endpoint.cost / self.unit(), 1))
+        self._note_response(endpoint)
+
+        usual_ns = self.usual_ns or max(elapsed_ns, 1)  # The first response is its own average.
+        sample = min(elapsed_ns / usual_ns, SLOWEST)
+        self._update_pool_average(usual_ns, sample)
+        self._add_sample(endpoint, sample)
+
+    def _observe_failure(self, endpoint: TrackedEndpoint, elapsed_ns: int) -> None:
+        self._advance()
+        ended_ns = self.last_contact_ns
+        began_ns = ended_ns - elapsed_ns
+
+        if endpoint.failed_at_ns is None:
+            endpoint.failed_at_ns = ended_ns
+        elif began_ns >= endpoint.failed_at_ns:
+            # This is the second failure in a row. A call that began before the first failure does
+            # not count, because one glitch may have failed both calls.
+            endpoint.seems_down = True
+
+        # The real duration would make an instance that fails quickly appear fast.
+        self._add_sample(endpoint, SLOWEST)
+
+    def _observe_abandonment(self, endpoint: TrackedEndpoint, elapsed_ns: int) -> bool:
+        """Add up the durations of abandoned calls. Return True if they now count as a failure.
+
+        A caller may give up early, so one short wait says nothing about the instance. The waits
+        count as one failure once their total is longer than a normal response takes.
+        """
+        endpoint.waited_ns += elapsed_ns
+        if endpoint.waited_ns <= SLOW_FACTOR * self.usual_ns:
+            return False
+
+        endpoint.waited_ns = 0
+        self._observe_failure(endpoint, elapsed_ns)
+        return True
+
+    def observe_unmeasured(self, endpoint: TrackedEndpoint) -> None:
+        """Record a client error or a rejection, whose duration does not show the instance's speed.
+
+        If these responses were ignored, the estimate of an instance that returns only such
+        responses would decay until it appeared to be the fastest. The current estimate therefore
+        serves as the sample, or the average if the estimate is better than that.
+        """
+        self._advance()
+        self._note_response(endpoint)
+
+        estimate = endpoint.cost / self.unit()
+        self._add_sample(endpoint, max(estimate, 1))
 
     def penalize(self, endpoint: TrackedEndpoint) -> None:
-        """Give a broken instance a high estimate, which its next response resets."""
+        """Give a broken instance a high estimate, which its next response resets.
+
+        The estimate keeps calls away from the instance even if too few others remain to eject it.
+        """
         unit = self.unit()
         endpoint.cost_unit = unit
         endpoint.cost = PENALTY * unit
-        endpoint.is_out = True
+        endpoint.seems_down = True
 
-    def _blend(self, endpoint: TrackedEndpoint, ratio: float) -> None:
-        """Add a sample to an endpoint's moving average, unless it is the first sample."""
+    def _add_sample(self, endpoint: TrackedEndpoint, sample: float) -> None:
+        """Add a sample to an endpoint's estimate."""
         unit = self.unit()
         endpoint.cost_unit = unit
         if endpoint.sampled_at_ns is None:
+            # Ignore the first sample, which is often unusually slow, and start from the average.
             endpoint.cost = unit
         else:
-            # The new sample gets the weight that the old ones have lost. The old cost needs no
-            # decay, because ``unit`` has grown instead.
+            # The old samples have lost weight since the previous one, because the unit has grown.
+            # The new sample gets the weight that they have lost.
             weight = 1 - exp((endpoint.sampled_at_ns - self._now_ns) / TAU_NS)
-            endpoint.cost += ratio * weight * unit
+            endpoint.cost += sample * weight * unit
         endpoint.sampled_at_ns = self._now_ns
 
-    def _trust(self, endpoint: TrackedEndpoint) -> None:
-        """Record that an instance has responded, which ends its consecutive failures.
-
-        If the instance has just recovered, also reset the estimates of other instances that failed
-        during the same outage.
-        """
-        if endpoint.is_out:
-            self._forget(endpoint)
-            for other in self._endpoints:
-                # No instance has responded between its first failure and now.
-                failed_in_same_outage = (other.failed_at_ns or 0) >= self._last_response_ns
-                if other.is_out and failed_in_same_outage:
-                    self._forget(other)
+    def _note_response(self, endpoint: TrackedEndpoint) -> None:
+        """Record that an instance has responded, which ends its consecutive failures."""
+        if endpoint.seems_down:
+            self._reset_estimate(endpoint)
+            self._forgive_outage(previous_response_ns=self._last_response_ns)
 
         self._last_response_ns = self.last_contact_ns
         endpoint.failed_at_ns = None
         endpoint.waited_ns = 0
 
-    def _forget(self, endpoint: TrackedEndpoint) -> None:
+    def _forgive_outage(self, previous_response_ns: int) -> None:
+        """Reset the estimates of the instances that began to fail while no instance responded.
+
+        Those instances probably shared an outage with the instance that has just recovered.
+        """
+        for endpoint in self._endpoints:
+            failed_at_ns = endpoint.failed_at_ns
+            failed_in_outage = failed_at_ns is not None and failed_at_ns >= previous_response_ns
+            if endpoint.seems_down and failed_in_outage:
+                self._reset_estimate(endpoint)
+
+    def _reset_estimate(self, endpoint: TrackedEndpoint) -> None:
         """Reset an endpoint's estimate to the pool's average."""
         unit = self.unit()
         endpoint.cost = unit
         endpoint.cost_unit = unit
         endpoint.sampled_at_ns = None
-        endpoint.is_out = False
+        endpoint.seems_down = False
 
-    def _add_to_average(self, elapsed_ns: int) -> float:
-        """Add a response time to the pool's average, and return its ratio to the old average."""
-        usual_ns = self.usual_ns or max(elapsed_ns, 1)
-        ratio = min(elapsed_ns / usual_ns, SLOWEST)
-
-        # The first response is often unusually slow, so the second response overwrites the average
-        # instead of being blended into it.
-        step = max(1 / max(self._responses, 1), USUAL_STEP)
+    def _update_pool_average(self, usual_ns: float, sample: float) -> None:
+        """Move the pool's average from ``usual_ns`` toward ``usual_ns * sample``."""
+        # While there are few responses, the steps are larger: 1, 1, 1/2, 1/3 and so on. The second
+        # step of 1 discards the first response, which is often unusually slow.
+        warm_up_step = 1 / max(self._responses, 1)
+        step = max(warm_up_step, USUAL_STEP)
         self._responses += 1
-        self.usual_ns = max(usual_ns * (1 + (ratio - 1) * step), 1)
-        return ratio
+
+        relative_change = (sample - 1) * step
+        self.usual_ns = max(usual_ns * (1 + relative_change), 1)  # It is a divisor, so avoid 0.
 
     def _advance(self) -> None:
         """Advance the decay clock by the time since the previous call, up to a limit."""
@@ -230,11 +263,11 @@ class Latency:
             self._move_origin()
 
     def unit(self) -> float:
-        """Return the current cost of an instance with an average response time."""
+        """Return the current unit, which is the cost of an instance of average speed."""
         return exp((self._now_ns - self._origin_ns) / TAU_NS)
 
     def _move_origin(self) -> None:
-        """Move the origin to the present, and scale all costs down to match."""
+        """Reset the unit to 1 before it can overflow, and scale all costs down to match."""
         shrink = exp((self._origin_ns - self._now_ns) / TAU_NS)
         for endpoint in self._endpoints:
             endpoint.cost = max(endpoint.cost * shrink, COST_MIN)

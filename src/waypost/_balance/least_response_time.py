@@ -1,25 +1,16 @@
 """The least-response-time policy, which picks the faster of two random instances.
 
-The expected response time is ``estimate * (in_flight + 1)``. If the two estimates are similar, the
-instance with fewer calls in flight wins. Otherwise, measurement noise could send all calls to one
-of two identical replicas.
+A pick has three steps:
 
-Sampling two instances limits each instance to twice its fair share of calls. Always choosing the
-best instance would send the traffic of all consumers to it, even though a broken instance that
-fails within a millisecond can appear to be the best.
+1. Sample two instances from the *working set*. That is the subset of the instances which this
+   consumer currently calls, so that it can reuse their connections (see ``working_set``).
+2. Keep the instance that is expected to respond sooner. The comparison uses the number of calls in
+   flight, and the ``cost``, which is proportional to the recent response time (see ``latency``).
+3. If that instance is busy, look for a less busy one outside the working set.
 
-The two sampled instances are distinct. If they could be the same, a pool of two instances would
-pick the busier one a quarter of the time. In a tie, the first sampled instance wins, which is also
-a random choice.
-
-An instance that returns errors immediately always has the fewest calls in flight and reports no
-load. While its calls yield no latency samples, it therefore gains nothing from either number.
-
-These properties assume uniform sampling. If traffic shares, registered weights or load weights
-differ, sampling is weighted by them, and the two samples may be the same instance.
-
-The samples come from the consumer's ``working_set``. If the chosen member is busy, the call needs
-another connection anyway, so it goes to the next idle instance outside the set.
+The policy does not simply take the best of all instances, because every consumer would then send
+its calls there. A broken instance that fails within a millisecond can even appear to be the best.
+With two samples, an instance gets at most twice its fair share of the calls.
 
 Sources: Mitzenmacher, The Power of Two Choices in Randomized Load Balancing (IEEE TPDS 12, 2001)
 and How Useful Is Old Information? (IEEE TPDS 11, 2000). The load metric comes from the peak EWMA
@@ -39,9 +30,9 @@ from waypost._balance.working_set import WorkingSet
 _UNREPORTED_MAX: Final = 1_000
 """The number of picks without an outcome after which all instances are used again.
 
-Only outcomes resize and rotate the working set, so a consumer that reports none would keep its
-first members forever. Other consumers also skip the outcomes of fast calls for ``pool.KNOWN_S``,
-but they make fewer calls than this in that time.
+The working set changes its instances only when it learns the outcomes of calls. A consumer that
+reports no outcomes would therefore call the same few instances forever. Ordinary consumers stay
+below this number, although they leave fast calls unreported for 30 ms at a time (``pool.KNOWN_S``).
 """
 
 
@@ -54,7 +45,10 @@ class LeastResponseTime:
         self._random = random
         self._working_set = WorkingSet(random)
         self._tickets: Sequence[TrackedEndpoint] = ()
-        """The members of the working set, each repeated in proportion to its weight."""
+        """The instances in the working set, which are called its members.
+
+        If their weights differ, each member is repeated in proportion to its weight.
+        """
         self._overflow: Mapping[TrackedEndpoint, Sequence[TrackedEndpoint]] = {}
         """For each member, the instances outside the set that may take a call while it is busy."""
         self.compared: tuple[TrackedEndpoint, ...] = ()
@@ -74,7 +68,10 @@ class LeastResponseTime:
         return True
 
     def weigh(self) -> None:
-        """Apply the current working set and load weights."""
+        """Rebuild ``_tickets`` from the current working set and load weights.
+
+        The registry gives a low load weight to an instance that reports more load than its peers.
+        """
         shares, self._overflow = self._working_set.select()
         measured = [member.load_weight for member in shares if not member.is_unmeasured]
         usual_load_weight = sum(measured) / len(measured) if measured else 1.0
@@ -82,7 +79,9 @@ class LeastResponseTime:
         weights: list[float] = []
         for member, share in shares.items():
             load_weight = member.load_weight
-            if member.is_unmeasured:  # It must not gain from reporting no load.
+            if member.is_unmeasured:
+                # Its latest call did not succeed. An instance that returns errors at once reports
+                # no load, and must not get more calls than the others for that.
                 load_weight = min(load_weight, usual_load_weight)
             weights.append(share * load_weight)
 
@@ -103,12 +102,15 @@ class LeastResponseTime:
         working_set.calls += 1
         best = self._better_of_two(self._tickets)
 
-        # Outcomes regularly reset ``calls``, so a high count means that none arrive. The working
-        # set then never rotates, so let a random similar instance compete with its member.
-        if self._overflow and working_set.calls > _UNREPORTED_MAX:
-            best = self._better(working_set.any_like(best), best)
+        # The working set regularly resets ``calls`` while outcomes arrive. If none arrive, give the
+        # instances outside the set a chance, by comparing the winner with a random similar one.
+        if self._overflow:  # Some usable instances are outside the set.
+            lacks_outcomes = working_set.calls > _UNREPORTED_MAX
+            if lacks_outcomes:
+                best = self._better(working_set.any_like(best), best)
 
-        if best.in_flight:  # Look for a less busy instance outside the working set.
+        # A call to a busy member needs another connection anyway, so it may as well leave the set.
+        if best.in_flight:
             for other in self._overflow.get(best, ()):
                 if other.in_flight < best.in_flight and not other.is_withdrawn:
                     best = self._better(best, other)
@@ -124,41 +126,58 @@ class LeastResponseTime:
         return self._better_of_two(endpoints)
 
     def _better_of_two(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
-        """Sample two endpoints at random, and return the one that is expected to respond sooner."""
+        """Sample two entries at random, and return the one that is expected to respond sooner.
+
+        The entries have different indexes. If an entry could be drawn twice, a pool of two
+        instances would pick the busier instance a quarter of the time.
+        """
+        # One random number is cheaper than two, so draw one of the n * (n - 1) ordered pairs.
         n = len(endpoints)
-        # One random number is cheaper than two, so draw one of the n * (n - 1) ordered pairs. The
-        # remainder of its division by n is the first index. The quotient, from 0 to n - 2, is the
-        # number of endpoints to skip backward to the second. A negative index wraps around.
         pair = floor(self._random() * (n * (n - 1)))
-        first = pair % n
-        return self._better(endpoints[first], endpoints[first - 1 - pair // n])
+        first = pair % n  # From 0 to n - 1.
+        distance = 1 + pair // n  # From 1 to n - 1.
+        second = first - distance  # A negative index wraps around.
+        return self._better(endpoints[first], endpoints[second])
 
     def _better(self, a: TrackedEndpoint, b: TrackedEndpoint) -> TrackedEndpoint:
-        """Return the endpoint that is expected to respond sooner, or ``a`` in a tie."""
+        """Return ``b`` if it is expected to respond sooner than ``a``, and otherwise ``a``."""
         self.compared = a, b
+
         b_in_flight = b.in_flight
         if b.is_unmeasured and not a.is_unmeasured:
-            # b may be idle only because it returns errors at once, so it counts as no less busy
-            # than a. The reverse case is not adjusted.
+            # b's latest call did not succeed, so b may be idle only because it returns errors at
+            # once. It must not take the call from a for that, so it counts as at least as busy.
             b_in_flight = max(b_in_flight, a.in_flight)
 
-        are_alike = a.cost <= ALIKE * b.cost and b.cost <= ALIKE * a.cost
-        if are_alike:
-            # Stay with a, the random choice, unless b would be no busier even with the new call:
-            #     (b_in_flight + 1) / b.weight <= a.in_flight / a.weight
-            # Without the + 1, an instance with a low weight would win whenever it is idle. The test
-            # below is multiplied by both weights, and is skipped if a is idle.
-            is_a_busier = a.in_flight and a.in_flight * b.weight >= (b_in_flight + 1) * a.weight
-            return b if is_a_busier else a
+        have_similar_costs = a.cost <= ALIKE * b.cost and b.cost <= ALIKE * a.cost
+        if not have_similar_costs:
+            return _with_shorter_wait(a, b, b_in_flight)
 
-        # ``cost`` is a relative latency times ``cost_unit``, the unit when it was last set. The
-        # unit grows with time (see ``latency``), so an old cost looks low, and an idle instance is
-        # tried again. An instance that hangs gets no samples either, and would soon look fastest.
-        # The cost of an instance with calls in flight is therefore converted to the newer unit.
-        newer_unit = max(a.cost_unit, b.cost_unit)
-        a_cost = a.cost / a.cost_unit * newer_unit if a.in_flight else a.cost
-        b_cost = b.cost / b.cost_unit * newer_unit if b.in_flight else b.cost
+        # A small difference in cost is noise, which could send all calls to one of two identical
+        # replicas. Compare only the calls in flight per unit of weight, and count the new call for
+        # b. Otherwise, an instance with a low weight would win whenever it is idle.
+        if not a.in_flight:
+            return a
+        a_load = a.in_flight * b.weight  # Cross-multiplied, in place of dividing by a.weight.
+        b_load = (b_in_flight + 1) * a.weight
+        return b if b_load <= a_load else a
 
-        a_expected = a_cost * (a.in_flight + 1)
-        b_expected = b_cost * (b_in_flight + 1)
-        return a if a_expected <= b_expected else b
+
+def _with_shorter_wait(a: TrackedEndpoint, b: TrackedEndpoint, b_in_flight: int) -> TrackedEndpoint:
+    """Return the endpoint with the lower ``cost * (in_flight + 1)``, or ``a`` in a tie."""
+    # Costs are stored in a unit that grows with time, so a cost that was set long ago looks low.
+    # For an idle instance this is intended, because the instance then gets another try.
+    a_cost = a.cost
+    b_cost = b.cost
+
+    # An instance with calls in flight may have an old cost because it hangs, and must not look
+    # faster for that. Convert its cost from the unit in which it was set to the newer unit.
+    newer_unit = max(a.cost_unit, b.cost_unit)
+    if a.in_flight:
+        a_cost = a_cost / a.cost_unit * newer_unit
+    if b.in_flight:
+        b_cost = b_cost / b.cost_unit * newer_unit
+
+    a_wait = a_cost * (a.in_flight + 1)
+    b_wait = b_cost * (b_in_flight + 1)
+    return a if a_wait <= b_wait else b

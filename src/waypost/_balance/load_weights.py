@@ -178,11 +178,14 @@ def _weight_of(sums: _Sums, usual_s: float, usual_open: float, normal_rate: floa
     """Compare an instance's speed and its queue with the usual ones of its service."""
     excess_failures = max(sums.failed - normal_rate * (sums.completed + sums.failed), 0)
 
-    # The speed is the number of responses per usual response time, so 1 is normal. Adding 1 to both
-    # terms credits the instance with one usual response.
-    time_open = (sums.open_s + sums.completed * _ALIKE_S) / (usual_s + _ALIKE_S)
-    responses = sums.completed + excess_failures + 1
-    speed = responses / (time_open + _FAILURE * excess_failures + 1)
+    # Measure the time that the instance has spent on its requests, in usual response times. An
+    # excess failure counts as one more response, which took ``_FAILURE`` usual times.
+    usual_times_open = (sums.open_s + sums.completed * _ALIKE_S) / (usual_s + _ALIKE_S)
+    usual_times_spent = usual_times_open + _FAILURE * excess_failures
+    responses = sums.completed + excess_failures
+
+    # A speed of 1 is normal. Adding 1 to both terms credits the instance with one usual response.
+    speed = (responses + 1) / (usual_times_spent + 1)
 
     # The room is below 1 if the instance has more open requests than is usual for its weight.
     room = (1 + usual_open * sums.weight) / (1 + sums.open)
@@ -207,6 +210,7 @@ def _usual(everybody: Collection[_Sums]) -> tuple[float, float]:
     total_completed = running_totals[-1]
     median_s, _ = by_response_time[bisect_left(running_totals, total_completed / 2)]
 
+    # Both means count each instance in proportion to its completed requests.
     mean_open = sum(sums.open * sums.completed for sums in everybody) / total_completed
     mean_weight = sum(sums.weight * (sums.completed / total_completed) for sums in everybody)
     return median_s, mean_open / (mean_weight or 1.0)

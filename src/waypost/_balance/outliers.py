@@ -66,6 +66,8 @@ FAILING: Final = 0.2
 
 The threshold prevents occasional errors from causing an ejection.
 """
+_ASSUMED_ERROR_RATE: Final = FAILING
+"""The error rate that is assumed for other instances before any call to them has been recorded."""
 _TIMES_WORSE: Final = 5
 """The factor by which an outlier's failure rate or latency must exceed the median.
 
@@ -77,13 +79,13 @@ _SLOWER_NS: Final = 50_000_000
 The minimum prevents jitter in a very fast service from causing ejections.
 """
 _OWN_SPREADS: Final = 2.0
-_USUAL_SPREADS: Final = 1.5
-"""How many standard deviations an outlier's latency must be above the median, on a log scale.
+"""By how many of its own standard deviations an outlier must be slower, on a log scale.
 
 If response times vary widely, as the lengths of streams do, a few long calls are not evidence of a
-slow instance. The first limit refers to the instance's own calls, and the second to those of the
-other instances. Higher values delay the ejections in ``benchmarks/balancing``.
+slow instance. Higher values delay the ejections in ``benchmarks/balancing``.
 """
+_USUAL_SPREADS: Final = 1.5
+"""By how many of the other instances' standard deviations an outlier must also be slower."""
 RESPONSES_JUDGED: Final = 8
 """The number of responses that are averaged into one latency sample.
 
@@ -159,19 +161,26 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
 
     def note_failure(self, failure: Failure, began_ns: int, now_ns: int, served_ns: int) -> None:
         """Record a failure. ``served_ns`` is the last time at which any instance served a call."""
-        # Some instance has served a call since the previous failure, or during this call.
-        others_work = served_ns >= min(self.last_failure_ns, began_ns)
-        overlaps_previous = self.strikes > 0 and began_ns < self.last_failure_ns
-        if overlaps_previous:
-            if others_work:
-                self.strikes += _STRIKE_OVERLAPPING
-        elif failure == "unsent":
-            self.strikes += _STRIKE_UNSENT
-        elif failure == "timeout" or others_work or not self.strikes:
-            self.strikes += 1
-
+        self.strikes += self._strikes_for(failure, began_ns, served_ns)
         self.last_failure_ns = now_ns
         self._update_rates(failed=1)
+
+    def _strikes_for(self, failure: Failure, began_ns: int, served_ns: int) -> float:
+        """Return the number of strikes that a new failure adds."""
+        is_first = not self.strikes
+        # Some instance has served a call since the previous failure, or during the failed call.
+        others_work = served_ns >= self.last_failure_ns or served_ns >= began_ns
+
+        overlaps_previous = not is_first and began_ns < self.last_failure_ns
+        if overlaps_previous:
+            return _STRIKE_OVERLAPPING if others_work else 0
+        if failure == "unsent":
+            return _STRIKE_UNSENT
+        if failure == "timeout" or is_first:
+            return 1
+
+        # A further error may be the request's fault, unless other requests succeed meanwhile.
+        return 1 if others_work else 0
 
     def _update_rates(self, failed: int) -> None:
         self.calls += 1
@@ -193,7 +202,8 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         # Estimate the chance that a call to a working instance fails in this way.
         chance = fmean(rates)
         if failure == "error":  # A few calls without an error do not show that errors are rare.
-            chance = max(chance, FAILING / (1 + sum(peer.calls for peer in working)))
+            calls_seen = sum(peer.calls for peer in working)
+            chance = max(chance, _ASSUMED_ERROR_RATE / (1 + calls_seen))
         elif failure == "unsent" and not are_others_failing:  # No request explains this failure.
             chance = 0.0
 
@@ -227,8 +237,10 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         measured = [peer for peer in peers if peer.typical_ns and not peer.strikes]
         others = [peer for peer in measured if peer is not self]
         if not others:
-            others = [self]  # An instance is never slower than itself, so it stays.
+            return ""
 
+        # If the whole service has just slowed down, a peer's last complete sample may still be
+        # fast. Its latest response shows the slowdown sooner, so take the slower of the two.
         usual_ns = median_low(max(peer.typical_ns, peer.last_ns) for peer in others)
         usual_spread = median_low(peer.spread for peer in others)
         noise_factor = exp(max(_OWN_SPREADS * self.spread, _USUAL_SPREADS * usual_spread))

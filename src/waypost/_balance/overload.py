@@ -33,18 +33,21 @@ _RECOVERING_RATE: Final = 0.5
 Without this limit, an instance with a tiny share would take hundreds of calls to recover.
 """
 _HOLD_NS: Final = 500_000_000
-"""How long a share stays reduced, for each consecutive rejection and one more.
+"""After n consecutive rejections, a share stays reduced for n + 1 times this long.
 
-The expiry lets a consumer that makes few calls notice a recovery.
+The reduction expires so that a consumer that makes few calls can notice a recovery.
 """
 _HOLD_NS_MAX: Final = 20_000_000_000
-"""The longest time for which a share stays reduced, which equals the first ejection."""
+"""The longest time for which a share stays reduced. It equals the duration of a first ejection."""
 _BROKEN_REJECTIONS: Final = 3
-_BROKEN_NS: Final = 2_000_000_000
-"""The number of consecutive rejections from which an instance is broken, and their duration.
+"""The number of consecutive rejections from which an instance may be considered broken.
 
-The number is that of any other failure. A busy instance, or one with a rate limit per second,
-accepts some calls in this time.
+``outliers`` requires the same number of consecutive failures for an ejection.
+"""
+_BROKEN_NS: Final = 2_000_000_000
+"""How long an instance must also have rejected every call to be considered broken.
+
+An instance that is only busy, or that has a rate limit per second, accepts some calls in this time.
 """
 
 

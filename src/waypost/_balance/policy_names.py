@@ -12,7 +12,7 @@ from waypost._protocol.calls.call_settings import PolicyName
 from waypost.errors import Invalid, did_you_mean
 
 POLICIES: Mapping[PolicyName, Callable[[Rng], Policy]] = {
-    "affinity": LeastResponseTime,  # This policy picks for the calls that have no key.
+    "affinity": LeastResponseTime,  # The fallback for calls without a key.
     "least_response_time": LeastResponseTime,
     "random": Random,
     "round_robin": RoundRobin,

@@ -484,11 +484,11 @@ class ServicePool:
         """Record an outcome, or None for an abandoned call, without changing ``in_flight``."""
         ok = None if outcome is None else outcome == "success"
         if outcome in ("client_error", "overloaded"):
-            self._latency.hold(endpoint)
+            self._latency.observe_unmeasured(endpoint)
         elif not self._latency.observe(endpoint, elapsed_ns, ok):
             return  # The caller gave up too early for the call to say anything about the instance.
 
-        now_ns = self._latency.last_contact_ns  # ``hold`` or ``observe`` has just read the clock.
+        now_ns = self._latency.last_contact_ns  # ``_latency`` has just read the clock.
         if self._began_ns is None:
             self._began_ns = now_ns
         endpoint.is_unmeasured = not ok
@@ -529,7 +529,7 @@ class ServicePool:
 
         if why and endpoint.ejection.returns_ns <= now_ns:
             self._eject(endpoint, why, now_ns)
-        elif endpoint.is_out and self._needs_ejected_rivals(endpoint, now_ns):
+        elif endpoint.seems_down and self._needs_ejected_rivals(endpoint, now_ns):
             self._cancel_ejections(endpoint, now_ns)
         elif now_ns >= self._due_ns:
             self._share_out(now_ns)
@@ -589,7 +589,7 @@ class ServicePool:
     def _needs_ejected_rivals(self, endpoint: TrackedEndpoint, now_ns: int) -> bool:
         """Return True if all instances in use are failing, while others are ejected."""
         rivals, in_use = self._routing.rivals(endpoint)
-        have_all_failed = all(rival.is_out for rival in in_use)
+        have_all_failed = all(rival.seems_down for rival in in_use)
         return have_all_failed and any(rival.ejection.returns_ns > now_ns for rival in rivals)
 
     def _cancel_ejections(self, endpoint: TrackedEndpoint, now_ns: int) -> None:

@@ -130,7 +130,7 @@ def test_concurrent_failures_count_as_one() -> None:
         harness.after(MS).observe(0, 900 * MS, ok=False)
 
     assert harness.ratio(0, 1) < 3
-    assert not harness.endpoints[0].is_out
+    assert not harness.endpoints[0].seems_down
 
 
 def test_only_long_abandoned_calls_count_as_failures() -> None:
@@ -146,14 +146,14 @@ def test_only_long_abandoned_calls_count_as_failures() -> None:
 
     for _ in range(2):
         harness.after(200 * MS).observe(0, 200 * MS, ok=None)
-    assert harness.endpoints[0].is_out
+    assert harness.endpoints[0].seems_down
 
 
 def test_estimate_does_not_decay_without_samples() -> None:
     harness = LatencyHarness(2)
     for _ in range(60):
         harness.after(SECOND).observe(1, 40 * MS)
-        harness.latency.hold(harness.endpoints[0])
+        harness.latency.observe_unmeasured(harness.endpoints[0])
 
     assert harness.ratio(0, 1) == pytest.approx(1)
     assert harness.latency.usual_ns == 40 * MS

@@ -189,13 +189,13 @@ async def test_call_is_released_after_success_error_or_timeout(address: str) -> 
         with pytest.raises(RuntimeError):
             async with view.call():
                 raise RuntimeError("the instance failed")
-        assert (endpoint.in_flight, endpoint.is_out) == (0, False)
+        assert (endpoint.in_flight, endpoint.seems_down) == (0, False)
 
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.01), view.call():
                 await asyncio.Event().wait()
         # The cancellation is the instance's second consecutive failure.
-        assert (endpoint.in_flight, endpoint.is_out) == (0, True)
+        assert (endpoint.in_flight, endpoint.seems_down) == (0, True)
 
 
 async def test_pick_from_an_empty_service_raises_no_instance(address: str) -> None:

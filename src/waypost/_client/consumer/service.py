@@ -548,9 +548,9 @@ class LiveService:
     @never_raises
     def note_failed_connection(self, endpoint: TrackedEndpoint, *, is_reset: bool = False) -> None:
         """Record that a connection could not be opened, or has broken without a response."""
-        if is_reset and not endpoint.is_out:
+        if is_reset and not endpoint.seems_down:
             # A working server also causes a single reset, when it closes an idle connection. A
-            # reset therefore counts only if two consecutive calls have failed (``is_out``).
+            # reset therefore counts only if two consecutive calls have failed (``seems_down``).
             return
 
         record = endpoint.record
@@ -579,7 +579,7 @@ class LiveService:
         elapsed_ns = self.learn(started, outcome)
         endpoint = started.endpoint
         # Avoid a suspect instance that has failed twice in a row, and has not responded now.
-        if endpoint.is_out and endpoint.record.suspect and not has_response:
+        if endpoint.seems_down and endpoint.record.suspect and not has_response:
             with suppress(Unavailable):  # The client may be closed.
                 self._client_loop.soon(partial(self.live_view.suspects.skip, endpoint.record))
         self.count(started, outcome, elapsed_ns if is_timed else None, status, request)
