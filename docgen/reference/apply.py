@@ -7,9 +7,9 @@ from msgspec import inspect as types
 
 from docgen.reference.markdown import code, prose, table
 from waypost._application.tables import (
-    CALLER_TABLES,
     INNER_TABLES,
     TABLES,
+    WORKER_AND_JOB_TABLES,
     ConfigurationFile,
     ServiceTable,
 )
@@ -53,13 +53,15 @@ def page() -> Iterator[str]:
         "Editors can check the files with the [JSON Schema](apply.schema.json)."
     )
     for kind, cls in TABLES.items():
-        if kind in CALLER_TABLES:  # These follow the services, with the keys of their programs.
+        if (
+            kind in WORKER_AND_JOB_TABLES
+        ):  # These follow the services, with the keys of their programs.
             continue
         yield from _section(f"{kind}.NAME", cls)
         if cls is ServiceTable:
             for key, inner in INNER_TABLES.items():
                 yield from _section(f"{kind}.NAME.{key}", inner)
-            for section, program in CALLER_TABLES.items():
+            for section, program in WORKER_AND_JOB_TABLES.items():
                 yield from _section(f"{section}.NAME", program)
             yield (
                 "A worker or a job needs no `command` if it is only [declared](../how-to/monitor.md"
@@ -109,7 +111,9 @@ def schema_text() -> str:
     _, definitions = msgspec.json.schema_components(
         [ConfigurationFile], ref_template="#/definitions/{name}"
     )
-    for cls in CALLER_TABLES.values():  # Without a command, the table is only a declaration.
+    for (
+        cls
+    ) in WORKER_AND_JOB_TABLES.values():  # Without a command, the table is only a declaration.
         definitions[cls.__name__]["required"] = []
     root = definitions.pop(ConfigurationFile.__name__) | {"title": "Waypost configuration"}
     schema = {"$schema": "http://json-schema.org/draft-07/schema#", **root}

@@ -114,6 +114,8 @@ def _changed_lines(change: EntryChange, old: Entry | None, new: Entry | None) ->
         if key in new_lines:
             yield f"+     {new_lines[key]}"
 
+    # The lines show only the name of the variable that holds a webhook's secret URL. If an entry
+    # has changed although all of its lines are equal, the change is therefore in such a URL.
     if change.action == "change" and old_lines == new_lines:
         yield "~     # The URL in a webhook's environment variable has changed."
 

@@ -82,7 +82,11 @@ def _service_of(table: ServiceTable, environment: Environment) -> DeclaredServic
 
 
 def _plan_of(table: RolloutTable, environment: Environment) -> RolloutPlan:
-    values = {key: value for key, value in asdict(table).items() if hasattr(RolloutPlan, key)}
+    # Copy the keys that have the same name in the plan. The durations and the keys that end in _env
+    # are converted below, and ``automatic`` belongs to the service.
+    plan_fields = RolloutPlan.__struct_fields__
+    values = {key: value for key, value in asdict(table).items() if key in plan_fields}
+
     for key in PLAN_DURATIONS:
         if getattr(table, key) is not UNSET:
             values[f"{key}_ms"] = _duration_ms(table, key)
@@ -192,6 +196,7 @@ def calls_table(calls: CallSettings) -> CallsTable:
 
 
 def _trust_table(rule: TrustRule) -> TrustTable:
+    # ``rule.claims`` may be a single glob for the subject. ``rule.globs`` always has it as pairs.
     globs_by_claim = dict[str, list[str]]()
     for claim, glob in rule.globs:
         globs_by_claim.setdefault(claim, []).append(glob)

@@ -36,20 +36,21 @@ def in_environment(production: Configuration, environment: str) -> Configuration
         return production
 
     programs = _moved_programs(production.programs, environment)
-    identities = dict[str, str]()
+
+    moved_identity_names = dict[str, str]()  # By the name of the identity in production.
     for program in production.programs.values():
         moved = program_in(program, environment)
         moved_name, _ = moved.identity(moved.namespace)
         name, _ = program.identity(program.namespace)
-        identities[name] = moved_name
+        moved_identity_names[name] = moved_name
 
     entries = dict[EntryKey, Written]()
     for (kind, name), written in production.entries.items():
         if kind in NAMED_KINDS:
             moved_name = _moved_name(name, environment, written.place)
-            entries[kind, moved_name] = _with_moved_witnesses(written, identities)
+            entries[kind, moved_name] = _with_moved_witnesses(written, moved_identity_names)
 
-    for name, moved_name in identities.items():
+    for name, moved_name in moved_identity_names.items():
         written = production.entries["identities", name]
         grants = validate_identity(moved_name, _moved_grants(written, environment))
         entries["identities", moved_name] = Written(grants, written.place)
@@ -87,6 +88,8 @@ def refuse_production_upstreams(program: LocalProgram) -> None:
     """
     for key, address in program.upstreams.items():
         for service in program.upstream_services[key]:
+            # A name without a namespace is looked up in the program's own namespace, which is
+            # already in the environment. Only a name with a namespace can lead to production.
             if namespace_of(service) and f"{dotted_name(service)}." in address.lower():
                 counterpart = _moved_name(service, program.environment, program.place)
                 raise program.invalid(
@@ -123,6 +126,8 @@ def _moved_name(name: str, environment: str, place: str) -> str:
     name = name.removeprefix("/")
     namespace = namespace_of(name)
 
+    # The same file also describes production. If a name already covers the environment's services,
+    # then production's programs would get access to them.
     is_in_environment = namespace == environment or namespace.endswith(f"-{environment}")
     if is_in_environment or name.startswith(ANY_NAMESPACE):
         raise _shared_grant(place, repr(name), environment)
@@ -131,13 +136,16 @@ def _moved_name(name: str, environment: str, place: str) -> str:
     return f"{_counterpart(namespace, environment)}/{plain_name}"
 
 
-def _with_moved_witnesses(written: Written, identities: dict[str, str]) -> Written:
-    """Let the environment's programs judge its canaries, where the file names production's."""
+def _with_moved_witnesses(written: Written, moved_identity_names: dict[str, str]) -> Written:
+    """Replace production's programs with their counterparts in the witnesses of a rollout.
+
+    The witnesses are the identities of the consumers whose reports decide about a canary.
+    """
     service = written.entry
     if not isinstance(service, DeclaredService) or service.rollout is None:
         return written
 
-    witnesses = tuple(identities.get(name, name) for name in service.rollout.witnesses)
+    witnesses = tuple(moved_identity_names.get(name, name) for name in service.rollout.witnesses)
     rollout = replace(service.rollout, witnesses=witnesses)
     return Written(replace(service, rollout=rollout), written.place)
 

@@ -41,9 +41,9 @@ def excerpt_of(lines: Sequence[str]) -> list[str]:
     earlier = candidates[:-_LAST_LINES]
     errors = list[int]()
     for index in earlier:
-        # An error need not say so in words, but a stack trace then follows it.
-        begins_trace = are_frames[index + 1]
-        if not are_frames[index] and (begins_trace or _ERROR.search(lines[index])):
+        # A line right before a stack trace counts as an error, even without a word such as "error".
+        precedes_frame = are_frames[index + 1]  # The last lines always follow an earlier line.
+        if not are_frames[index] and (precedes_frame or _ERROR.search(lines[index])):
             errors.append(index)
 
     shown = errors[-_ERRORS_MAX:] + candidates[-_LAST_LINES:]
@@ -53,7 +53,8 @@ def excerpt_of(lines: Sequence[str]) -> list[str]:
             excerpt.append(f"[lines omitted: {omitted}]")
         excerpt.append(lines[index])
 
-    return [line.expandtabs(4) for line in excerpt]  # A terminal's filter would escape a tab.
+    # The lines may be printed through ``terminal.visible``, which would show a tab as \t.
+    return [line.expandtabs(4) for line in excerpt]
 
 
 def _mark_frames(lines: Sequence[str]) -> list[bool]:

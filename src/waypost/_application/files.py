@@ -30,7 +30,7 @@ from waypost._application.table_errors import (
     key_of_error,
     unknown_section,
 )
-from waypost._application.tables import CALLER_TABLES, TABLES, RunTable, ServiceTable, Stage
+from waypost._application.tables import TABLES, WORKER_AND_JOB_TABLES, RunTable, ServiceTable, Stage
 from waypost._application.variables import Environment
 from waypost._protocol.access.identities import Grants, validate_grants
 from waypost._protocol.native.configuration import validate_entry, validate_source
@@ -105,6 +105,8 @@ def read_configuration(
         for key, written in _entries_of(file, document, namespace, environment):
             _add_once(entries, key, written)
         for written_program in _programs_of(file, document):
+            # A program records only a namespace that the files name, and must then have a name
+            # without one. The caller's default namespace just completes the full name.
             program = _in_namespace(written_program, own_namespace)
             check_constant_options(program)
             full_name = qualified(program.name, namespace).lower()
@@ -143,8 +145,9 @@ def read_program(file: Path, name: str) -> FileProgram:
     another program's table does not keep this one from starting.
     """
     document = _parse(file)
-    for program in _programs_of(file, document, only=name):
-        return _in_namespace(program, _pop_namespace({file: document}))
+    found = next(_programs_of(file, document, only=name), None)
+    if found is not None:
+        return _in_namespace(found, _pop_namespace({file: document}))
 
     programs = [program.name for program in _programs_of(file, document)]
     problem = f"{file} has no program {name!r}." if name else "--file needs a NAME."
@@ -275,8 +278,9 @@ def _programs_of(
             if service.run is not UNSET:
                 yield _program_at(file, ("services", name, "run"), service.run, service)
 
-    for section, table_type in CALLER_TABLES.items():
+    for section, table_type in WORKER_AND_JOB_TABLES.items():
         for name, values in _tables_in(file, document, section).items():
+            # A table that has only the keys of an entry, such as min_instances, has no program.
             entry_values = _without_program(cast("EntryKind", section), values)
             has_program = values != entry_values
             if has_program and only in (None, name):
@@ -309,7 +313,7 @@ def _tables_in(file: Path, document: dict[str, Any], section: str) -> dict[str, 
 
 def _without_program(kind: EntryKind, values: Any) -> Any:
     """Return a table without the keys of a worker's or a job's program."""
-    if kind not in CALLER_TABLES or not isinstance(values, dict):
+    if kind not in WORKER_AND_JOB_TABLES or not isinstance(values, dict):
         return values
 
     table = cast("dict[str, Any]", values)

@@ -259,7 +259,11 @@ def _validate(program: FileProgram, options: OptionValues, flags: OptionValues) 
 
 
 def _with_env(program: FileProgram, known: Environment) -> dict[str, str]:
-    """Add the entries of ``env`` that depend neither on an upstream nor on an unset variable."""
+    """Return ``known`` together with the entries of ``env`` that can already be expanded.
+
+    An entry is left out if it needs a variable that is not in ``known``. That is normal for an
+    entry that uses the variable of an upstream, because the upstreams are expanded afterward.
+    """
     known = dict(known)
     for name, text in program.table.env.items():
         with suppress(Invalid):
@@ -306,9 +310,10 @@ def _proxied(program: FileProgram, values: Mapping[str, str], outside: Container
             message = "A fixed port leads only to a service. Pass the address in a variable."
             raise program.invalid(f"upstreams.{key}", message)
 
-        # A key that names no service holds the port for the host in an earlier key. It keeps that
-        # key's ``is_proxied``.
+        # With DB_HOST = "db.waypost" and DB_PORT = "5432", the second key names no service. The
+        # port must be treated like its host, so ``is_proxied`` keeps its value from DB_HOST.
         if program.upstream_services[key]:
+            # An outside address can be a list of hosts, some of which are still under .waypost.
             is_proxied = key not in outside or bool(services_in(value))
         if is_proxied:
             proxied[key] = value

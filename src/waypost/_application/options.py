@@ -195,8 +195,9 @@ _CALLS: Final = (
         "upstream",
         types.TEXT,
         "Let the program call a service through a local port. In a variable, a free port replaces "
-        "a host such as orders.waypost. A variable with only a port may follow one with only a "
-        "host. For fixed ports, see 'waypost proxy'.",
+        "a host such as orders.waypost. If the host and the port are in two variables, name "
+        "them in that order, as in --upstream DB_HOST --upstream DB_PORT. For fixed ports, see "
+        "'waypost proxy'.",
         metavar="VARIABLE|SERVICE:PORT",
         is_repeated=True,
         is_key=False,  # A file has the table 'upstreams'.
@@ -330,7 +331,7 @@ _KEYS_OF_FIELDS: Final = {
     "check.interval": "check_interval",
     "check.timeout": "check_timeout",
 }
-"""The option for each field of an error that has another name."""
+"""Maps the ``field`` of an ``Invalid`` error to the option's key, where the two differ."""
 _IN_FILES: Final = {"upstream": "upstreams", "mtls": "mtls in [services.NAME]"}
 """The file's way to set each option that is not a key."""
 
@@ -411,9 +412,9 @@ def _validate_values(values: OptionValues, *, has_name: bool) -> None:
     if values.get("timeout") == 0:
         raise Invalid("No run could succeed. For no limit, remove the key.", field="timeout")
 
-    pairs = value_of(values, "meta")
-    has_conflict = len(dict(pairs)) < len(set(pairs))
-    if has_conflict:
+    distinct_pairs = set(value_of(values, "meta"))  # Repeating the same KEY=VALUE is allowed.
+    distinct_keys = {key for key, _ in distinct_pairs}
+    if len(distinct_keys) < len(distinct_pairs):
         raise Invalid("A key has two values. Name each key once.", field="meta")
 
     load_from = values.get("load_from", "/")
@@ -465,6 +466,7 @@ def validate_settings(settings: InstanceSettings) -> None:
     validate_instance(instance)
     validate_ttl(round(settings.get("ttl", 0) * 1000))
 
+    # The results of the remaining calls are not needed. They raise ``Invalid`` for a bad value.
     if checks := settings.get("checks"):
         from waypost._client.provider.check import complete_checks
 

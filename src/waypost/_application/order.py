@@ -1,4 +1,11 @@
-"""The order of a file's programs, which follows from their calls and their ``after``."""
+"""The order in which the programs of a file start.
+
+A program *needs* the services that it calls, and the jobs that it lists in ``after``. It normally
+starts after everything that it needs, directly or through other programs. If programs need each
+other in a cycle, that is impossible, and ``prerequisites`` decides which of them wait.
+
+All programs and services are identified by their full names, which include the namespace.
+"""
 
 from collections.abc import Iterable, Mapping
 
@@ -10,72 +17,97 @@ from waypost.model import qualified
 
 _Programs = Mapping[str, FileProgram]
 _Graph = Mapping[str, set[str]]
+"""Maps the name of each program to the names of other programs."""
 
 
-def called_by(program: FileProgram, environment: Environment) -> dict[str, str]:
-    """Return the full names of the dependencies that no outside address replaces, with keys."""
-    outside = outside_addresses(program, environment)
+def callees_of(program: FileProgram, environment: Environment) -> dict[str, str]:
+    """Return the services that a program calls through Waypost on this machine.
 
-    proxied = set[str]()
-    for key, services in program.upstream_services.items():
-        if key not in outside:
-            proxied.update(services)
+    A service is left out if a variable has replaced its address with one outside Waypost, such as
+    that of a managed database.
 
-    called = dict[str, str]()
-    for service, key in program.dependencies.items():
-        if key == "calls" or service in proxied:
-            called[qualified(service, program.namespace)] = key
-    return called
+    Returns:
+        The TOML key that declares each service, as in
+        ``{"orders": "calls", "db": "upstreams.DATABASE_URL"}``. A name from ``calls`` may be a
+        pattern with a ``*``.
+    """
+    replaced_upstreams = outside_addresses(program, environment)
+
+    proxied_services = set[str]()
+    for upstream, services in program.upstream_services.items():
+        if upstream not in replaced_upstreams:
+            proxied_services.update(services)
+
+    callees = dict[str, str]()
+    for service, toml_key in program.dependencies.items():
+        if toml_key == "calls" or service in proxied_services:
+            callees[qualified(service, program.namespace)] = toml_key
+    return callees
 
 
 def with_dependencies(
     programs: _Programs, names: Iterable[str], environment: Environment
 ) -> set[str]:
-    """Return some programs, and all that they need."""
-    return _reachable(_needs(programs, environment), names)
+    """Return the named programs, and all programs that they need directly or indirectly."""
+    return _reachable(_direct_needs(programs, environment), names)
 
 
 def prerequisites(programs: _Programs, environment: Environment) -> dict[str, set[str]]:
-    """Order the programs. In a cycle, ``after`` always holds, and the services start together."""
-    needs = _needs(programs, environment)
-    all_needs = {name: _reachable(needs, [name]) for name in programs}
+    """Return, for each program, the programs for which it waits before it starts.
 
-    before = {name: _jobs_before(program, programs) for name, program in programs.items()}
+    The result has no cycles. It follows from three rules:
+
+    1. A program always waits for the jobs in its ``after``.
+    2. A program waits for each program that it needs, unless that program needs it in turn. Two
+       services that call each other therefore start together.
+    3. A job also waits for a service that needs it in turn, if the job's table names the service,
+       and if waiting causes no deadlock. A service can keep running until its callee is up, but a
+       job may have ended by then.
+    """
+    direct_needs = _direct_needs(programs, environment)
+    all_needs = {name: _reachable(direct_needs, [name]) - {name} for name in programs}
+
+    waits_for = {name: _jobs_in_after(program, programs) for name, program in programs.items()}
     for name, program in programs.items():
-        called = {qualified(service, program.namespace) for service in program.dependencies}
         for needed in sorted(all_needs[name]):
-            # A job ends, so unlike a service it cannot catch up with a callee that starts later.
-            if program.kind == "job" and needed in called:
-                would_form_cycle = name in _reachable(before, [needed])
-            else:
-                would_form_cycle = name in all_needs[needed]
+            is_mutual = name in all_needs[needed]
+            if not is_mutual:
+                waits_for[name].add(needed)
+            elif program.kind == "job" and _names_service(program, needed):
+                would_deadlock = name in _reachable(waits_for, [needed])
+                if not would_deadlock:
+                    waits_for[name].add(needed)
+    return waits_for
 
-            if not would_form_cycle:
-                before[name].add(needed)
-    return before
 
-
-def _needs(programs: _Programs, environment: Environment) -> _Graph:
-    """Return the services that each program calls, and the jobs in its ``after``."""
+def _direct_needs(programs: _Programs, environment: Environment) -> _Graph:
+    """Return, for each program, the file's services that it calls and the jobs in its ``after``."""
     services = [name for name, program in programs.items() if program.kind == "service"]
 
     needs = dict[str, set[str]]()
     for name, program in programs.items():
-        patterns = called_by(program, environment)
+        patterns = callees_of(program, environment)
         called = {service for service in services if covers_service(patterns, service)}
-        needs[name] = called | _jobs_before(program, programs)
+        needs[name] = called | _jobs_in_after(program, programs)
     return needs
 
 
-def _jobs_before(program: FileProgram, programs: _Programs) -> set[str]:
+def _jobs_in_after(program: FileProgram, programs: _Programs) -> set[str]:
+    """Return the full names of the jobs that a program lists in ``after``."""
     return {name for name, other in programs.items() if other.name in program.table.after}
 
 
+def _names_service(program: FileProgram, service: str) -> bool:
+    """Return True if a program's table has the exact name of a service, not just a pattern."""
+    return any(qualified(name, program.namespace) == service for name in program.dependencies)
+
+
 def _reachable(graph: _Graph, starts: Iterable[str]) -> set[str]:
+    """Return ``starts``, and all names to which the graph leads from them."""
     reached = set(starts)
-    waiting = list(reached)
-    while waiting:
-        new = graph[waiting.pop()] - reached
+    unvisited = list(reached)
+    while unvisited:
+        new = graph[unvisited.pop()] - reached
         reached |= new
-        waiting += new
+        unvisited += new
     return reached

@@ -34,7 +34,8 @@ def checked_program(
     Args:
         written: The program as it is written.
         environment: The variables of its processes.
-        port_owners: The place of each fixed port of the other programs. It gets those of this one.
+        port_owners: Maps each fixed port to the file and the key that claim it. The function adds
+            this program's ports, so pass the same dict for all programs.
 
     Raises:
         Invalid: The program cannot start.
@@ -58,7 +59,11 @@ def checked_program(
 
 
 def find_executable(program: LocalProgram, environment: Environment) -> Path | None:
-    """Return the file that a program's command runs, or None if the table has its own PATH.
+    """Return the file that a program's command runs.
+
+    Returns:
+        The path, or None if it cannot be known yet. That is the case if the command's first word
+        expands to nothing, or must be searched in a PATH that the table itself sets.
 
     Raises:
         Invalid: The file does not exist, or a variable of the command is not set.
@@ -70,7 +75,8 @@ def find_executable(program: LocalProgram, environment: Environment) -> Path | N
     known |= program.expanded_env(known)
     name = program.expanded_command(known)[0]
 
-    if Path(name).name != name:
+    has_directory = Path(name).name != name
+    if has_directory:
         name = str(program.directory / name)
         fix = "Build it, or correct the path."
     elif name and "PATH" not in program.table.env:
@@ -85,7 +91,10 @@ def find_executable(program: LocalProgram, environment: Environment) -> Path | N
 
 
 def fixed_ports(program: LocalProgram, *, is_local: bool = False) -> Iterator[tuple[str, int]]:
-    """Yield each fixed port with its key. Only other machines need a fixed ``mtls_port``."""
+    """Yield each fixed port of a program, with the key that sets it.
+
+    ``is_local`` leaves out ``mtls_port``. Only other machines need that port to be fixed.
+    """
     keys = ["port", "ready_port"]
     if not is_local:
         keys.append("mtls_port")

@@ -35,8 +35,8 @@ _COMMAND_PART: Final = re.compile(
     r"'[^']*'"  # Text in single quotes
     r'|"(?:\\.|[^"\\])*"'  # Text in double quotes
     r"|\\."  # An escaped character
-    rf"|{variables.REFERENCE.pattern}"
-    r"|(?P<shell>[;&|<>`]|\$\()",
+    rf"|{variables.REFERENCE.pattern}"  # $$, or a variable, which sets the group "name"
+    r"|(?P<shell>[;&|<>`]|\$\()",  # An operator of the shell
     re.ASCII | re.DOTALL,
 )
 """Matches quoted text, a variable, or the shell's syntax outside both."""
@@ -208,6 +208,7 @@ def check_constant_options(program: FileProgram) -> None:
 
     try:
         for option, texts in option_texts(program.table):
+            # These texts have no variables, so expanding them only turns $$ into $.
             constants = [variables.expanded(text, {}) for text in texts if not variables_in(text)]
             if len(constants) < len(texts):
                 unknown.add(option.key)
@@ -322,8 +323,11 @@ def _default_services(table: RunTable) -> dict[str, list[str]]:
     services_by_key = services_of_upstreams(defaults)
 
     for key, services in services_by_key.items():
+        # In "http://$NAME.waypost", the service would differ between machines, and so would the
+        # grants. The placeholder then appears in the name, although the user did not write it.
         has_placeholder = any(_UNKNOWN in service for service in services)
-        if has_placeholder and _UNKNOWN not in str(table.upstreams[key]):
+        is_written_literally = _UNKNOWN in str(table.upstreams[key])
+        if has_placeholder and not is_written_literally:
             message = "The grants follow from the file alone. Give the service's name a default."
             raise Invalid(message, field=f"upstreams.{key}")
     return services_by_key

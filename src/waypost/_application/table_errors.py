@@ -11,12 +11,12 @@ import msgspec
 
 from waypost._application.options import OPTIONS
 from waypost._application.tables import (
-    CALLER_TABLES,
     DURATIONS,
     INNER_TABLES,
     INVALID_MACHINES,
     NO_VARIABLES,
     TABLES,
+    WORKER_AND_JOB_TABLES,
     RolloutTable,
     RunTable,
     ServiceTable,
@@ -110,11 +110,11 @@ def _fix_for_unknown_key(
     if unknown == "depends_on":
         return " Name services in upstreams or calls, and jobs in after."
 
-    if section in CALLER_TABLES and unknown == "run":
+    if section in WORKER_AND_JOB_TABLES and unknown == "run":
         return f" Move its keys to [{key_text(table_key)}]."
     if table_type in (RunTable, WorkerTable) and unknown == "timeout":
         return " Only a job has a timeout. Remove the key."
-    if section in CALLER_TABLES and unknown in OPTIONS:
+    if section in WORKER_AND_JOB_TABLES and unknown in OPTIONS:
         kind = section.removesuffix("s")
         run_table = key_text(("services", name, "run"))
         return f" A {kind} serves nothing, so move the program to [{run_table}]."
@@ -148,7 +148,11 @@ def _inner_tables_with(key: str, service: str) -> list[str]:
 
 
 def key_of_error(error: Invalid, table: Table) -> tuple[str, ...]:
-    """Return the key inside a table that an entry's error refers to, if there is a single one."""
+    """Return the key of a table that has caused an error, or () if no single key has.
+
+    A table is converted to the registry's struct before it is validated, so ``error.field`` names a
+    field of that struct. For example, the field "hold_ms" belongs to the key ("rollout", "hold").
+    """
     field = error.field.removesuffix("_ms")
     parts = tuple(field.split("."))
     if parts[0] in table.__struct_fields__:
@@ -158,6 +162,8 @@ def key_of_error(error: Invalid, table: Table) -> tuple[str, ...]:
         is_rollout_key = field in RolloutTable.__struct_fields__
         return ("rollout", field) if is_rollout_key else ()
 
+    # An error with one of these fields is about some grant, but does not say which. Find the grant
+    # by validating each one alone.
     if field in ("grants", "service"):
         for key, value in values_of(table).items():
             if key in Grants.__struct_fields__ and not _is_valid_grant(key, value):
@@ -167,6 +173,7 @@ def key_of_error(error: Invalid, table: Table) -> tuple[str, ...]:
 
 def _is_valid_grant(key: str, value: object) -> bool:
     """Return whether a grant is valid regardless of the other grants in its table."""
+    # The grant "nomad" is valid only together with "resolve", so always provide that grant.
     grants: dict[str, Any] = {"resolve": ("*",), key: value}
     try:
         validate_grants(Grants(**grants))

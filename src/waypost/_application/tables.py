@@ -57,7 +57,11 @@ TYPED_KEYS: Final = {"replicas": "an integer"} | {
     for option in PROGRAM_OPTIONS
     if option.type.in_file in _TYPE_NAMES
 }
-"""The keys of a program that accept a string only if it has a variable, with their types."""
+"""The keys of a program whose values are numbers or booleans, with the type's name for messages.
+
+Such a key accepts a string only if it has a variable: ``replicas = "$N"`` is valid, but
+``replicas = "2"`` is not.
+"""
 NO_VARIABLES: Final = "The key must be the same on every machine. Remove the variable."
 INVALID_MACHINES: Final = 'The value is invalid. Write ["HOST"] or "all".'
 _HAS_VARIABLE: Final = r"\$"
@@ -116,7 +120,7 @@ class RolloutTable(_Table, frozen=True, kw_only=True):
         str | UnsetType,
         _duration(
             "The shortest time of each step. By default, the last step lasts 80 s and the others "
-            "10 s, or 30 s in all if nobody calls the service."
+            "10 s. If nobody calls the service, the default steps end after 30 s in total."
         ),
     ] = UNSET
     max_error_increase: Annotated[
@@ -139,7 +143,10 @@ class RolloutTable(_Table, frozen=True, kw_only=True):
     ] = duration_text(_PLAN.stall_timeout_ms)
     deadline: Annotated[
         str,
-        _duration("How long a canary may run to get enough calls, if its holds end sooner."),
+        _duration(
+            "How long a canary may run in total to get enough calls. This matters only if the "
+            "canary still has too few calls when the holds of its steps have ended."
+        ),
     ] = duration_text(_PLAN.deadline_ms)
     require_evidence: Annotated[
         bool, _about("Whether a canary without enough calls fails, instead of being accepted.")
@@ -516,8 +523,8 @@ INNER_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "rollout": RolloutTable,
 }
 """The tables inside a service's table, by key."""
-CALLER_TABLES: Final[dict[str, type[RunTable]]] = {"workers": WorkerTable, "jobs": JobTable}
-"""The type of the programs that serve nothing, by the name of their section."""
+WORKER_AND_JOB_TABLES: Final[dict[str, type[RunTable]]] = {"workers": WorkerTable, "jobs": JobTable}
+"""The tables of workers and jobs including their programs, by the name of their section."""
 GRANT_KEYS: Final = _GrantsTable.__struct_fields__
 """The keys that both an identity and a trust rule have."""
 

@@ -38,8 +38,11 @@ def value_text(value: Any) -> str:
     if isinstance(value, str):
         return quoted(value)
 
-    if isinstance(value, bool | int | float):
-        return repr(value).lower().removesuffix(".0")
+    if isinstance(value, bool):
+        return "true" if value else "false"
+
+    if isinstance(value, int | float):
+        return repr(value).removesuffix(".0")
 
     if hasattr(value, "items"):
         pairs = ", ".join(_lines_of(value))

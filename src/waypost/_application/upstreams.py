@@ -1,4 +1,16 @@
-"""The syntax of a table's ``upstreams``, and the services and hosts that they name."""
+"""The syntax of a table's ``upstreams``, and the services and hosts that they name.
+
+The table lists the addresses that a program calls through the proxy. It has three forms::
+
+    [services.web.run.upstreams]
+    9000 = "orders"                       # A fixed local port that leads to a service.
+    CARTS_URL = "http://carts.waypost"    # A variable with a URL, or with HOST:PORT.
+    DB_HOST = "db.waypost"                # A variable with only a host,
+    DB_PORT = "5432"                      # directly followed by a variable with its port.
+
+In a file, a value may also use a variable with a default, as in "${URL:-http://carts.waypost}".
+Callers replace such variables before they pass the values to this module.
+"""
 
 import re
 from collections.abc import Mapping
@@ -8,31 +20,38 @@ from waypost._protocol.calls.destinations import full_host_of
 from waypost._proxy.outbound.upstreams import services_in, validate_host
 from waypost.errors import Invalid
 
-_FIXED: Final = re.compile(r"([a-z][a-z0-9+.-]*://)?(?P<name>[\w./-]+)")
-_HOST: Final = re.compile(
-    r"(?:^|,)"
-    r"(?:[\w+.:-]+://(?:[^/?#]*@)?/?)?"  # The scheme and the credentials
-    r"([\w.-]+|\[[\da-f:]+\])"  # The host
-    r"(?::\d+)?(?=[/?#,;]|$)"  # The port, and the end of the address
-    r"(?![^,?]*@)"  # Text before an @ may be a password.
-    r"|\bhost(?:addr)?=([\w./-]+)",  # libpq's format
-    re.IGNORECASE,
+_NAME_WITHOUT_PORT: Final = re.compile(r"([a-z][a-z0-9+.-]*://)?(?P<name>[\w./-]+)")
+"""Matches a service or a host with an optional scheme, as in "orders" or "tcp://db.waypost"."""
+
+_HOST_IN_URL: Final = (
+    r"(?:^|,)"  # The start of the text, or of an item in a list
+    r"(?:[\w+.:-]+://(?:[^/?#]*@)?/?)?"  # Optionally "scheme://", "user:password@" and a third "/"
+    r"(?P<url_host>[\w.-]+|\[[\da-f:]+\])"  # A name, an IPv4 address, or an IPv6 address in []
+    r"(?::\d+)?"  # Optionally a port
+    r"(?=[/?#,;]|$)"  # The address must end here.
+    r"(?![^,?]*@)"  # If an @ follows, the supposed host may be part of a password.
 )
-"""Matches each host in a list of URLs or of HOST:PORT, or in libpq's format, but no password."""
+"""Matches each host in a text such as "postgresql://user:secret@db1:5432,db2:5432/shop"."""
+_HOST_IN_PARAMETER: Final = r"\bhost(?:addr)?=(?P<parameter_host>[\w./-]+)"
+"""Matches the host in PostgreSQL's other format, as in "host=db1 dbname=shop"."""
+_HOST: Final = re.compile(f"{_HOST_IN_URL}|{_HOST_IN_PARAMETER}", re.IGNORECASE)
 
 
 def services_of_upstreams(upstreams: Mapping[str, str]) -> dict[str, list[str]]:
-    """Return the services that each upstream names. The port of a pair of variables names none.
+    """Return the services that each key of ``upstreams`` names.
+
+    A variable with only a port, such as DB_PORT in the module's example, gets an empty list.
 
     Raises:
         Invalid: A value is invalid. The error's ``field`` is its key in the program's table.
     """
-    # Each value has a neighbor on both sides, because a host and its port may be two variables.
-    values = ["", *map(str.strip, upstreams.values()), ""]
+    values = [value.strip() for value in upstreams.values()]
 
     services = dict[str, list[str]]()
     for index, key in enumerate(upstreams):
-        previous, value, following = values[index : index + 3]
+        value = values[index]
+        previous = values[index - 1] if index > 0 else ""
+        following = values[index + 1] if index + 1 < len(values) else ""
         try:
             if key.isdecimal():
                 services[key] = [_service_at_port(value, int(key))]
@@ -49,19 +68,24 @@ def names_a_service(text: str) -> bool:
 
 
 def outside_host(address: str) -> str:
-    """Return a host of an address that is not under ``.waypost``, or "" if there is none.
+    """Return the first host in an address that is not under ``.waypost``.
 
-    The result is safe to show, whereas the rest of the address may be a secret.
+    The result is safe to show in a message, whereas the rest of the address may be a secret.
+
+    Returns:
+        The host, or "" if the address leads only to services under ``.waypost``. If the address
+        has no recognizable host at all, the result is the phrase "an unknown host".
     """
-    for in_url, in_parameter in _HOST.findall(address):
-        host: str = in_url or in_parameter
+    for match in _HOST.finditer(address):
+        host = match["url_host"] or match["parameter_host"]
         if not names_a_service(host):
             return host
     return "" if names_a_service(address) else "an unknown host"
 
 
 def _service_at_port(value: str, port: int) -> str:
-    match = _FIXED.fullmatch(value)
+    """Return the service to which a fixed port leads, as in ``9000 = "orders"``."""
+    match = _NAME_WITHOUT_PORT.fullmatch(value)
     if match is None or not 0 < port < 65_536:
         raise Invalid(
             'A fixed port leads to a service. Write 9000 = "orders" or 6379 = "tcp://redis".'
@@ -72,15 +96,22 @@ def _service_at_port(value: str, port: int) -> str:
 
 
 def _services_in_variable(value: str, previous: str, following: str) -> list[str]:
-    if value.isdecimal():
-        if not _is_host(previous):
+    """Return the services that the value of a variable names.
+
+    A host and its port may be in two adjacent variables. ``previous`` and ``following`` are
+    therefore the values before and after this one in the table, or "" at either end.
+    """
+    is_only_port = value.isdecimal()
+    if is_only_port:
+        if not _is_service_host(previous):
             raise Invalid(
                 "The value has no host under .waypost. Write one, also as a default after :-, or "
                 "put a port right after the variable with its host."
             )
         return []
 
-    if _is_host(value) and "://" not in value:
+    is_only_host = _is_service_host(value) and "://" not in value
+    if is_only_host:
         if not following.isdecimal():
             raise Invalid(
                 "The host has no port. Add one, or let the variable with the port follow."
@@ -96,5 +127,6 @@ def _services_in_variable(value: str, previous: str, following: str) -> list[str
     return services
 
 
-def _is_host(value: str) -> bool:
-    return bool(_FIXED.fullmatch(value)) and value.lower().endswith(".waypost")
+def _is_service_host(value: str) -> bool:
+    """Return True if a value is a host under ``.waypost`` without a port."""
+    return bool(_NAME_WITHOUT_PORT.fullmatch(value)) and value.lower().endswith(".waypost")

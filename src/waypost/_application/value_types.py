@@ -13,6 +13,13 @@ if TYPE_CHECKING:
 _PORT_MAX: Final = 65_535
 _TRUE_WORDS: Final = "true", "t", "yes", "y", "on", "1"
 _FALSE_WORDS: Final = "false", "f", "no", "n", "off", "0"
+_URL_PATH_REGEX: Final = r"/[!-)+-~]{0,1000}"
+"""Matches a slash, followed by printable ASCII characters other than a space or ``*``."""
+_HOST_PATTERN_REGEX: Final = (
+    r"\*"  # Any host
+    r"|(\*\.)?[a-z0-9._-]+"  # A name or an IPv4 address, optionally after "*."
+    r"|[0-9a-f]*:[0-9a-f]*:[0-9a-f:]+"  # An IPv6 address
+)
 
 
 class ValueType(NamedTuple):
@@ -60,7 +67,7 @@ def parse_pair(text: str) -> tuple[str, str]:
 
 
 def _parse_url_path(text: str) -> str:
-    if not re.fullmatch(r"/[!-)+-~]{0,1000}", text):
+    if not re.fullmatch(_URL_PATH_REGEX, text):
         raise ValueError(
             f"{text!r} is not a path. Write one exact path without wildcards, such as /metrics."
         )
@@ -68,7 +75,7 @@ def _parse_url_path(text: str) -> str:
 
 
 def _parse_host_pattern(text: str) -> str:
-    if not re.fullmatch(r"\*|(\*\.)?[a-z0-9._-]+|[0-9a-f]*:[0-9a-f]*:[0-9a-f:]+", text.lower()):
+    if not re.fullmatch(_HOST_PATTERN_REGEX, text.lower()):
         raise ValueError(
             f"{text!r} is not a host name. Write shop.example.com or '*.example.com', without a "
             "scheme or a port."

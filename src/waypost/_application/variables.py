@@ -19,9 +19,13 @@ Environment = Mapping[str, str]
 
 ENV_FILE: Final = ".env"
 NAME: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
+_TEXT_IN_BRACES: Final = r"(?:[^{}]|\{[^{}]*\})*"
+"""Matches text that may have one level of braces, as the default in ``${A:-${B}}`` has."""
 REFERENCE: Final = re.compile(
-    rf"\$\$|\$(?P<brace>\{{)?(?P<name>{NAME.pattern})"
-    r"(?(brace)(?P<rest>(?:[^{}]|\{[^{}]*\})*)\})",
+    r"\$\$"  # An escaped dollar sign,
+    r"|\$(?P<brace>\{)?"  # or else "$" or "${",
+    rf"(?P<name>{NAME.pattern})"  # the name of a variable,
+    rf"(?(brace)(?P<rest>{_TEXT_IN_BRACES})\}})",  # and, only after "${", the rest up to "}".
     re.ASCII,
 )
 """Matches ``$$``, ``$NAME`` and ``${NAME}``. ``rest`` is the text after a name in braces."""
@@ -47,7 +51,8 @@ def names_in(text: str) -> set[str]:
 
 
 def check_syntax(text: str) -> None:
-    """Raise ``Invalid`` if no values could replace the variables in a text."""
+    """Raise ``Invalid`` if a variable in a text is malformed."""
+    # Give every variable an empty value, so that only a syntax error can raise.
     expanded(text, dict.fromkeys(names_in(text), ""))
 
 

@@ -9,7 +9,7 @@ from waypost._application.tables import RunTable
 from waypost.errors import Invalid
 
 _NAME: Final = re.compile(r"[\w.-]+", re.ASCII)
-"""Matches a part of a path that means the same in a unit, and on every system."""
+"""Matches a part of a path that means the same in a systemd unit, and on every system."""
 _PATH_CHARS_MAX: Final = 200
 """A whole path becomes the name of one folder, which may have 255 bytes."""
 
@@ -47,7 +47,11 @@ def overlap(path: str, other: str) -> bool:
 
 
 def linked_volumes(own: Collection[str], tables: Iterable[RunTable]) -> list[str]:
-    """Return a program's volumes, and all that are linked to them by programs that name several."""
+    """Return a program's volumes, and all volumes that are linked to them directly or indirectly.
+
+    Two volumes are linked if one program uses both. For example, if one table has the volumes a
+    and b, and another has b and c, then the result for a is a, b and c.
+    """
     volume_sets = [set(table.volumes) for table in tables]
 
     linked = set(own)

@@ -338,7 +338,7 @@ def _checked(
     port_owners: dict[int, str],
 ) -> LocalProgram:
     """Return a program with this machine's variables, or raise an error if it cannot run here."""
-    for service, key in order.called_by(written, environment).items():
+    for service, key in order.callees_of(written, environment).items():
         if service in configuration.excluded and key != "calls":
             raise written.invalid(
                 key,

@@ -8,7 +8,7 @@ from waypost._application.local_programs import (
     LocalProgram,
     outside_addresses,
 )
-from waypost._application.order import called_by
+from waypost._application.order import callees_of
 from waypost._application.programs import FileProgram
 from waypost._cli.up.selection import Selection
 from waypost._os.terminal import warn
@@ -31,7 +31,7 @@ def check(configuration: Configuration, selection: Selection) -> dict[str, Local
 
 def _check_dependencies(program: FileProgram, configuration: Configuration) -> None:
     declared = [name for kind, name in configuration.entries if kind == "services"]
-    for service in called_by(program, os.environ):
+    for service in callees_of(program, os.environ):
         if service in configuration.excluded:
             warn(f"{program.name} calls {service}, which runs only in production.")
         elif "*" not in service and service not in declared:
