@@ -150,10 +150,13 @@ _INTEGRATIONS = (
 __all__ = list(_HOMES)  # pyright: ignore[reportUnsupportedDunderAll]
 
 
-class _ShortNames:
-    """A finder and loader that import ``waypost.integrations.httpx`` as ``waypost.httpx``.
+class _ImportHook:
+    """A finder and loader that Python consults for each module of Waypost. It has two jobs.
 
-    The finder sees every import, so it also refuses the modules of another build.
+    - It imports ``waypost.integrations.httpx`` under the short name ``waypost.httpx``, and likewise
+      for the other integrations.
+    - If Waypost has been upgraded on disk while this process runs, it refuses the import. The
+      process would otherwise mix modules of the old and the new version.
     """
 
     def __init__(self) -> None:
@@ -163,7 +166,9 @@ class _ShortNames:
         package, _, rest = name.partition(".")
         if package != __name__ or not rest:
             return None
+
         self._installation.require_unchanged(name)
+
         if rest.partition(".")[0] not in _INTEGRATIONS:
             return None
         return ModuleSpec(name, self)  # pyright: ignore[reportArgumentType]
@@ -191,7 +196,7 @@ class _ShortNames:
 
 
 # The finder must come first, or Python would load a second copy of waypost.grpc.aio.
-sys.meta_path.insert(0, _ShortNames())
+sys.meta_path.insert(0, _ImportHook())
 
 
 def __getattr__(name: str) -> object:

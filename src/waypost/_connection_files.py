@@ -1,8 +1,14 @@
 """The files behind ``WAYPOST=@FILE``, which keep a token out of a program's environment.
 
-A *private file* is an open, deleted file in shared memory, with the path ``/proc/PID/fd/N``. It
-cannot outlast the processes that hold it, even if they are killed. Only the same user can open the
-path, and only while process PID runs. Any other process needs to inherit the descriptor N.
+The file holds the connection string, including the token. A user may name any file. On Linux,
+Waypost itself creates a *private file*: a file in shared memory that is deleted at once but kept
+open. It therefore cannot outlast the processes that hold it, even if they are killed.
+
+The path of a private file is ``/proc/PID/fd/N``, where PID is the process that created it. A child
+process can read the file in two ways:
+
+- It can open the path, if it has the same user and process PID still runs.
+- It can read descriptor N, if it has inherited that descriptor.
 
 Every instrumented process imports this module, so it must stay cheap to import.
 """
@@ -14,15 +20,25 @@ from contextlib import suppress
 from typing import Any, Final
 
 ADDRESS_VARIABLE: Final = "WAYPOST"
-_PREFIX: Final = "/dev/shm/waypost-"
-"""This directory is writable even in a read-only container. Conda's Python has no memfd_create."""
-_DESCRIPTOR_MIN: Final = 100
-"""Shell scripts and socket activation assign the low descriptors by number."""
+_PRIVATE_PREFIX: Final = "/dev/shm/waypost-"
+"""The start of the name under which a private file is created. The creator's pid follows it.
 
-_private: Final[dict[str, str]] = {}
-"""The text of each private file that this process has read. Such a file never changes."""
-_read_as_root: Final[dict[str, str]] = {}
-"""The latest text of other files, for a process that gives up root, as gunicorn's workers do."""
+/dev/shm is writable even in a read-only container. ``os.memfd_create`` would need no directory at
+all, but Conda's Python lacks that function.
+"""
+_DESCRIPTOR_MIN: Final = 100
+"""The lowest descriptor for a private file.
+
+Shell scripts and socket activation assign low descriptors by number, which would replace the file.
+"""
+
+_private_texts: Final[dict[str, str]] = {}
+"""The text of each private file that this process has read, by path. These files never change."""
+_texts_read_as_root: Final[dict[str, str]] = {}
+"""The latest text of each other file that this process has read as root, by path.
+
+A process that gives up root, as gunicorn's workers do, may be unable to read the file again.
+"""
 
 
 def in_private_file(text: str) -> str:
@@ -31,16 +47,19 @@ def in_private_file(text: str) -> str:
         import fcntl
 
         with suppress(OSError):
-            pid = os.readlink("/proc/self")  # /proc may belong to another PID namespace.
-            name = f"{_PREFIX}{pid}-{os.urandom(8).hex()}"
+            pid = os.readlink("/proc/self")  # Unlike getpid(), this suits /proc's PID namespace.
+            name = f"{_PRIVATE_PREFIX}{pid}-{os.urandom(8).hex()}"
             created = os.open(name, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o400)
             with open(created, "wb") as file:
                 os.unlink(name)
                 file.write(text.encode(errors="replace"))
+                # The duplicate stays open after this block, and child processes can inherit it.
                 descriptor = fcntl.fcntl(file, fcntl.F_DUPFD, _DESCRIPTOR_MIN)
 
+            # Read the file back, which also caches its text. If a sandbox does not support such
+            # paths, the read raises OSError, and the function returns the text itself.
             path = f"/proc/{pid}/fd/{descriptor}"
-            read_connection_file(path)  # A sandbox may not support the path.
+            read_connection_file(path)
             return f"@{path}"
     return text
 
@@ -52,55 +71,85 @@ def read_connection_file(path: str) -> str:
         OSError: The file cannot be read.
         UnicodeDecodeError: The file is not a text file.
     """
-    if (descriptor := inherited_descriptor(path)) is not None:
-        _private[path] = os.pread(descriptor, os.fstat(descriptor).st_size, 0).decode()
-    if path in _private:
-        return _private[path]
+    # Prefer the descriptor of a private file, which works even if the path no longer does.
+    descriptor = inherited_descriptor(path)
+    if descriptor is not None:
+        size = os.fstat(descriptor).st_size
+        _private_texts[path] = os.pread(descriptor, size, 0).decode()
 
+    # The cached text also remains available after the descriptor has been closed.
+    if path in _private_texts:
+        return _private_texts[path]
+    return _read_by_path(path)
+
+
+def _read_by_path(path: str) -> str:
+    """Open and read a file. Cache its text if this process may later lose access to the file."""
     try:
         with open(path) as file:
             text = file.read()
     except PermissionError:
-        if path in _read_as_root:
-            return _read_as_root[path]
+        if path in _texts_read_as_root:
+            return _texts_read_as_root[path]
         raise
 
-    if _links_to_private(path, path):
-        _private[path] = text
+    creator_pid = _pid_in(path)
+    if creator_pid is not None and _links_to_private_file(path, creator_pid):
+        _private_texts[path] = text
     elif hasattr(os, "geteuid") and os.geteuid() == 0:
-        _read_as_root[path] = text
+        _texts_read_as_root[path] = text
     return text
 
 
 def inherited_descriptor(path: str) -> int | None:
     """Return this process's descriptor of a private file, or None if it has none."""
+    creator_pid = _pid_in(path)
+    if creator_pid is None:
+        return None
+
+    # An inherited descriptor has the same number as in the process that created the file.
     number = os.path.basename(path)
-    return int(number) if _links_to_private(f"/proc/self/fd/{number}", path) else None
+    is_inherited = _links_to_private_file(f"/proc/self/fd/{number}", creator_pid)
+    return int(number) if is_inherited else None
 
 
 def retain_connection_file(env: MutableMapping[Any, Any]) -> None:
-    """Read the file in an environment's ``$WAYPOST`` before this process can lose access to it.
+    """Keep the file in an environment's ``$WAYPOST`` usable for this process and its children.
 
-    Child processes need the path or the descriptor of a private file. If this process has lost
-    either of them, it creates its own copy, and updates ``env``.
+    The function caches the file's text before this process can lose access to it. If children might
+    be unable to read a private file, it also creates a copy, and puts the copy's path in ``env``.
     """
     if not str(env.get(ADDRESS_VARIABLE)).startswith("@"):
         return
 
     path = str(env[ADDRESS_VARIABLE])[1:]
-    is_held = inherited_descriptor(path) is not None
-    if is_held or os.path.isfile(path):  # A pipe can be read only once.
-        with suppress(OSError, UnicodeDecodeError):  # The first call reports the error.
+    has_descriptor = inherited_descriptor(path) is not None
+
+    # The path may also name a pipe. Reading a pipe here would leave nothing for the client.
+    can_be_read_again = has_descriptor or os.path.isfile(path)
+    if can_be_read_again:
+        # This read only fills the cache. The client reports any error when it needs the file.
+        with suppress(OSError, UnicodeDecodeError):
             read_connection_file(path)
 
-    if path in _private and not (is_held and os.access(path, os.R_OK)):
-        env[ADDRESS_VARIABLE] = in_private_file(_private[path])
+    if path in _private_texts:
+        # Some children inherit the descriptor, and the others open the path, so both must work.
+        children_can_read = has_descriptor and os.access(path, os.R_OK)
+        if not children_can_read:
+            env[ADDRESS_VARIABLE] = in_private_file(_private_texts[path])
 
 
-def _links_to_private(link: str, path: str) -> bool:
-    """Return True if a link in /proc leads to the private file that was created at ``path``."""
-    if path.startswith("/proc/"):
-        with suppress(OSError):
-            pid = path.removeprefix("/proc/").partition("/")[0]
-            return os.readlink(link).startswith(f"{_PREFIX}{pid}-")
-    return False
+def _pid_in(path: str) -> str | None:
+    """Return the PID in a path such as ``/proc/PID/fd/N``, or None if it is not under /proc."""
+    if not path.startswith("/proc/"):
+        return None
+    return path.removeprefix("/proc/").partition("/")[0]
+
+
+def _links_to_private_file(link: str, creator_pid: str) -> bool:
+    """Return True if a link in /proc leads to a private file that the given process created."""
+    try:
+        target = os.readlink(link)
+    except OSError:
+        return False
+    return target.startswith(f"{_PRIVATE_PREFIX}{creator_pid}-")

@@ -2,6 +2,7 @@
 
 Waypost imports most modules on first use, and a forked worker inherits those of its parent. After
 an upgrade in place, such a late import would mix two builds, which fails in arbitrary ways.
+The import hook in ``waypost/__init__.py`` therefore calls ``require_unchanged`` for each module.
 
 Builds can share a release number, so this module compares files and commits. Every program imports
 it, so at first it imports only modules that Python has already loaded.
@@ -69,8 +70,10 @@ class Installation:
         if self._commit and self._read_commit() != self._commit:
             return True
         if self._stamp_of("__init__.py") != self._stamp:
-            # An installer replaces every file, which is harmless if it installs the same commit.
-            return not self._commit
+            # An installer has replaced every file, which is harmless if it installed the same
+            # commit. If the commit is known, the test above has shown that it is the same.
+            is_same_commit = bool(self._commit)
+            return not is_same_commit
 
         # Git and rsync replace only the files that differ, so check the module's own file too.
         path = os.path.join(*module.split(".")[1:])

@@ -72,10 +72,14 @@ _FIELD_CHARS_MAX: Final = 253
 
 
 _SECRET: Final = (
-    r"(?<=wp[nst]_)\w{16,}"  # A token, an invite or a cluster secret.
-    r"|(?<![\w-]eyJ)(?<=eyJ)[\w-]{16,}(?:\.[\w-]*){0,2}"  # A JWT.
-    r"|(?<![\w-])[0-9A-Fa-f-]{30,}+(?=@[\w.\[\]:,-]{1,300}?(?::\d|#))"  # A user's own token.
-    r"|(?<=://)[^\s/@]{1,300}+(?=@)"  # The credentials in a URL.
+    # A token, an invite or a cluster secret: the text after "wpt_", "wpn_" or "wps_".
+    r"(?<=wp[nst]_)\w{16,}"
+    # A JWT: the text after an "eyJ" that starts a word, as in "eyJHEADER.CLAIMS.SIGNATURE".
+    r"|(?<![\w-]eyJ)(?<=eyJ)[\w-]{16,}(?:\.[\w-]*){0,2}"
+    # A user's own token, such as a UUID: the TOKEN in "TOKEN@host:8300" or in "TOKEN@host#...".
+    r"|(?<![\w-])[0-9A-Fa-f-]{30,}+(?=@[\w.\[\]:,-]{1,300}?(?::\d|#))"
+    # The credentials in a URL: the "user:password" in "https://user:password@host".
+    r"|(?<=://)[^\s/@]{1,300}+(?=@)"
 )
 """The secrets that can be recognized in any text, even if their end has been cut off."""
 _SECRET_CHARS_MAX: Final = 4_000
@@ -405,6 +409,8 @@ def shortened(text: str, chars_max: int = MESSAGE_CHARS_MAX) -> str:
     Both ends are preserved, because a message starts with the problem and ends with the fix.
     Secrets are removed first, because the end of one could not be recognized afterward.
     """
+    # Searching a huge text for secrets would be slow, so first drop most of its middle. Each end
+    # keeps a margin that is long enough for a whole secret.
     scanned = chars_max + _SECRET_CHARS_MAX
     if len(text) > 2 * scanned:
         text = f"{text[:scanned]}...{text[-scanned:]}"

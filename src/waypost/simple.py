@@ -480,7 +480,11 @@ class _Http:
         """The clients with mutual TLS and their contexts, by server name and use of keep-alive."""
 
     def secured_client(self, context: MutualTls, *, keep_alive: bool) -> "httpx2.Client":
-        """Return a client for the providers of one service that have mutual TLS."""
+        """Return a client for the providers of one service that have mutual TLS.
+
+        The URLs of these providers still begin with "http://". The client's transport for that
+        scheme adds TLS with ``context``. An "https://" URL, as from a redirect, gets ordinary TLS.
+        """
         import httpx2
 
         class Transport(httpx2.HTTPTransport):
@@ -489,6 +493,7 @@ class _Http:
             def handle_request(self, request: httpx2.Request) -> httpx2.Response:
                 url = request.url
                 if request.extensions.get(_PROVIDER) == _origin(str(url)):
+                    # Name the port explicitly, or the new scheme would turn port 80 into 443.
                     request = httpx2.Request(
                         request.method,
                         url.copy_with(scheme="https", port=url.port or 80),
@@ -524,9 +529,10 @@ class _Http:
 
     def timeouts_of(self, options: RequestOptions) -> dict[str, float | None]:
         """Return the timeout of each phase of a request."""
+        import httpx2
+
         default = self._ensure_clients().keep_alive.timeout
-        # The class is ``httpx2.Timeout``, which accepts every form of the option.
-        return type(default)(options.get("timeout", default)).as_dict()
+        return httpx2.Timeout(options.get("timeout", default)).as_dict()
 
     def client_for_other_hosts(self) -> "httpx2.Client":
         """Return a thread-safe client that uses the proxy settings of the environment."""
@@ -654,7 +660,8 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
             base = url_of(endpoint.instance)
             url = base.rstrip("/") + self._suffix if self._suffix else base
 
-        keep_alive = self._may_reuse and self.is_idempotent and len(self.tried) == 1
+        is_first_attempt = len(self.tried) == 1  # ``tried`` already includes this attempt.
+        keep_alive = self._may_reuse and self.is_idempotent and is_first_attempt
         options = self._options.copy()
         instance = endpoint.instance
         if context := context_for(instance, self.route.service):
@@ -670,14 +677,12 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
             headers.setdefault("host", server_name)
 
         options["timeout"] = self._library.Timeout(**timeouts_of_attempt(self._timeouts, self))
-        extensions: Mapping[str, Any] = options.get("extensions") or {}
-        trace = partial(self._trace, extensions.get("trace"))
-        options["extensions"] = {
-            "sni_hostname": server_name or self._tls_name,
-            **extensions,
-            "trace": trace,
-        }
-        options["extensions"][_PROVIDER] = _origin(str(self._library.URL(url)))
+        callers_extensions: Mapping[str, Any] = options.get("extensions") or {}
+        extensions: dict[str, Any] = dict(callers_extensions)
+        extensions.setdefault("sni_hostname", server_name or self._tls_name)
+        extensions["trace"] = partial(self._trace, callers_extensions.get("trace"))
+        extensions[_PROVIDER] = _origin(str(self._library.URL(url)))
+        options["extensions"] = extensions
         return client.request(self.method, url, **options)
 
     def _trace(self, callers_trace: Any, event: str, details: Any) -> None:
@@ -768,10 +773,14 @@ class ServiceConsumer:
         self._policy: PolicyName | PolicyFunction | None = policy
         self._chosen: dict[str, _Choice] = {}
         """The latest pick for each origin, oldest first. ``call_service`` looks its URL up here."""
-        # The keys for "affinity" are arguments of ``get_service_url``, so the balancer gets a key
-        # function that takes none from the requests.
-        own = Balancer(key=lambda _: None) if policy == "affinity" else Balancer(policy=policy)
-        self._router = router_of(own)
+
+        if policy == "affinity":
+            # A Balancer with this policy requires a function that finds the key in a request. Here,
+            # the caller passes the key to ``get_service_url`` instead, so the function finds none.
+            balancer = Balancer(key=lambda _: None)
+        else:
+            balancer = Balancer(policy=policy)
+        self._router = router_of(balancer)
         self._http = _Http()
         self._lock = threading.Lock()
 
