@@ -142,7 +142,7 @@ class BalancedCall(ABC, Generic[_R]):
         self.settings = settings
         self.began_s = monotonic()
         self.ends_s = self.began_s + min(timeout_s, settings.deadline_s)
-        self.limit_s = settings.first_limit_s
+        self.limit_s = settings.first_attempt_limit_s
 
         self.is_idempotent = can_resend and (method in IDEMPOTENT_METHODS or self.may_repeat())
         self._has_retries = self.is_idempotent and settings.max_attempts > 1

@@ -24,7 +24,7 @@ class EffectiveSettings:
 
     Attributes:
         values: The value of each setting, under the name and in the unit of ``Balancer``.
-        sources: The origin of each value.
+        sources: The origin of each value, which is "balancer", "service" or "default".
     """
 
     def __init__(self, arguments: Mapping[str, Any], declared: CallSettings) -> None:
@@ -33,7 +33,9 @@ class EffectiveSettings:
             for name, value in _as_arguments(declared).items()
             if value not in (None, ())
         }
-        if "policy" in arguments:  # The service's key belongs to the service's policy.
+        # The service's affinity key was chosen for the service's balancing policy. If the balancer
+        # overrides the policy, drop the key too.
+        if "policy" in arguments:
             of_service.pop("key", None)
 
         values = _as_arguments(_DEFAULTS) | of_service | dict(arguments)
@@ -46,7 +48,7 @@ class EffectiveSettings:
         self.max_attempts: int = values["max_attempts"]
         self.attempt_timeout_s: float = values["attempt_timeout"] or inf
         self.deadline_s: float = values["deadline"] or inf
-        self.first_limit_s = min(self.attempt_timeout_s, self.deadline_s)
+        self.first_attempt_limit_s = min(self.attempt_timeout_s, self.deadline_s)
         self.wait_s: float = values["wait"]
         globs = values["idempotent"]
         self.idempotent = re.compile("|".join(map(translate, globs))) if globs else None
@@ -54,6 +56,7 @@ class EffectiveSettings:
 
 
 def _as_arguments(settings: CallSettings) -> dict[str, Any]:
+    """Convert settings to ``Balancer`` arguments. For example, wait_ms=500 becomes wait=0.5."""
     arguments = dict[str, Any]()
     for field in settings.__struct_fields__:
         value = getattr(settings, field)

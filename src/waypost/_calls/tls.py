@@ -20,9 +20,10 @@ class TlsPicker:
         """The pool's endpoints, and the ids of those that do not declare TLS."""
 
     def avoided(self, pool: ServicePool) -> frozenset[str]:
-        """Return the ids of the instances that do not declare TLS, unless no instance does.
+        """Return the ids of the instances that a call should avoid because they declare no TLS.
 
-        An instance that declares nothing may still accept TLS, so it remains a last resort.
+        Such an instance may still accept TLS, so it remains a last resort. If the whole pool
+        consists of such instances, the result is empty.
         """
         endpoints, undeclared = self._cached
         if endpoints is not pool.endpoints:
@@ -35,15 +36,18 @@ class TlsPicker:
 
 
 def as_called(location: str, destination: Destination, called_url: str) -> str:
-    """Point a redirect to the service if it points to the name that has replaced the service's.
+    """Rewrite a redirect's URL so that it has the host name that the caller used.
 
-    A server builds redirects from ``Host``. The client would drop its credentials for another host.
+    A call to http://orders/a may be sent with the header ``Host: vm1.example:8080``. The server
+    builds its redirects from that header, as in http://vm1.example:8080/b. The client library would
+    take that for another host and drop its credentials, so this function returns http://orders/b.
     """
     with suppress(ValueError):  # The client library reports a malformed URL.
         url = urlsplit(location)
         called = urlsplit(called_url)
-        requests_tls = url.scheme == "https" and not destination.uses_tls
-        if url.netloc == destination.authority and not requests_tls:
+        # The rewrite also restores the caller's scheme, which would undo an upgrade to HTTPS.
+        upgrades_to_https = url.scheme == "https" and not destination.uses_tls
+        if url.netloc == destination.authority and not upgrades_to_https:
             return url._replace(scheme=called.scheme, netloc=called.netloc).geturl()
     return location
 
