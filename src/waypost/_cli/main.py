@@ -42,7 +42,9 @@ GROUPS: Final = {
         "proxy": Command("proxy:proxy", "Offer services to any program on local ports."),
         "demo": Command("demo:demo", "Run a failover demo with live traffic.", needs_server=True),
         "ui": Command("ui:ui", "Open the web console in your browser."),
-        "doctor": Command("doctor:doctor", "Check this machine and a cluster for problems."),
+        "doctor": Command(
+            "doctor.command:doctor", "Check this machine and a cluster for problems."
+        ),
     },
     "Look at services": {
         "list": Command("lists:list_group", "List services, rollouts, identities and more."),
@@ -234,12 +236,23 @@ def commands() -> None:
     3 registry unavailable, 4 request rejected, 64 usage error.
     Run 'waypost COMMAND --help' for command-specific exit codes.
     """
-    # main() disabled the garbage collector for the import of the subcommand, which is now done.
-    # Exclude the imported objects from future collections, and enable the collector again.
+    _resume_gc()  # Click calls this function after it has imported the subcommand.
+    warn_of_misspelled_variables()
+
+
+def _pause_gc() -> None:
+    """Disable the garbage collector until ``_resume_gc`` is called.
+
+    Importing a subcommand creates many objects and no garbage, so collections would only delay it.
+    """
+    gc.disable()
+
+
+def _resume_gc() -> None:
+    """Enable the paused garbage collector, but exclude the imported objects from collections."""
     if not gc.isenabled():
         gc.freeze()
         gc.enable()
-    warn_of_misspelled_variables()
 
 
 def main(command: click.Command = commands, name: str = "waypost") -> int:
@@ -259,7 +272,7 @@ def main(command: click.Command = commands, name: str = "waypost") -> int:
 
     gc.set_threshold(_GC_YOUNG)
     if command is commands:
-        gc.disable()  # Importing the subcommand creates many objects, and no garbage.
+        _pause_gc()
     code = run(command, name)
 
     gc.freeze()  # A collection at interpreter shutdown would noticeably delay a short command.

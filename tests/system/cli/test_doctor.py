@@ -7,8 +7,15 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import Cli
-from waypost._cli import doctor
-from waypost._cli.doctor import Finding, Seen, judge_together, parse_members
+from waypost._cli.doctor.findings import Finding
+from waypost._cli.doctor.machine import (
+    FSYNCS,
+    check_disk,
+    file_system_of,
+    judge_fsyncs,
+    time_fsyncs,
+)
+from waypost._cli.doctor.members import Seen, judge_together, look, parse_members
 from waypost._protocol.access.addresses import Address
 from waypost._protocol.native.wire import NodeStatus
 from waypost._protocol.problems import NodeProblem
@@ -112,19 +119,19 @@ def test_members_are_parsed_with_or_without_names() -> None:
     [([1.0] * 100, "good"), ([1.0] * 98 + [30, 40], "poor"), ([200.0], "bad")],
 )
 def test_disk_is_rated_by_its_slowest_syncs(durations: list[float], state: str) -> None:
-    assert doctor.judge_fsyncs(durations).state == state
+    assert judge_fsyncs(durations).state == state
 
 
 def test_timing_syncs_leaves_no_files(tmp_path: Path) -> None:
-    durations = doctor.time_fsyncs(tmp_path)
+    durations = time_fsyncs(tmp_path)
 
-    assert len(durations) == doctor.FSYNCS
+    assert len(durations) == FSYNCS
     assert durations == sorted(durations)
     assert list(tmp_path.iterdir()) == []
 
 
 def test_unwritable_disk_is_rated_bad() -> None:
-    findings = doctor.check_disk(Path("/proc/self"))
+    findings = check_disk(Path("/proc/self"))
 
     assert states(findings, "fsync") == ["bad"]
 
@@ -133,9 +140,9 @@ def test_file_system_is_that_of_the_longest_mount(tmp_path: Path) -> None:
     mounts = tmp_path / "mounts"
     mounts.write_text(f"d / ext4 rw 0 0\nt {tmp_path} tmpfs rw 0 0\nx {tmp_path}/deep xfs rw 0 0\n")
 
-    assert doctor.file_system_of(tmp_path / "data", mounts) == "tmpfs"
-    assert doctor.file_system_of(Path("/elsewhere"), mounts) == "ext4"
-    assert doctor.file_system_of(tmp_path, tmp_path / "none") == ""
+    assert file_system_of(tmp_path / "data", mounts) == "tmpfs"
+    assert file_system_of(Path("/elsewhere"), mounts) == "ext4"
+    assert file_system_of(tmp_path, tmp_path / "none") == ""
 
 
 def test_exit_code_matches_findings_for_a_running_node(cli: Cli, tmp_path: Path) -> None:
@@ -167,7 +174,7 @@ async def test_silent_listener_is_not_taken_for_a_member() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = Address("127.0.0.1", server.getsockname()[1])
         # The server never accepts, so the connection stays in the backlog without a response.
-        result = await doctor.look("a", address, None)
+        result = await look("a", address, None)
 
     assert result.status is None
     assert "no handshake response" in result.unready_reason

@@ -9,7 +9,7 @@ import pytest
 from tests.support.nodes import running_server
 from tests.support.paths import ROOT, SAMPLES
 from tests.support.processes import FREE_PORTS, Cli
-from waypost._cli.doctor import check_data
+from waypost._cli.doctor.machine import check_data
 from waypost._consensus.storage import heads
 from waypost._server.catalog import snapshot_format
 from waypost._server.cluster.directory_identity import FORMAT

@@ -1,0 +1,24 @@
+"""The results of the checks of ``waypost doctor``."""
+
+from typing import Literal
+
+import msgspec
+
+State = Literal["good", "note", "poor", "bad"]
+"""The severity of a finding.
+
+``note`` is informational, ``poor`` works but is likely to cause problems, and ``bad`` must be
+fixed.
+"""
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """The result of one check."""
+
+    check: str
+    """The name of the check."""
+    state: State
+    what: str
+    """What the check has found."""
+    remedy: str = ""
+    """The suggested fix, or empty if there is none."""
