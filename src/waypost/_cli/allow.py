@@ -12,6 +12,7 @@ import secrets
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from enum import Enum, auto
 from pathlib import Path
 from typing import Any, Final
 
@@ -140,6 +141,19 @@ _token_only = click.option(
 _token_options = with_options(_token_file, output_option, _token_only)
 
 
+class _TokenSource(Enum):
+    """Where the token of an identity comes from in ``waypost allow``."""
+
+    GENERATED = auto()
+    """The command has generated the token, so the user does not know it yet."""
+    SUPPLIED = auto()
+    """The user has passed the token with ``--token-file``."""
+    KEPT = auto()
+    """The identity already exists and keeps its tokens, which cannot be retrieved."""
+    NO_TOKEN = auto()
+    """The identity is a special one, such as "anyone", which has no token."""
+
+
 class _Delivery(msgspec.Struct, frozen=True):
     """The destination and the format of a new token."""
 
@@ -175,7 +189,7 @@ class _Delivery(msgspec.Struct, frozen=True):
     type=duration,
     metavar="TIME",
     help="Expire the token after this duration, such as 720h. With --replace, an existing token "
-    "gets this lifetime from now on, unless it was issued with the same one.",
+    "gets this lifetime from now on, but only if it was issued with a different lifetime.",
 )
 @click.option(
     "--add", is_flag=True, help="Add permissions to an existing identity, which keeps its token."
@@ -234,7 +248,13 @@ def allow(
 
     grants = _with_default_grants(grants, name, no_register=no_register)
 
-    token = "" if name in WITHOUT_TOKEN else _token_from(token_file)
+    if name in WITHOUT_TOKEN:
+        token = ""
+        source = _TokenSource.NO_TOKEN
+    else:
+        token = _token_from(token_file)
+        source = _TokenSource.GENERATED if token_file is None else _TokenSource.SUPPLIED
+
     sha256 = sha256_of(token) if token else b""
     lifetime_ms = round((expires or 0) * 1000)  # With 0, the token never expires.
     request = AccessRequest(
@@ -243,7 +263,7 @@ def allow(
 
     delivery = _Delivery(file=file, is_token_only=token_only)
     return run(
-        _allow(server, request, token, delivery, is_generated=not token_file),
+        _allow(server, request, token, source, delivery),
         f"{'change' if replace else 'create'} the identity {name}",
         server,
     )
@@ -285,10 +305,10 @@ def rotate(
     If the identity has a lifetime from 'waypost allow --expires', the new token gets that lifetime
     from now on.
 
-    The tokens that machines hold for their programs end only with '--old 0s'. That also ends the
-    tokens that NAME has obtained with its grant --deploy.
+    Machines hold their own tokens for the programs that they run. Those tokens stay valid, unless
+    you pass '--old 0s'. That option also invalidates the tokens of other identities that NAME has
+    obtained with its --deploy grant.
     """
-
     token = _token_from(token_file)
     request = AccessRequest(
         "rotate", name, sha256=sha256_of(token), ms=round(old * 1000), anyway=anyway
@@ -365,7 +385,7 @@ async def _add(server: str, name: str, more: Grants) -> int:
 
 
 async def _allow(
-    server: str, request: AccessRequest, token: str, delivery: _Delivery, *, is_generated: bool
+    server: str, request: AccessRequest, token: str, source: _TokenSource, delivery: _Delivery
 ) -> int:
     """Create or change an identity, and deliver its token if there is one to deliver.
 
@@ -373,16 +393,17 @@ async def _allow(
         server: The registry's connection string.
         request: The request, with the hash of ``token``.
         token: The token, or "" for a special identity that has none.
+        source: Where ``token`` comes from.
         delivery: Where and how to output the token.
-        is_generated: Whether this command generated the token, instead of reading ``--token-file``.
     """
     existing = (await request_access(server, AccessRequest("list", request.name))).identities
     if request.replaces and existing:
         require_namespace_option(existing[0].grants)
 
-    if is_generated and existing:  # The identity already exists, so do not replace its tokens.
+    if source is _TokenSource.GENERATED and existing:
+        # Clients may be using the identity's tokens, so do not replace them with the generated one.
+        source = _TokenSource.KEPT
         request = msgspec.structs.replace(request, sha256=b"")
-        token = ""
         if delivery.file is not None and not delivery.file.exists():
             raise Rejected(
                 "The identity already exists, and its token cannot be retrieved. Run 'waypost "
@@ -392,60 +413,63 @@ async def _allow(
     state = await request_access(server, request)
     if state.warning:
         warn(state.warning)
-
-    if existing and state.identities:
-        had_expiry = existing[0].ends_in_ms > 0 or existing[0].is_expired
-        never_expires = state.identities[0].ends_in_ms < 0
-        if had_expiry and never_expires:
-            warn(f"Identity {request.name} no longer expires. To change that, add --expires.")
+    if existing and state.identities and _has_lost_expiry(existing[0], state.identities[0]):
+        warn(f"Identity {request.name} no longer expires. To change that, add --expires.")
 
     # A user who supplied the token has it already, so output it only on request.
-    must_deliver = is_generated or delivery.file or delivery.is_token_only
-    if token and must_deliver:
+    is_requested = delivery.file is not None or delivery.is_token_only
+    if source is _TokenSource.GENERATED or (source is _TokenSource.SUPPLIED and is_requested):
         _deliver_token(request.name, token, server, state, delivery)
         if delivery.file and output.is_for_people():
             echo(f"Identity {request.name} may {grants_text(request.grants)}.")
-        return exits.OK
-
-    _report_without_token(server, request, state, token, delivery, is_generated=is_generated)
+    else:
+        _report_without_token(server, request, state, source, delivery)
     return exits.OK
+
+
+def _has_lost_expiry(before: IdentityView, after: IdentityView) -> bool:
+    """Return True if a change has replaced an expiring token with a permanent one."""
+    had_expiry = before.ends_in_ms > 0 or before.is_expired
+    never_expires = after.ends_in_ms < 0  # The registry sends -1 for "never".
+    return had_expiry and never_expires
 
 
 def _report_without_token(
     server: str,
     request: AccessRequest,
     state: AccessState,
-    token: str,
+    source: _TokenSource,
     delivery: _Delivery,
-    *,
-    is_generated: bool,
 ) -> None:
     """Print the result of ``waypost allow`` if it has no token to deliver."""
+    namespace = request.grants.namespace
+    if source is _TokenSource.KEPT:
+        # --expires may have changed when the tokens expire, so "unchanged" could be wrong.
+        has_lifetime = bool(request.ms)
+        tokens = "keep their values" if has_lifetime else "are unchanged"
+        hint = f" Its tokens {tokens}. Run 'waypost rotate {request.name}' for a new one."
+    elif source is _TokenSource.SUPPLIED:
+        # The user already has the token, so print a placeholder in its place.
+        example = connection_string_for("TOKEN", server, state, namespace)
+        hint = f" Its clients connect with WAYPOST={example}"
+    else:
+        hint = ""
+
     has_changed = bool(state.outcome)
     event = "allowed" if has_changed else "unchanged"
-    # A generated token is not delivered if the identity exists already and keeps its own tokens.
-    is_hidden = is_generated and request.name not in WITHOUT_TOKEN
-    more = ""
-    namespace = request.grants.namespace
-    if is_hidden:
-        tokens = "keep their values" if request.ms else "are unchanged"
-        more = f" Its tokens {tokens}. Run 'waypost rotate {request.name}' for a new one."
-    if token:  # The user already has the token, so print a placeholder in its place.
-        text = connection_string_for("TOKEN", server, state, namespace)
-        more = f" Its clients connect with WAYPOST={text}"
-
     output.print_event(
-        f"Identity {request.name} is {event}.{more}",
+        f"Identity {request.name} is {event}.{hint}",
         event,
         name=request.name,
         registry=connection_string_for("", server, state, namespace),
     )
 
-    if is_hidden and delivery.file is not None:
-        warn(f"Identity {request.name} already exists, so {delivery.file} is left unchanged.")
-    elif is_hidden and not output.is_for_people() and not is_json_chosen():
-        # The output may be going to a file that the user expects to hold a connection string.
-        warn(f"Identity {request.name} already exists, so its token is not printed.{more}")
+    if source is _TokenSource.KEPT:
+        if delivery.file is not None:
+            warn(f"Identity {request.name} already exists, so {delivery.file} is left unchanged.")
+        elif not output.is_for_people() and not is_json_chosen():
+            # The output may be going to a file that the user expects to hold a connection string.
+            warn(f"Identity {request.name} already exists, so its token is not printed.{hint}")
 
 
 async def _rotate(
@@ -454,8 +478,9 @@ async def _rotate(
     try:
         state = await request_access(server, request)
     except (Unavailable, Unauthenticated):
-        # An admin who ends their own token loses the connection, although the rotation succeeded.
-        # If the generated token works, deliver it anyway, because it cannot be retrieved later.
+        # An admin who invalidates their own token loses the connection, although the rotation has
+        # succeeded. A generated token cannot be retrieved later, so test it, and deliver it if it
+        # works.
         confirmed = await _state_with(token, server, request.name) if is_generated else None
         if confirmed is None:
             raise

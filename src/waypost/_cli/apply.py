@@ -165,15 +165,20 @@ def _configuration_at(path: Path, option: str | None, default: str) -> Configura
         option: The value of ``--namespace``, if it is given.
         default: The namespace from that option, or else from the shell or the identity.
     """
-    own_namespace = read_namespace(path)
-    if own_namespace and option is None:
-        refuse_ambient(default, own_namespace)
+    file_namespace = read_namespace(path)
+    if file_namespace and option is None:
+        # The files name their own namespace. If the shell or the identity has a different one, it
+        # is unclear whether the user means production or that environment, so raise an error.
+        refuse_ambient(default, file_namespace)
 
     configuration = read_configuration(path, default, os.environ)
     has_named_source = configuration.source != str(path.resolve())  # The path is the default.
     is_application = bool(configuration.programs) and has_named_source
-    if option and (own_namespace or is_application):
-        return in_environment(read_configuration(path, "", os.environ), option)
+    if option and (file_namespace or is_application):
+        # Here, the option names an environment, such as staging, whose entries are derived from
+        # those of production. Read the files again without a default namespace to get those.
+        production = read_configuration(path, "", os.environ)
+        return in_environment(production, environment=option)
     return configuration
 
 

@@ -169,14 +169,23 @@ async def _read_all(
 
 
 async def _digests(server: str, ago_ms: int) -> dict[int, bytes]:
-    """Return a mapping from each revision to a hash of its audit log entries."""
+    """Return a mapping from each revision to a hash of its lines in a node's audit log.
+
+    A node may have discarded some of its oldest lines. It marks the end of that incomplete part
+    with an ``AUDIT_GAPS`` line. Each node may have discarded different lines, so only the lines
+    after the marker can be compared.
+    """
     digests: dict[int, bytes] = {}
     async for chunk in read_audit(server, ago_ms):
         for text in chunk.splitlines():
             with contextlib.suppress(ValueError, KeyError):  # Treat a corrupt line as missing.
                 line = json.loads(text)
                 revision = line["revision"]
-                digests[revision] = hashlib.sha256(digests.get(revision, b"") + text).digest()
+
+                # A revision can have several lines, so include the hash of its earlier lines.
+                earlier_digest = digests.get(revision, b"")
+                digests[revision] = hashlib.sha256(earlier_digest + text).digest()
+
                 if line["did"] == [{"what": AUDIT_GAPS}]:
-                    digests.clear()  # Each node may have discarded different lines before this one.
+                    digests.clear()
     return digests

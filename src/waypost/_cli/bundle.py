@@ -1,7 +1,8 @@
 """Write the file of ``waypost doctor --bundle``.
 
-The command connects to each node itself, so it needs neither a quorum nor working links between
-the nodes. ``_server.features.diagnostics.bundle`` decides which data a node returns.
+The file has one part for each node. The command connects to each node itself, so it needs neither a
+quorum nor working links between the nodes. ``_server.features.diagnostics.bundle`` decides which
+data a part contains.
 """
 
 import asyncio
@@ -68,15 +69,19 @@ async def _collect(
 
     await asyncio.gather(*map(add, seeds))
 
-    others: dict[Address, str] = {}
+    # The seeds know the other members. Ask those too, except at addresses that have already failed.
+    member_names: dict[Address, str] = {}
     for part in nodes.values():
         for member in part["members"]:
             if member["address"] and member["name"] not in nodes:
                 address = parse_addresses(member["address"])[0]
-                others[address] = member["name"]
-    await asyncio.gather(*map(add, others.keys() - errors.keys()))
+                member_names[address] = member["name"]
+    await asyncio.gather(*map(add, member_names.keys() - errors.keys()))
 
-    return nodes, {others.get(address, str(address)): error for address, error in errors.items()}
+    errors_by_name = {
+        member_names.get(address, str(address)): error for address, error in errors.items()
+    }
+    return nodes, errors_by_name
 
 
 async def _fetch(address: Address, registry: ConnectionString | None) -> Any:

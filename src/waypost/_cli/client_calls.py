@@ -64,7 +64,7 @@ def client_command(
         @functools.wraps(use)
         def command(server: str, namespace: str | None = "", **arguments: Any) -> int | None:
             action = what.format(**arguments) if isinstance(what, str) else what(arguments)
-            return run(_connected(server, namespace, use, arguments), action, server)
+            return run(_call_with_registry(server, namespace, use, arguments), action, server)
 
         with_options = server_option(json_option(command))
         return namespace_option(with_options) if has_namespace else with_options
@@ -72,24 +72,34 @@ def client_command(
     return decorate
 
 
-async def _connected(
+async def _call_with_registry(
     server: str, namespace: str | None, use: Callable[..., Work], arguments: dict[str, Any]
 ) -> int | None:
+    """Connect to the registry and call ``use``. Add a hint to an error about an unknown name."""
     async with waypost.connect(server, namespace=namespace) as registry:
         try:
             return await use(registry, **arguments)
         except (UnknownService, UnknownInstance, UnknownRollout) as error:
-            name = arguments.get("name", "")
-            instance_id = arguments.get("instance_id", "")
-            programs = list[ProgramHealth]()
-            with suppress(WaypostError):  # The name may select another site, for example.
-                programs = await core_of(registry).programs(name) if name else []
+            message = await _explain_unknown(
+                registry, error.message, arguments.get("name", ""), arguments.get("instance_id", "")
+            )
+            raise type(error)(message) from None
 
-            if programs:
-                raise type(error)(not_a_service(programs[0].name, programs[0].kind)) from None
 
-            hint = await _nearest(registry, name, instance_id)
-            raise type(error)(error.message + hint) from None
+async def _explain_unknown(
+    registry: "waypost.Registry", message: str, name: str, instance_id: str
+) -> str:
+    """Return an improved ``message`` for an unknown service, instance or rollout."""
+    # The user may have named a worker or a job instead of a service. This lookup can fail, for
+    # example if the name selects another site. Its error must not hide the original one.
+    programs = list[ProgramHealth]()
+    if name:
+        with suppress(WaypostError):
+            programs = await core_of(registry).programs(name)
+
+    if programs:
+        return not_a_service(programs[0].name, programs[0].kind)
+    return message + await _nearest(registry, name, instance_id)
 
 
 async def _nearest(registry: "waypost.Registry", service: str, instance_id: str) -> str:
@@ -126,7 +136,9 @@ async def _nearest(registry: "waypost.Registry", service: str, instance_id: str)
 async def default_namespace(server: str, option: str | None) -> str:
     """Return the default namespace for a command that has no ``Registry``, or "" for none."""
     async with waypost.connect(server, namespace=option, cache_dir=None) as registry:
-        return namespace_of(await core_of(registry).full_name("service"))
+        # Qualify a placeholder name, only to see which namespace the client puts in front of it.
+        full_name = await core_of(registry).full_name("service")
+        return namespace_of(full_name)
 
 
 def in_namespace(registry: "waypost.Registry", items: Iterable[_Item]) -> list[_Item]:

@@ -49,6 +49,8 @@ from waypost._server.pki.cluster_secret import (
     read_cluster_secret,
 )
 
+_IS_RESPONDING_NODE: Final = 0
+"""The ``last_contact_ms`` with which the responding node lists itself."""
 _STYLES: Final = {
     "leader": "green",
     "member": "green",
@@ -193,7 +195,7 @@ def invite(name: str, file: Path | None, server: str) -> int | None:
 @click.option(
     "--finish",
     is_flag=True,
-    help="Complete the rotation, which ends the old fingerprint and CA certificate.",
+    help="Complete the rotation. The old fingerprint and CA certificate then stop working.",
 )
 @anyway_option
 @server_option
@@ -442,16 +444,6 @@ def _print(state: ClusterState) -> None:
 
 def _row(member: MemberView, last_index: int) -> list[Any]:
     """Return a member's row. ``last_index`` is the end of the responding node's log."""
-    is_responding_node = member.last_contact_ms == 0
-    if is_responding_node:
-        last_contact = "-"
-    elif member.last_contact_ms == UNREACHABLE:
-        last_contact = "unreachable"
-    elif member.last_contact_ms < 0:
-        last_contact = "never"
-    else:
-        last_contact = f"{member.last_contact_ms / 1000:.1f} s ago"
-
     # `held` is the last entry that the member is known to have. Only the leader knows it for all.
     lag = str(max(0, last_index - member.held)) if member.held else "-"
 
@@ -461,6 +453,19 @@ def _row(member: MemberView, last_index: int) -> list[Any]:
         output.styled(member.role, _STYLES[member.role]),
         "yes" if member.votes else "no",
         lag,
-        last_contact,
+        _last_contact_text(member.last_contact_ms),
         f"{member.nid:08x}",
     ]
+
+
+def _last_contact_text(last_contact_ms: int) -> str:
+    """Format the time since the responding node heard from a member, or its special values."""
+    if last_contact_ms == _IS_RESPONDING_NODE:
+        return "-"
+    if last_contact_ms == UNREACHABLE:
+        return "unreachable"
+
+    has_never_been_heard = last_contact_ms < 0
+    if has_never_been_heard:
+        return "never"
+    return f"{last_contact_ms / 1000:.1f} s ago"

@@ -18,6 +18,8 @@ from waypost._deploy.coordinator import Deploy, DeployOptions
 from waypost._os.terminal import visible, warn
 from waypost._protocol.native.applications import short_name
 
+_THIS_MACHINE: Final = ""
+"""The target for which ``connection.connect`` starts a local process instead of ssh."""
 _COLORS: Final = {
     "accepted": "green",
     "done": "green",
@@ -106,8 +108,9 @@ class _Printer:
 @click.option(
     "--anyway",
     is_flag=True,
-    help="Remove a service that another application calls, or run a folder whose files have "
-    "changed since it was deployed. Its jobs do not run again.",
+    help="Skip two checks. A service is removed even if another application calls it. A folder "
+    "that was deployed before runs even if its files have changed, but the folder's jobs do not "
+    "run again.",
 )
 @click.option(
     "--timeout",
@@ -143,6 +146,8 @@ def deploy(
     Exit codes: 0 deployed, 5 rejected, failed, not healthy, interrupted or not enforced.
     Before any change: 3 a machine is unreachable, 4 refused, 64 invalid file.
     """
+    # A deploy starts this command again on each machine, with a hidden option. That process only
+    # carries out the requests that arrive on its standard input.
     if is_machine:
         connection.serve_standard_streams()
         return exits.OK
@@ -155,7 +160,9 @@ def deploy(
 
     environment = chosen_environment(namespace)
     with ExitStack() as stack:
-        machines = [stack.enter_context(connection.connect(name)) for name in names or [""]]
+        machines = [
+            stack.enter_context(connection.connect(name)) for name in names or [_THIS_MACHINE]
+        ]
         path = folder if names else str(Path(folder).absolute())
         options = DeployOptions(
             timeout_s=timeout,

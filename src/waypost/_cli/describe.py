@@ -104,13 +104,13 @@ async def describe(registry: "waypost.Registry", name: str) -> int:
     """
     description = await _collect(registry, name)
     health = description.details.health
-    has_traces = (
+    is_known = (
         description.details.declared
         or description.changes
         or description.split
         or description.overrides
     )
-    if health.state == "absent" and not has_traces:
+    if health.state == "absent" and not is_known:
         raise UnknownService(
             f"The service {health.service!r} has no instances, declaration or history. Check the "
             "name with 'waypost list services'."
@@ -356,17 +356,18 @@ def _traffic_text(traffic: ServiceTraffic) -> str:
     return _figures_text(traffic.current)
 
 
-def _report_lines(traffic: ServiceTraffic, shares: Sequence[VersionShare]) -> list[str]:
+def _report_lines(traffic: ServiceTraffic, versions: Sequence[VersionShare]) -> list[str]:
     """Return the lines below the traffic's summary: its sources, statuses and oddities."""
     now = traffic.current
     if now is None:
         return []
 
-    lines = [f"last 30 s, sources: {sources_text(now.sources, now.unaccounted)}"]
+    sentences = [f"last 30 s, sources: {sources_text(now.sources, now.unaccounted)}"]
     if now.sources == ["tcp"]:
-        lines[0] += ". The calls inside TCP connections cannot be seen"
+        sentences.append("The calls inside TCP connections cannot be seen")
     if traffic.is_partial:
-        lines[0] += ". Some data is missing, because it exceeds the limits."
+        sentences.append("Some data is missing, because it exceeds the limits.")
+    lines = [". ".join(sentences)]
 
     if statuses := [f"{name} ({count:,})" for name, count in now.statuses.items()]:
         lines.append(f"statuses: {', '.join(statuses)}")
@@ -374,15 +375,19 @@ def _report_lines(traffic: ServiceTraffic, shares: Sequence[VersionShare]) -> li
         # The providers may know a cause that the consumers do not, such as "exception".
         lines.append(f"as the providers see it: {_figures_text(traffic.providers)}")
 
-    called = {row.version for row in traffic.versions if row.current and row.current.requests}
-    without_share = [share.version for share in shares if not share.share]
-    strays = [version or "(none)" for version in without_share if version in called]
-    if strays:
+    if names := _called_without_share(traffic, versions):
         lines.append(
-            f"These versions have no share, but got calls recently: {', '.join(strays)}. If this "
+            f"These versions have no share, but got calls recently: {', '.join(names)}. If this "
             "lasts over a minute, a caller has an old list of instances. Check the gateways' logs."
         )
     return lines
+
+
+def _called_without_share(traffic: ServiceTraffic, versions: Sequence[VersionShare]) -> list[str]:
+    """Return the names of the versions that got calls although their share is 0%."""
+    called = {row.version for row in traffic.versions if row.current and row.current.requests}
+    without_share = [row.version for row in versions if not row.share]
+    return [version or "(none)" for version in without_share if version in called]
 
 
 def _ranked(rows: Iterable[tuple[str, TrafficFigures]]) -> list[str]:

@@ -32,17 +32,28 @@ ETCD_OPTIONS: Final = (
 )
 
 
-def etcd_settings(*, etcd: str | None, etcd_prefix: str, **access: str | None) -> EtcdSettings:
+def etcd_settings(
+    *,
+    etcd: str | None,
+    etcd_prefix: str,
+    etcd_ca: str | None,
+    etcd_cert: str | None,
+    etcd_key: str | None,
+    etcd_user: str | None,
+    etcd_password_file: str | None,
+) -> EtcdSettings:
     """Build the etcd settings from the ``--etcd`` options.
 
     A cluster member may be given etcd credentials but no endpoints. The member uses those
     credentials if the cluster later switches to the etcd engine.
     """
-    password_file = access.pop("etcd_password_file")
-    lines = Path(password_file).read_text("utf-8").splitlines() if password_file else []
+    lines = Path(etcd_password_file).read_text("utf-8").splitlines() if etcd_password_file else []
     return EtcdSettings(
         endpoints=tuple(etcd.split(",")) if etcd else (),
         prefix=etcd_prefix,
+        ca=etcd_ca or "",
+        cert=etcd_cert or "",
+        key=etcd_key or "",
+        user=etcd_user or "",
         password=lines[0] if lines else "",
-        **{name.removeprefix("etcd_"): value or "" for name, value in access.items()},
     )

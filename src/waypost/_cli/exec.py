@@ -54,14 +54,15 @@ With full chunks, this is 2 MiB, which is also the window of ssh.
 
 
 class _ExecCommand(click.Command):
-    """Leaves everything after ``--`` to the command."""
+    """Parses only the arguments before ``--``, and passes the rest unchanged as ``command``."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         end = args.index("--") if "--" in args else len(args)
         rest = super().parse_args(ctx, args[:end])
-        ctx.params["command"] = args[end + 1 :]
+        command = args[end + 1 :]
+        ctx.params["command"] = command
 
-        has_command = any(ctx.params["command"][:1])
+        has_command = bool(command) and command[0] != ""
         is_complete = ctx.params.get("program") and has_command and not rest
         may_be_incomplete = ctx.params.get("is_machine") or ctx.resilient_parsing
         if not (is_complete or may_be_incomplete):
@@ -88,20 +89,22 @@ def exec_command(
 ) -> int:
     """Run COMMAND with the user, folder, variables, token and upstreams of a deployed program.
 
-    COMMAND gets a terminal if the input and the output are one, and binary pipes otherwise. No
-    shell reads it, so use sh -c '...' for the program's variables. It is not registered, is no run
-    of a job, and is stopped when this command or its connection ends.
+    COMMAND gets a terminal if stdin and stdout are both terminals, and binary pipes otherwise. It
+    runs without a shell, so use sh -c '...' to expand the program's variables. COMMAND is not
+    registered as an instance, and does not count as a run of a job. It is stopped when 'waypost
+    exec' exits or loses its connection.
 
     \b
     Exit codes: that of COMMAND, 128 + N after signal N, or 126 or 127 if it cannot be run.
     With a message: 1 unknown program, 3 a machine is unreachable, 4 refused.
     """
-    if is_machine:
+    if is_machine:  # This process is the machine's end of a channel, which open_channel() started.
         serve_standard_streams(one_off_unit.serve)
         return exits.OK
 
     selection = chosen_programs(program, namespace)
     if not selection.name:
+        # PROGRAM is only a namespace, such as "staging/", so the message suggests "staging/api".
         raise click.UsageError(f"Name one program, as in {program}api.")
 
     # Treat SIGTERM like Ctrl-C, whose exception lets _raw_terminal() restore the terminal.

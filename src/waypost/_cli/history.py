@@ -70,10 +70,19 @@ async def history(
     if limit is None:
         limit = _DEFAULT_LIMIT if since_ms is None else _NO_LIMIT
 
+    # Read the pages from the newest to the oldest. `before` is the revision at which the next page
+    # continues. It is 0 for the first request, and again after the last page.
     changes = list[PastEvent]()
     before = 0
     while len(changes) < limit:
-        request = Inspect("history", name, only_id, since_ms or 0, before, min(limit, LIMIT_MAX))
+        request = Inspect(
+            "history",
+            service=name,
+            id=only_id,
+            time_ms=since_ms or 0,
+            before=before,
+            limit=min(limit, LIMIT_MAX),
+        )
         page = msgspec.json.decode(await core_of(registry).inspect(request), type=PastChanges)
         changes += newest_first(page)
         if not page.is_complete:
@@ -158,9 +167,16 @@ def _event_text(event: InstanceEvent) -> "Text":
 def _split_cells(change: PastSplit) -> "tuple[Text, str]":
     """Return the event and the reason for a change to a split."""
     split = change.split
-    reasons = [change.why or shares_text(split.shares) or "removed"]
+    is_by_rollout = bool(change.why)  # The field is empty if an operator has set the shares.
+    if is_by_rollout:
+        event = "rollout"
+        reasons = [change.why]
+    else:
+        event = "split"
+        reasons = [shares_text(split.shares) or "removed"]
+
     for role, names in witnesses_of(split).items():
         reasons.append(f"{role.replace('_', ' ')}: {', '.join(names)}")
-    event = "rollout" if change.why else "split"
-    what = output.styled(event, "red" if change.event == "rolled_back" else "blue")
-    return what, "; ".join(why.removesuffix(".") for why in reasons if why)
+
+    color = "red" if change.event == "rolled_back" else "blue"
+    return output.styled(event, color), "; ".join(reason.removesuffix(".") for reason in reasons)

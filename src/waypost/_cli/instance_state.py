@@ -131,10 +131,10 @@ async def drain(
     or when the instance has not been registered for 24 hours. A deployment does not need this
     command, because a provider drains itself when it stops.
 
-    With --host, new instances at that address start drained too, until --undo --host, or until it
-    has had no drained instance for 24 hours. Unless the token may operate all services of the
-    searched namespaces, that covers only the services that run there now. --undo NAME ID returns
-    one instance, but not its successors.
+    With --host, new instances at the address start drained too. This ends with --undo --host, or
+    when the host has had no drained instance for 24 hours. If the token may not operate all
+    services of the searched namespaces, only the services that run on the host now are covered.
+    --undo NAME ID returns one instance to service, but later instances still start drained.
 
     The command waits for clients of the native protocol, /api/v1/watch and xDS. It cannot wait for
     clients that poll or cache, such as DNS, Prometheus, Consul, Eureka and Spring clients, so allow
@@ -246,8 +246,10 @@ async def _undrain_host(registry: "waypost.Registry", host: str) -> None:
             await _undrain(registry, override.service, override.id)
 
     # `listed` was read after the attempts to end the host's drains, so it shows those that remain.
-    is_still_drained = any(override.is_host_drained for override in drained)
-    if is_still_drained or any(drain in listed.hosts for drain in drains):
+    # Either an attempt has had no effect, or an instance is covered by another drain of the host.
+    has_surviving_drain = any(drain in listed.hosts for drain in drains)
+    has_covered_instance = any(override.is_host_drained for override in drained)
+    if has_surviving_drain or has_covered_instance:
         warn(
             f"New instances at {host} may still start drained, because its drain covers other "
             "services too. Repeat the command as an admin, with --namespace /."

@@ -81,7 +81,12 @@ class _Journal:
             self._fail(error)
 
     def lines(self) -> Iterator[_Line]:
-        """Yield the earlier lines at the first call, and the new ones at the second."""
+        """Yield lines until the machine sends a message of another type.
+
+        The machine sends the earlier lines, then a ``CaughtUp`` message, and then the new lines if
+        the query follows the log. The first call of this method therefore yields the earlier lines
+        and ends at ``CaughtUp``. A second call continues with the new lines.
+        """
         try:
             while self._channel and isinstance(message := self._channel.receive(), LogLine):
                 yield _Line(self.name, message)

@@ -32,14 +32,18 @@ def chosen_environment(option: str | None) -> str:
     if option == "":  # An unset shell variable must not select production.
         raise click.UsageError("--namespace is empty. Pass a name, or '/' for production.")
 
-    namespace = chosen_namespace(option)[0] or ""
+    namespace, _source = chosen_namespace(option)
+    environment = namespace or ""
     if option is None:
-        refuse_ambient(namespace, "")
-    return namespace
+        # Any value comes from $WAYPOST_NAMESPACE. Raise an error instead of guessing whether the
+        # user means that environment or production.
+        refuse_ambient(environment, file_namespace="")
+    return environment
 
 
 def chosen_programs(title: str, option: str | None) -> Selection:
-    """Return what PROGRAM and ``--namespace`` select. A full name leaves no doubt by itself."""
+    """Return the programs that PROGRAM (``title``) and ``--namespace`` (``option``) select."""
     if option is None and "/" in title:
-        return selection_of(title, None)
+        # A name such as staging/api includes its namespace, so $WAYPOST_NAMESPACE is not checked.
+        return selection_of(title, namespace=None)
     return selection_of(title, chosen_environment(option))

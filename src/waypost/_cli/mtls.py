@@ -49,9 +49,12 @@ def mtls(
     --enforce needs a secured registry, and waits up to 15 s for the instances to confirm. If some
     do not, it names them and exits with 5, and the setting stays.
     """
-    is_change = enforce or back
-    request = ProtectionRequest(name, enforce if is_change else None, anyway)
-    verb = "show" if request.is_enforced is None else "change"
+    if enforce or back:
+        verb = "change"
+        request = ProtectionRequest(name, is_enforced=enforce, anyway=anyway)
+    else:
+        verb = "show"
+        request = ProtectionRequest(name, is_enforced=None, anyway=anyway)
     return run(_protect(server, namespace, request), f"{verb} the mutual TLS of {name!r}", server)
 
 

@@ -1,7 +1,8 @@
 """Refuse the options that would have no effect in combination with the others.
 
-Every command is checked here after its arguments are parsed. In a rule, a *term* is an option, an
-argument's name in capitals, or either with ``=VALUE``. A term holds if the user has set it.
+Every command is checked here after its arguments are parsed. Each field of a rule is a list of
+terms, separated by spaces. A term is an option (``--etcd``), an argument's name in capitals
+(``NAME``), or either with a value (``--engine=etcd``). A term holds if the user has set it.
 ``tests/system/cli/test_option_rules.py`` fails for a new option until someone has reviewed it.
 
 The options of a program are also keys of a file, so ``_application/options.py`` has their rules.
@@ -19,14 +20,21 @@ from waypost._protocol.access.credentials import WITHOUT_TOKEN
 
 
 class Needs(NamedTuple):
-    """Each of ``terms`` has an effect only together with one of ``others``."""
+    """If the user sets any of ``terms``, at least one of ``others`` must be set too.
+
+    For example, ``Needs("--etcd-key", "--etcd-cert")`` refuses a key without a certificate.
+    """
 
     terms: str
     others: str
 
 
 class Excludes(NamedTuple):
-    """None of ``others`` has an effect together with one of ``terms``, except with ``unless``."""
+    """If the user sets any of ``terms``, all of ``others`` are refused.
+
+    For example, ``Excludes("--undo", "--reason --deadline")`` refuses ``--undo --reason x``. The
+    rule does not apply if a term in ``unless`` holds.
+    """
 
     terms: str
     others: str
@@ -161,7 +169,7 @@ def _given(context: click.Context) -> dict[str, object]:
     for parameter in context.command.params:
         source = context.get_parameter_source(str(parameter.name))
         value = context.params.get(str(parameter.name))
-        # This variable is set for all commands, so each command may ignore it.
+        # Users export $WAYPOST once for all commands, so it does not count as a given option.
         is_ambient = source is ParameterSource.ENVIRONMENT and parameter.envvar == "WAYPOST"
         is_empty = value is False or value in (None, "", (), [], {}, set())
         if not (source is ParameterSource.DEFAULT or is_ambient or is_empty):
@@ -186,13 +194,15 @@ def _holds(term: str, given: dict[str, object]) -> bool:
 def _warn_of_repeats(context: click.Context, arguments: list[str]) -> None:
     """Warn if an option that takes one value is repeated.
 
-    It is not an error, because scripts override earlier options in this way. Integer ranges, such
-    as ports, cause no warning, because users do not expect two of them to be combined.
+    A user who repeats an option may expect all values to apply, but click keeps only the last one.
+    This is not an error, because scripts repeat an option on purpose to override an earlier value.
     """
     _, _, order = context.command.make_parser(context).parse_args(list(arguments))
     for option, count in Counter(order).items():
         takes_one = isinstance(option, click.Option) and not (option.multiple or option.is_flag)
-        is_range = isinstance(option.type, click.IntRange) or option.type.name == "port"
-        if takes_one and count > 1 and not is_range:
-            fix = " Separate the values with commas." if "[," in (option.metavar or "") else ""
+        # Nobody expects both values of '--port 1 --port 2' to apply, so integers need no warning.
+        is_integer = isinstance(option.type, click.IntRange) or option.type.name == "port"
+        if takes_one and count > 1 and not is_integer:
+            takes_list = "[," in (option.metavar or "")  # An example is the metavar "URL[,URL]".
+            fix = " Separate the values with commas." if takes_list else ""
             warn(f"{option.opts[0]} is given {count} times, so only its last value is used.{fix}")

@@ -85,7 +85,7 @@ def duration(value: str | float) -> float:
 def parse_local_time(text: str) -> int:
     """Parse a local or relative time into Unix time in milliseconds."""
     try:
-        return parse_time("", text, datetime.now())  # noqa: DTZ005
+        return parse_time(field="", text=text, now=datetime.now())  # noqa: DTZ005
     except Invalid as error:
         raise click.BadParameter(error.message) from None
 
@@ -138,7 +138,7 @@ def namespace_option(command: _F) -> _F:
         "--namespace",
         callback=_validate_namespace,
         metavar="NAME",
-        help="The namespace for service names that have none, and the only one that lists show. "
+        help="The namespace for service names that have none. Listings show only this namespace. "
         "'/' selects no namespace, and lists all. [env: WAYPOST_NAMESPACE; default: that of the "
         "connection string or the identity]",
     )(command)
@@ -155,9 +155,10 @@ def _validate_namespace(_: click.Context, _option: click.Parameter, text: str | 
         raise click.BadParameter("The namespace is empty. Pass a name, or '/' for no namespace.")
 
     try:
-        return chosen_namespace(text)[0]
+        namespace, _source = chosen_namespace(text)
     except Invalid as error:
         raise click.BadParameter(error.message) from None
+    return namespace
 
 
 def secret_file_option(command: _F) -> _F:
@@ -196,6 +197,7 @@ def server_option(command: Callable[..., Any]) -> Callable[..., Any]:
         if secret_file is not None:
             server = with_secret(server, secret_file)
 
+        # 'waypost status' and 'waypost whoami' read the final value from the context.
         click.get_current_context().params["server"] = server
         return command(server=server, **others)
 

@@ -157,11 +157,13 @@ def print_table(
     cells = [_as_texts(row) for row in rows]
     widths = _widths(headings, cells, console.width)
 
-    if widths is None and len(headings) > 2:
+    # A block has two columns itself, so only a table with more columns is replaced by blocks.
+    is_too_wide = widths is None
+    if is_too_wide and len(headings) > 2:
         _print_paragraphs(console, headings, cells)
     else:
         table = Table(box=box.SIMPLE_HEAD, header_style="bold", pad_edge=False, show_edge=False)
-        # Without widths, each column gets the width None, which lets rich choose it.
+        # If the table is too wide, each column gets the width None, which lets rich choose it.
         for heading, width in zip_longest(headings, widths or ()):
             table.add_column(heading, width=width, no_wrap=heading in _WHOLE, overflow="fold")
         for row in cells:
@@ -182,7 +184,8 @@ def _widths(
     """Return column widths that break no word, or None if the terminal is too narrow for that."""
     from rich.cells import cell_len
 
-    # A column's full width needs no wrapping. Its actual width begins at the least that it needs.
+    # Start each column at its minimum width. It may then grow up to its full width, at which no
+    # cell wraps.
     full_widths = list[int]()
     widths = list[int]()
     for column, heading in enumerate(headings):

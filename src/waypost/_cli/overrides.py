@@ -123,20 +123,26 @@ def override_text(override: InstanceOverride) -> str:
     values = [f"{key}={value}" for key, value in override.meta.items()]
     if override.weight is not None:
         values.append(f"weight {override.weight:g}")
-    if override.enabled:
+
+    if override.enabled is None:  # The operator has set only the weight or the metadata.
+        undo = instance_command(_REMOVE, override.service, override.id)
+    elif override.enabled:
         values.append("enabled")
-    is_drained_with_host = override.enabled is False and override.is_host_drained
-    if override.enabled is False:
-        state = "drained with its host" if is_drained_with_host else "drained"
-        values.append(f"{state} ({override.why})" if override.why else state)
+        undo = instance_command(UNDO_DRAIN, override.service, override.id)
+    elif override.is_host_drained:
+        values.append(_with_reason("drained with its host", override.why))
+        undo = undo_of_host(override.host)
+    else:
+        values.append(_with_reason("drained", override.why))
+        undo = instance_command(UNDO_DRAIN, override.service, override.id)
+
     if override.expires_in_ms is not None:
         values.append(f"not registered, expires {output.expiry_text(override.expires_in_ms)}")
-
-    command = _REMOVE if override.enabled is None else UNDO_DRAIN
-    undo = instance_command(command, override.service, override.id)
-    if is_drained_with_host:
-        undo = undo_of_host(override.host)
     return f"{override.service}/{override.id} at {override.host}: {', '.join(values)}. Undo: {undo}"
+
+
+def _with_reason(state: str, why: str) -> str:
+    return f"{state} ({why})" if why else state
 
 
 def instance_command(command: str, service: str, instance_id: str) -> str:

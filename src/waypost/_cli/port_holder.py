@@ -72,7 +72,7 @@ def listen_problem(error: OSError, host: str, ports: Mapping[str, int | None]) -
                     f"Cannot listen on port {port} for both {other} and {option}. Set one of "
                     "these options to another port."
                 )
-            if _is_taken(host, port, by_udp=option == "--dns-port"):
+            if _is_taken(host, port, also_udp=option == "--dns-port"):
                 return (
                     f"Cannot listen on {join_host_port(host, port)} because it is in use by "
                     f"{find_holder(port) or 'another process'}. Stop that process, or choose "
@@ -93,8 +93,8 @@ def listen_problem(error: OSError, host: str, ports: Mapping[str, int | None]) -
     return f"Cannot listen on {host} ({reason})."
 
 
-def _is_taken(host: str, port: int, *, by_udp: bool) -> bool:
-    kinds = [socket.SOCK_STREAM, socket.SOCK_DGRAM] if by_udp else [socket.SOCK_STREAM]
+def _is_taken(host: str, port: int, *, also_udp: bool) -> bool:
+    kinds = [socket.SOCK_STREAM, socket.SOCK_DGRAM] if also_udp else [socket.SOCK_STREAM]
     for kind in kinds:
         with socket.socket(address_family(host), kind) as trial:
             # On Windows, SO_REUSEADDR would allow binding a port on which another socket listens.

@@ -64,18 +64,18 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
     from waypost._os import signals
     from waypost._os.systemd import notify_systemd
 
-    async def wait_for_stop(server: "Proxy") -> None:
+    async def wait_for_stop(server: "Proxy", listeners: Sequence[Upstream]) -> None:
         signals.on_signals({*signals.STOP, *signals.HANGUP}, lambda _: server.stop())
-        for opened in upstreams:
+        for listener in listeners:
             print_event(
-                announcement(opened),
+                announcement(listener),
                 "listening",
-                address=opened.address,
-                service=opened.host,
-                scheme=opened.scheme,
+                address=listener.address,
+                service=listener.host,
+                scheme=listener.scheme,
             )
-            if opened.warning:
-                warn(opened.warning)
+            if listener.warning:
+                warn(listener.warning)
         notify_systemd("READY=1")
         await asyncio.wrap_future(server.ended)
 
@@ -87,10 +87,10 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
     # This call only validates the settings.
     connect_options(options["server"], namespace=options["namespace"])
 
-    # An unset shell variable must not select all addresses.
-    upstreams = [open_fixed(text, host or LOOPBACK) for text in upstream]
-    with serving(upstreams, name, options) as server:
-        asyncio.run(wait_for_stop(server))
+    # '--host "$HOST"' is empty if the variable is unset. That must not listen on all addresses.
+    listeners = [open_fixed(text, host or LOOPBACK) for text in upstream]
+    with serving(listeners, name, options) as server:
+        asyncio.run(wait_for_stop(server, listeners))
 
 
 def access_log_variables(options: Mapping[str, Any]) -> dict[str, str]:
@@ -124,6 +124,7 @@ def serving(
     try:
         with Proxy(upstreams, balancer, allowed_hosts, options.get("upstream_ca")) as server:
             yield server
-    finally:  # The last traffic report must leave, although a signal may end this process next.
+    finally:
+        # Send the last traffic report now, because a signal may end this process next.
         close_shared_clients()
         access_log.flush()

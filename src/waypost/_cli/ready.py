@@ -67,7 +67,10 @@ async def ready(
 
     request = ReadyRequest(name, version, instance)
     ends_s = time.monotonic() + timeout
-    shown = ""
+    shown_state = ""
+
+    # follow_readiness() polls the registry, and sleeps between the requests. If a request fails, it
+    # yields the error together with a status whose state is "unreachable".
     async with aclosing(follow_readiness(core_of(registry), request)) as states:
         while True:
             status, error = await anext(states)
@@ -79,9 +82,9 @@ async def ready(
                 if is_late or not is_registry_down:
                     raise error
 
-            if state != shown:
+            if state != shown_state:
                 await _show(registry, request.service, status)
-                shown = state
+                shown_state = state
 
             if is_late or state in ("ready", "rejected"):
                 return _EXIT_CODES[state]

@@ -84,6 +84,8 @@ def _confirm(question: str) -> bool:
 
 def _row(survivor: "Survivor") -> list[str]:
     directory = survivor.findings.directory
+    # `whole` is the state with the uncommitted entries applied too, if there are any. `contents` is
+    # the state after the committed entries only.
     contents = directory.whole or directory.contents
     if contents is None:
         state = "unreadable"
@@ -102,24 +104,27 @@ def _row(survivor: "Survivor") -> list[str]:
 
 
 def _warnings(recovery: "Recovery") -> list[str]:
+    """Return the lines that tell the operator which writes the recovery keeps or loses."""
     last = recovery.last
+    committed = recovery.surely
+    failed_entry_lines = recovery.failure  # Empty unless a log entry cannot be applied.
     lines = [
-        *recovery.failure,
+        *failed_entry_lines,
         (
-            f"All entries up to {last} will be retained. Entries up to {recovery.surely} are known "
+            f"All entries up to {last} will be retained. Entries up to {committed} are known "
             "to be committed."
         ),
         f"Any writes that the missing nodes acknowledged after entry {last} will be lost.",
     ]
 
-    if recovery.last > recovery.surely:
+    if last > committed:
         lines.append(
-            f"Entries {recovery.surely + 1} to {recovery.last} will be committed, although they "
+            f"Entries {committed + 1} to {last} will be committed, although they "
             "may never have been acknowledged."
         )
 
     for survivor in recovery.survivors:
-        if survivor.dropped and not recovery.failure:
+        if survivor.dropped and not failed_entry_lines:
             entries = output.count_text(survivor.dropped, "entry", "entries")
             lines.append(f"{entries} that only {survivor.path} has will be discarded.")
 

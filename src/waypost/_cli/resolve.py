@@ -18,7 +18,7 @@ from waypost._protocol.calls.call_settings import DEFAULT_POLICY
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.routing.rules import RoutingRule
 from waypost.errors import NoInstance, Unauthenticated, UnknownService
-from waypost.model import AS_OF_KEY, HEALTHS, is_resolvable
+from waypost.model import AS_OF_KEY, HEALTHS, Record, is_resolvable
 
 
 @click.command()
@@ -65,6 +65,7 @@ async def resolve(
     result = await registry.resolve(name, meta=dict(meta), **conditions)
 
     core = core_of(registry)
+    # Instances that are configured statically always come from the cache, and need no warning.
     is_static = core.cache.is_static(core.namespace.full_name(name))
     if result.source in ("cache", "disk") and not is_static:
         # The client also falls back to its cache if the registry rejects the token.
@@ -75,7 +76,7 @@ async def resolve(
         warn(f"The registry {why}. Showing a cached result from {result.age:.0f} s ago.")
 
     records = result.records
-    cut_off = sorted({record.site for record in records if AS_OF_KEY in record.instance.meta})
+    cut_off = sorted({record.site for record in records if _is_from_unreachable_site(record)})
     if cut_off:
         warn(
             f"Site {', '.join(cut_off)} is unreachable. Showing its instances as of "
@@ -109,6 +110,11 @@ async def resolve(
 
     if not records:
         await _explain_none(registry, name)
+
+
+def _is_from_unreachable_site(record: Record) -> bool:
+    # The registry adds this key to the instances of another site while it cannot reach that site.
+    return AS_OF_KEY in record.instance.meta
 
 
 async def _rule_of(registry: "waypost.Registry", name: str) -> RoutingRule | None:

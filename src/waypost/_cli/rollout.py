@@ -107,7 +107,7 @@ _plan_options: Final = with_options(
         type=duration,
         metavar="DURATION",
         help="The shortest time of each step. By default, the last step lasts 80 s and the others "
-        "10 s, or 30 s in all if nobody calls the service.",
+        "10 s. If nobody calls the service, the whole rollout ends after 30 s instead.",
     ),
     click.option(
         "--max-slowdown",
@@ -121,7 +121,8 @@ _plan_options: Final = with_options(
         "--deadline",
         type=duration,
         metavar="DURATION",
-        help="Let a canary without enough calls run for this long in total, beyond its holds.",
+        help="If the canary has had too few calls when its steps are over, let it continue until "
+        "it has run for this long in total.",
     ),
 )
 """The options whose names and units are those of ``Registry.start_rollout``."""
@@ -300,8 +301,10 @@ class _Display:
         """Print the warnings of a status that have not been printed yet."""
         # A rollout that has not begun may be waiting for a misspelled version. The stdout of a
         # pipeline is often not logged, so also print to stderr what the rollout is waiting for.
-        is_missing = not current.has_begun and not output.is_for_people()
-        messages = [current.warning, current.waiting] if is_missing else [current.warning]
+        messages = [current.warning]
+        if not current.has_begun and not output.is_for_people():
+            messages.append(current.waiting)
+
         for message in messages:
             if message and message not in self._warnings:
                 self._warnings.add(message)
@@ -329,6 +332,8 @@ async def _show(registry: "waypost.Registry", current: RolloutStatus, *, follows
             display.clear()
 
     display.finish(current)
+    # The label says how a completed rollout accepted its version: "passed", "not measured" or
+    # "promoted". Only "passed" needs no explanation.
     if current.state != "running" and current.label != "passed":
         _explain(current)
 

@@ -86,6 +86,7 @@ def _help_of(option: Option) -> str:
     if not option.is_repeated:
         return option.help
 
+    # A note in brackets stays last, as in "A tag. Can be repeated. [default: none]".
     text, bracket, note = option.help.partition(" [")
     return f"{text} Can be repeated.{bracket}{note}"
 

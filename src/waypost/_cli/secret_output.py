@@ -49,9 +49,10 @@ def require_writable(
 
 
 def deliver(line: str, file: Path | None, as_json: object = None) -> None:
-    """Replace ``file`` with a private file that contains a secret line, or print the line.
+    """Print a line with a secret, or write the line to ``file`` if one is given.
 
-    With ``--json``, the line is the encoded ``as_json`` instead.
+    The file is replaced, and only its owner can read it. With ``--json``, the encoded ``as_json``
+    is delivered instead of ``line``.
     """
     if is_json_chosen():
         line = msgspec.json.encode(as_json).decode()

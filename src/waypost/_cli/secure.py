@@ -62,11 +62,8 @@ def secure(enforce: bool, back: bool, anyway: bool, server: str) -> int | None:
     else:
         operation = "secure"
 
-    request = AccessRequest(
-        operation,
-        anyway=anyway,
-        sends_secret=not is_given("secret_file"),
-    )
+    # `server_option` declares --secret-file. With that option, the secret is not sent.
+    request = AccessRequest(operation, anyway=anyway, sends_secret=not is_given("secret_file"))
     return run(_secure(server, request), "change the authentication mode", server)
 
 

@@ -1,5 +1,7 @@
 """The lists of services and checks."""
 
+from typing import TYPE_CHECKING
+
 import click
 import msgspec
 
@@ -10,11 +12,13 @@ from waypost._client.registry import core_of
 from waypost._os.terminal import warn
 from waypost._protocol.native.diagnostics import (
     ServiceHealth,
-    ServiceState,
     TrafficList,
     TrafficSummary,
 )
 from waypost._protocol.native.wire import Inspect, ServiceSummary
+
+if TYPE_CHECKING:
+    from rich.text import Text
 
 
 @click.command(short_help="List the services, with their states and traffic.")
@@ -31,47 +35,18 @@ async def services(registry: "waypost.Registry", site: str) -> None:
     listed = await registry.services(site)
     healths = [] if site else await _states(registry)
     health_by_service = {health.service: health for health in healths}
-    states: dict[str, ServiceState] = {health.service: health.state for health in healths}
-    minimums = {
-        health.service: health.min_instances
-        for health in healths
-        if health.min_instances is not None
-    }
-    missing = {
-        health.service for health in healths if health.state == "down" and not health.instances
-    }
-
-    # The registry lists only services with instances, so the others get empty summaries.
-    by_name = {name: ServiceSummary(name, 0, 0, 0) for name in (*minimums, *missing)}
-    for summary in in_namespace(registry, listed.services):
-        by_name[summary.service] = summary
-    summaries = [by_name[name] for name in sorted(by_name)]
+    summaries = _with_empty_services(in_namespace(registry, listed.services), healths)
 
     traffic = {} if site else await _traffic(registry)
     age_ms = round(listed.age * 1000)
     note = output.freshness_text(listed.revision, age_ms, listed.source)
 
     views = [
-        {
-            "service": summary.shown_service,
-            "instances": summary.instances,
-            "pickable": summary.pickable,
-            "revision": summary.revision,
-            "state": states.get(summary.service),
-            "min_instances": minimums.get(summary.service),
-            "since_ms": summary.since_ms,
-            "traffic": traffic.get(summary.service),
-        }
+        _service_view(summary, health_by_service.get(summary.service), traffic.get(summary.service))
         for summary in summaries
     ]
-
     rows = (
-        (
-            summary.shown_service,
-            output.state_text(states[summary.service]) if summary.service in states else "-",
-            _usable_text(summary, health_by_service.get(summary.service)),
-            *_traffic_cells(traffic.get(summary.service)),
-        )
+        _service_row(summary, health_by_service.get(summary.service), traffic.get(summary.service))
         for summary in summaries
     )
 
@@ -87,10 +62,59 @@ async def services(registry: "waypost.Registry", site: str) -> None:
     )
 
     for health in healths:
-        is_undeclared = health.service in missing and health.service not in minimums
+        is_missing_undeclared = _is_down_and_empty(health) and not _is_declared(health)
         is_partly_failing = health.pickable and (health.cause or health.faulty)
-        if is_undeclared or is_partly_failing:
+        if is_missing_undeclared or is_partly_failing:
             warn(f"{health.service} is {health.state}. {health.why}")
+
+
+def _is_declared(health: ServiceHealth) -> bool:
+    # Every declaration has a minimum number of instances, even if it is 0.
+    return health.min_instances is not None
+
+
+def _is_down_and_empty(health: ServiceHealth) -> bool:
+    return health.state == "down" and not health.instances
+
+
+def _with_empty_services(
+    summaries: list[ServiceSummary], healths: list[ServiceHealth]
+) -> list[ServiceSummary]:
+    """Add the services that are declared or down but have no instances, and sort all by name.
+
+    The registry's own list has only the services with instances.
+    """
+    by_name = {summary.service: summary for summary in summaries}
+    for health in healths:
+        if _is_declared(health) or _is_down_and_empty(health):
+            by_name.setdefault(health.service, ServiceSummary(health.service, 0, 0, 0))
+    return [by_name[name] for name in sorted(by_name)]
+
+
+def _service_view(
+    summary: ServiceSummary, health: ServiceHealth | None, traffic: TrafficSummary | None
+) -> dict[str, object]:
+    return {
+        "service": summary.shown_service,
+        "instances": summary.instances,
+        "pickable": summary.pickable,
+        "revision": summary.revision,
+        "state": None if health is None else health.state,
+        "min_instances": None if health is None else health.min_instances,
+        "since_ms": summary.since_ms,
+        "traffic": traffic,
+    }
+
+
+def _service_row(
+    summary: ServiceSummary, health: ServiceHealth | None, traffic: TrafficSummary | None
+) -> "list[str | Text]":
+    return [
+        summary.shown_service,
+        "-" if health is None else output.state_text(health.state),
+        _usable_text(summary, health),
+        *_traffic_cells(traffic),
+    ]
 
 
 async def _states(registry: "waypost.Registry") -> list[ServiceHealth]:

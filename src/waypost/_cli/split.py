@@ -3,6 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import click
@@ -30,12 +31,10 @@ from waypost.model._names import command_argument
 def _share(text: str) -> tuple[str, float]:
     """Parse ``VERSION=PERCENT``. The version may be empty, or may contain an equals sign."""
     version, equals, percent = text.rpartition("=")
-    try:
-        return version, float(percent.removesuffix("%") if equals else "")
-    except ValueError:
-        raise click.BadParameter(
-            f"Expected VERSION=PERCENT, such as 2.14=95, but got {text!r}."
-        ) from None
+    if equals:
+        with suppress(ValueError):
+            return version, float(percent.removesuffix("%"))
+    raise click.BadParameter(f"Expected VERSION=PERCENT, such as 2.14=95, but got {text!r}.")
 
 
 def _action(arguments: dict[str, Any]) -> str:
@@ -121,7 +120,7 @@ async def _show(registry: "waypost.Registry", name: str) -> None:
         )
         output.print_table(("VERSION", "SHARE", "HEALTHY INSTANCES"), rows)
 
-    if healthy:
+    if records:
         _warn_of_unserved(shown, records)
     else:
         names = [summary.shown_service for summary in (await registry.services()).services]
@@ -144,8 +143,11 @@ def _count_healthy(records: Sequence[Record]) -> Counter[str]:
 
 
 def _warn_of_unserved(shown: Split, records: Sequence[Record]) -> None:
+    """Warn of the versions that have a share of the calls, but no healthy instance."""
     rule = RoutingRule(shown.shares, rejected=shown.rejected)
     healthy = _count_healthy(records)
+    # These versions get calls. A version can get calls without a healthy instance, if its instances
+    # are only suspect, which means that the registry has lost contact with them.
     usable = sorted(Offers(rule, records).counts)
     wanted = [version for version, share in shown.shares.items() if share]
 

@@ -37,7 +37,7 @@ async def status(registry: "waypost.Registry", details: bool) -> int:
     node = await registry.status()
 
     routes = list[FailingRoute]()
-    # The problems matter most when a node can serve little else.
+    # A node with problems may fail to return the routes. Show the problems even in that case.
     with suppress(WaypostError, TimeoutError):
         async with asyncio.timeout(_ROUTES_S):
             body = await core_of(registry).inspect(Inspect("routes"))
@@ -68,23 +68,22 @@ def _print_problems(node: NodeStatus, routes: list[FailingRoute]) -> None:
     if not node.problems:
         echo("No problems found.")
 
+    unprinted = routes
     for problem in node.problems:
         label = click.style(f"{problem.severity}:", fg=output.problem_color(problem), bold=True)
         click.echo(f"{label} {visible(problem.message)}")
-        echo(
-            *(
-                f"  {output.route_text(route)}"
-                for route in routes
-                if route.service == problem.service
-            )
-        )
-        routes = [route for route in routes if route.service != problem.service]
+
+        for route in unprinted:
+            if route.service == problem.service:
+                echo(f"  {output.route_text(route)}")
+        unprinted = [route for route in unprinted if route.service != problem.service]
+
         if problem.command:
             echo(f"  {problem.command}")
 
-    if routes:
+    if unprinted:
         echo("", "Routes that have failed recently:")
-        echo(*(f"  {route.service}: {output.route_text(route)}" for route in routes))
+        echo(*(f"  {route.service}: {output.route_text(route)}" for route in unprinted))
 
 
 def _print_summary(node: NodeStatus) -> None:
