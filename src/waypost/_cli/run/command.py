@@ -1,102 +1,46 @@
-"""The ``waypost run`` command, which gives a program the hooks and adapters.
+"""The ``waypost run`` command: its arguments, and the program that it reads from ``--file``.
 
-Every Python process of the program is instrumented through ``sitecustomize``. With a service name
-or an upstream, the command stays as the program's parent. Otherwise, the program replaces it.
+Every Python process of the program is instrumented through ``sitecustomize``. The module ``launch``
+prepares the program's variables, and ``process`` starts the program.
 
-Any time that passes before the program starts prolongs every restart. Many imports are therefore
-inside functions, and the client is imported only after the program has been started.
+Any time that passes before the program starts prolongs every restart, so many imports are inside
+the functions that need them.
 
-Terms:
+A ``FileProgram`` is a program as it is written in ``--file``. A ``LocalProgram`` is the same
+program with this machine's variables filled in.
 
-- A provider is a program that is registered as an instance. A caller is any other program.
-- An upstream is a local port on which this command's proxy forwards calls to a service.
-- A ``FileProgram`` is a program as it is written in ``--file``. A ``LocalProgram`` is the same
-  program with this machine's variables filled in.
-- A confirmation is the file that a deploy writes when it accepts the program's version. Until that
-  file exists, the program is on trial. See ``waypost._supervisor.standing``.
-- A one-off is a command of ``waypost exec``, which runs with a program's variables and upstreams.
+Two hidden options are for the systemd units of a deployed application:
+
+- ``--confirmation`` names the file that a deploy writes when it accepts the program's version. See
+  ``waypost._supervisor.standing``.
+- ``--one-off`` runs a command of ``waypost exec`` with the program's variables and upstreams.
 """
 
 import os
 import signal
-import socket
 import sys
-from collections.abc import Awaitable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 from msgspec.structs import replace
 
 from waypost._application.options import OptionValues, value_of
-from waypost._cli.options import (
-    GroupedCommand,
-    address_option,
-    is_given,
-    json_option,
-    namespace_option,
-)
-from waypost._cli.proxy import access_log_variables, announcement, serving
-from waypost._cli.run.register import settings_of
+from waypost._cli.options import GroupedCommand, address_option, json_option, namespace_option
+from waypost._cli.run.launch import prepare_launch, variables_from_file, variables_from_options
+from waypost._cli.run.process import Invocation, run_program
 from waypost._cli.run_options import HELP_GROUPS, given_flags, program_options, validated_flags
-from waypost._client.settings.extras import require_proxy
-from waypost._client.settings.variables import (
-    NAMESPACE_VARIABLE,
-    NO_NAMESPACE,
-    NO_PATCH_VARIABLE,
-    READY_PORT_VARIABLE,
-    VERSION_VARIABLE,
-    ZONE_VARIABLE,
-)
-from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
-from waypost._lifecycle import channel
-from waypost._lifecycle.settings import DRAIN_S, InstanceSettings, hook_key
-from waypost._lifecycle.sockets import open_ready_port
-from waypost._os.terminal import warn
-from waypost._protocol.access.connection_string import may_have_token
-from waypost._proxy.outbound.upstreams import (
-    Upstream,
-    loopback_exemptions,
-    open_fixed,
-    open_in_pair,
-    open_in_variable,
-)
-from waypost._supervisor.supervisor import check_in_child, die_of, fork_supervisor
-from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
 
 if TYPE_CHECKING:
-    from concurrent.futures import Future
-
     from waypost._application.local_programs import LocalProgram
     from waypost._application.programs import FileProgram
     from waypost._cli.run.one_off import Surroundings
-    from waypost._supervisor.child import Guard, Program, Start, Stop
-
-    _Follow = Coroutine[Any, Any, Program | OSError | int]
-    """A coroutine that accompanies a program until it ends.
-
-    The result is the ended program, the ``OSError`` that kept it from starting, or an exit code to
-    use instead of the program's own.
-    """
-
-_T = TypeVar("_T")
-_Sockets = Iterable[socket.socket]
-_VARIABLES: Final = {"version": VERSION_VARIABLE, "zone": ZONE_VARIABLE}
-"""These settings are passed as variables, so that they also apply to the program's own clients."""
 
 
-class _Launch(NamedTuple):
-    """A program to start."""
-
-    command: Sequence[str]
-    env: dict[str, str]
-    """The variables to add to its environment."""
-    directory: Path | None
-
-
-class _RunCommand(GroupedCommand):
+class _CommandWithProgram(GroupedCommand):
     """Splits the arguments at ``--``. Click alone would take the program for the optional NAME."""
 
     groups = HELP_GROUPS
@@ -119,7 +63,7 @@ class _RunCommand(GroupedCommand):
 
 
 @click.command(
-    cls=_RunCommand,
+    cls=_CommandWithProgram,
     context_settings={"allow_extra_args": True},
 )
 @click.argument("name", required=False)
@@ -144,7 +88,7 @@ def run(
     one_off: bool,
     server: str,
     namespace: str | None,
-    **flags: Any,
+    **parameters: Any,
 ) -> int | None:
     """Run the program CMD, and register it as an instance of the service NAME.
 
@@ -158,138 +102,51 @@ def run(
     If signal N kills the program, it also ends this command.
     As PID 1, the code is then 128 + N, or 0 if this command sent N to stop the program.
     """
-    connection = {"server": server, "namespace": namespace}
     if file is None:
-        options = validated_flags(flags, has_name=bool(name))
-        return _run(name, command, None, {**options, **connection})
+        flags = validated_flags(parameters, has_name=bool(name))
+        options = {**flags, "server": server, "namespace": namespace}
+        return run_program(Invocation(name, command, options, _stop_signal_of(options)))
 
     written = _read_program(file, name or "", namespace)
-    connection["namespace"] = written.namespace or namespace
-    options = given_flags(flags)
+    connection = {"server": server, "namespace": written.namespace or namespace}
+    flags = given_flags(parameters)
+
     if one_off:
         from waypost._cli.run.one_off import run_one_off
 
-        return run_one_off(written.name, partial(_surroundings_of, written, options, connection))
+        return run_one_off(written.name, partial(_prepare_one_off, written, flags, connection))
 
     if confirmation is not None and not _may_start(written, confirmation, server):
         return 0
 
-    try:
-        program = _on_this_machine(written, options)
-        if command:
-            program = replace(program, command=command)
-
-        options = program.options
-        service = name if program.kind == "service" else None
-        return _run(service, command, program, {**options, **connection}, confirmation)
-    except Exception:
-        _record_error(written, {**options, **connection})
-        raise
+    return _run_from_file(
+        written,
+        service=name if written.kind == "service" else None,
+        command=command,
+        flags=flags,
+        connection=connection,
+        confirmation=confirmation,
+    )
 
 
 def _read_program(file: Path, name: str, namespace: str | None) -> "FileProgram":
-    """Return a program of a file, in the environment that ``--namespace`` selects."""
+    """Return a program of a file, in the environment (such as staging) that --namespace selects."""
     from waypost._application import environments
     from waypost._application.files import read_program
     from waypost._client.settings.namespace import chosen_namespace
 
     program = read_program(file, name)
     if program.namespace and namespace is None:
-        shell_namespace = chosen_namespace()[0] or ""
-        environments.refuse_ambient(shell_namespace, program.namespace)
+        # $WAYPOST_NAMESPACE does not select an environment. If it names another namespace than the
+        # file does, raise an error, because the program would run in production unexpectedly.
+        shell_namespace, _source = chosen_namespace()
+        environments.refuse_ambient(shell_namespace or "", program.namespace)
     return environments.program_in(program, namespace or "")
 
 
-def _run(
-    service: str | None,
-    command: Sequence[str],
-    program: "LocalProgram | None",
-    options: Mapping[str, Any],
-    confirmation: Path | None = None,
-) -> int:
-    """Run a program to its end, and return its exit code.
-
-    Args:
-        service: The name to register, if any.
-        command: The command after ``--``.
-        program: The program of ``--file``, if any.
-        options: The program's options, with the values of ``--server`` and ``--namespace``.
-        confirmation: The file in which a deploy confirms the program, if any.
-    """
-    stop_signal = _stop_signal_of(options)
-    os.environ |= access_log_variables(options)  # This covers the proxy and the program.
-    env = _environment(options)
-
-    needs_parent = program is not None or service is not None or "upstream" in options
-    if not needs_parent:
-        return _replace(command, env)
-
-    if program is not None:
-        env |= _variables_of(program)
-    settings = None if service is None else settings_of(service, options)
-    if "mtls" in options:
-        require_proxy()
-
-    upstreams = _open_upstreams(value_of(options, "upstream"), env)
-    sockets = [listener for upstream in upstreams for listener in upstream.sockets]
-    launch = _launch_of(command, program, env, has_upstreams=bool(upstreams))
-
-    if settings is None:
-        follow = _start_caller(launch, sockets, stop_signal, program, options, confirmation)
-    else:
-        follow = _start_provider(
-            launch, sockets, settings, stop_signal, program, options, confirmation
-        )
-
-    import asyncio
-
-    from waypost._cli.client_log import log_warnings
-    from waypost._supervisor.child import report_failed_start
-
-    log_warnings()
-    if upstreams:
-        caller = service or (os.environ | env).get("WAYPOST_SERVICE")
-        with serving(upstreams, caller or Path(launch.command[0]).stem, options) as proxy:
-            result = asyncio.run(_follow_beside(proxy.ended, follow))
-    else:
-        result = asyncio.run(follow)
-
-    if isinstance(result, OSError):
-        return report_failed_start(launch.command[0], result)
-    if isinstance(result, int):
-        return result
-
-    status = result.ended.result()
-    if sys.platform != "win32" and status < 0:
-        # A negative status is the signal that killed the program. End with the same signal, because
-        # shells and systemd treat a signal differently from an exit code.
-        die_of(-status)
-    return result.exit_code
-
-
-def _surroundings_of(
-    written: "FileProgram", flags: OptionValues, connection: Mapping[str, Any]
-) -> "Surroundings":
-    """Prepare the variables and the upstreams of a program for a command of ``waypost exec``."""
-    from waypost._cli.run.one_off import Surroundings, is_offered_by_replica
-
-    program = replace(_on_this_machine(written, flags), command=())
-    options = {**program.options, **connection}
-    env = _environment(options) | _variables_of(program) | {"WAYPOST_SERVICE": program.name}
-
-    # A running replica of the program may already listen on the fixed ports of its upstreams. The
-    # command then calls through those ports, so skip the upstreams that end in such a ":PORT".
-    ports = [int(key) for key in program.table.upstreams if key.isdecimal()]
-    taken_suffixes = tuple(f":{port}" for port in ports if is_offered_by_replica(port))
-    texts = [text for text in value_of(options, "upstream") if not text.endswith(taken_suffixes)]
-
-    upstreams = _open_upstreams(texts, env)
-    launch = _launch_of((), program, env, has_upstreams=bool(upstreams))
-    return Surroundings(launch.env, launch.directory, upstreams, options)
-
-
 def _may_start(program: "FileProgram", confirmation: Path, server: str) -> bool:
-    """Wait until a deployed program may start. Return False if this command must end instead."""
+    """Wait until the registry lets a deployed program start. Return False to end this command."""
+    # A deploy that is still trying out this version has not written the file yet.
     is_on_trial = not os.access(confirmation, os.R_OK)
     if is_on_trial:
         return True
@@ -297,63 +154,119 @@ def _may_start(program: "FileProgram", confirmation: Path, server: str) -> bool:
     import asyncio
 
     from waypost._supervisor.standing import may_start
+    from waypost._supervisor.supervisor import check_in_child
 
     is_job = program.kind == "job"
     return check_in_child(lambda: asyncio.run(may_start(confirmation, server, is_job=is_job)))
 
 
-def _guard_of(program: "LocalProgram | None", confirmation: Path | None, server: str) -> "Guard":
-    """Return the guard that stops a superseded service or worker. A running job continues."""
-    if program is None or confirmation is None or program.kind == "job":
-        from waypost._supervisor.child import unguarded
+def _run_from_file(
+    written: "FileProgram",
+    *,
+    service: str | None,
+    command: tuple[str, ...],
+    flags: OptionValues,
+    connection: Mapping[str, Any],
+    confirmation: Path | None,
+) -> int:
+    """Run a program of a file to its end, and return its exit code.
 
-        return unguarded
+    Args:
+        written: The program as it is written.
+        service: The name to register, or None for a worker or a job.
+        command: The command after ``--``. Unless it is empty, it replaces the file's command.
+        flags: The options on the command line, which override the file.
+        connection: The values of ``--server`` and ``--namespace``.
+        confirmation: The value of ``--confirmation``.
+    """
+    with _recording_errors(written, {**flags, **connection}):
+        program = _on_this_machine(written, flags)
+    if command:
+        program = replace(program, command=command)
 
-    from waypost._os.signals import on_signals
-    from waypost._supervisor.standing import StandingGuard, kill_overdue
+    options = {**program.options, **connection}
+    with _recording_errors(written, options):
+        stop_signal = _stop_signal_of(options)
+        invocation = Invocation(service, command, options, stop_signal, program, confirmation)
+        return run_program(invocation)
 
-    standing = StandingGuard(confirmation, server, program.stop_s)
 
-    def guard(running: "Program", stop: "Stop") -> "Stop":
-        # systemd sends SIGABRT at the unit's timeout, which a later deploy may have raised.
-        on_signals([signal.SIGABRT], lambda _: kill_overdue(running))
-        return standing.watch(running, stop)
+@contextmanager
+def _recording_errors(program: "FileProgram", options: Mapping[str, Any]) -> Generator[None]:
+    """If the block raises, record a failed run of a worker or a job in the registry."""
+    try:
+        yield
+    except Exception:
+        if program.kind != "service":
+            from waypost._supervisor.records import Recorder
 
-    return guard
+            Recorder(program.name, program.kind, options).record_error()
+        raise
+
+
+def _prepare_one_off(
+    written: "FileProgram", flags: OptionValues, connection: Mapping[str, Any]
+) -> "Surroundings":
+    """Prepare the variables and the upstreams of a program for a command of ``waypost exec``."""
+    from waypost._cli.run.one_off import Surroundings
+
+    program = replace(_on_this_machine(written, flags), command=())
+    options = {**program.options, **connection}
+
+    variables = variables_from_options(options) | variables_from_file(program)
+    variables["WAYPOST_SERVICE"] = program.name
+
+    launch = prepare_launch((), program, variables, _upstreams_to_open(program))
+    return Surroundings(launch.env, launch.directory, launch.upstreams, options)
+
+
+def _upstreams_to_open(program: "LocalProgram") -> list[str]:
+    """Return the values of ``--upstream`` that a command of ``waypost exec`` must open itself.
+
+    An upstream such as "db:5432" has a fixed port. If the program is running on this machine, its
+    proxy already listens on that port, and the command calls through that proxy.
+    """
+    from waypost._cli.run.one_off import is_offered_by_replica
+
+    fixed_ports = [int(key) for key in program.table.upstreams if key.isdecimal()]
+    open_ports = [port for port in fixed_ports if is_offered_by_replica(port)]
+
+    def is_already_open(upstream: str) -> bool:
+        return any(upstream.endswith(f":{port}") for port in open_ports)
+
+    upstreams = value_of(program.options, "upstream")
+    return [upstream for upstream in upstreams if not is_already_open(upstream)]
 
 
 def _on_this_machine(written: "FileProgram", flags: OptionValues) -> "LocalProgram":
-    """Fill in a program's variables. A service also gets ``$PORT``, and must listen there.
-
-    The port is set in ``os.environ``, so that the program's variables can refer to it.
-    """
-    from waypost._application.local_programs import fixed_port, on_this_machine
+    """Fill in a program's variables. A service also gets ``$PORT``, and must listen there."""
+    from waypost._application.local_programs import on_this_machine
 
     if written.kind != "service":
         return on_this_machine(written, os.environ, flags)
 
-    port = str(flags.get("port") or fixed_port(written, os.environ) or _offered_port())
+    # Set the port in this process first, because the values in the file may refer to $PORT.
+    port = _port_of(written, flags)
     os.environ["PORT"] = port
-
     program = on_this_machine(written, os.environ, flags)
-    if port.isdecimal():
+
+    if port.isdecimal():  # An inherited $PORT can be any text.
         program = replace(program, options={**program.options, "port": int(port)})
     return program
 
 
-def _offered_port() -> str:
-    """Return the port for a service without a fixed one: ``$PORT``, or else a free port."""
+def _port_of(service: "FileProgram", flags: OptionValues) -> str:
+    """Return the first of these: ``--port``, the file's ``port``, ``$PORT``, or a free port."""
+    from waypost._application.local_programs import fixed_port
+
+    if flags.get("port"):
+        return str(flags["port"])
+    if port_in_file := fixed_port(service, os.environ):
+        return port_in_file
+
     from waypost._net.free_ports import free_ports
 
     return os.environ.get("PORT") or str(free_ports(1)[0])
-
-
-def _record_error(program: "FileProgram", options: Mapping[str, Any]) -> None:
-    """Record that a worker or a job has failed before its start."""
-    if program.kind != "service":
-        from waypost._supervisor.records import Recorder
-
-        Recorder(program.name, program.kind, options).record_error()
 
 
 def _stop_signal_of(options: OptionValues) -> int:
@@ -365,253 +278,3 @@ def _stop_signal_of(options: OptionValues) -> int:
             "--stop-signal."
         )
     return signal.Signals[f"SIG{name}"] if name else 0
-
-
-def _variables_of(program: "LocalProgram") -> dict[str, str]:
-    """Return the variables for a program of a file, and create its writable folders."""
-    env = {"PWD": str(program.directory)}
-    if program.kind != "service":
-        env["WAYPOST_SERVICE"] = program.name
-
-    if program.table.data:
-        env["STATE_DIRECTORY"] = str(program.data_folder)
-        program.data_folder.mkdir(0o700, parents=True, exist_ok=True)
-    for path in *program.table.volumes, *program.table.temporary:
-        (program.file.parent / path).mkdir(parents=True, exist_ok=True)
-
-    for key, address in program.outside.items():
-        with suppress(OSError):
-            click.echo(f"{key} leads to {address.host}, outside Waypost.", err=True)
-    return env | program.upstreams
-
-
-def _launch_of(
-    command: Sequence[str],
-    program: "LocalProgram | None",
-    env: dict[str, str],
-    *,
-    has_upstreams: bool,
-) -> _Launch:
-    """Expand the variables in a file's command and environment, and update ``env`` in place.
-
-    The upstreams must already be open, because the variables may refer to their addresses.
-    """
-    directory = None
-    if program is not None:
-        env |= program.expanded_env(os.environ | env)
-        env["PYTHONPATH"] = python_path(env["PYTHONPATH"])
-        command = program.expanded_command(os.environ | env)
-        directory = program.directory
-
-    if has_upstreams:
-        env |= loopback_exemptions(os.environ | env)
-    return _Launch(command, env, directory)
-
-
-async def _follow_beside(proxy_ended: "Future[None]", follow: Awaitable[_T]) -> _T:
-    """Follow the program. If its proxy fails, drain and stop it, because it can make no calls."""
-    import asyncio
-
-    loop = asyncio.get_running_loop()
-
-    def stop(_: object) -> None:
-        with suppress(RuntimeError):  # The loop closes when the program has ended.
-            loop.call_soon_threadsafe(signal.raise_signal, signal.SIGTERM)
-
-    proxy_ended.add_done_callback(stop)
-    return await follow
-
-
-def _open_upstreams(texts: Sequence[str], env: dict[str, str]) -> list[Upstream]:
-    """Open the proxy's ports, and add the variables that lead to them to ``env``.
-
-    Args:
-        texts: The values of ``--upstream``. Each is ``SERVICE:PORT`` or the name of a variable. If
-            the next variable holds a number, the two variables are a host and its port.
-        env: The variables to add to the program's environment.
-    """
-    if texts:
-        require_proxy()
-
-    upstreams: list[Upstream] = []
-    waiting = list(dict.fromkeys(texts))
-    while waiting:
-        text = waiting.pop(0)
-        if "=" in text:
-            raise click.UsageError(
-                "--upstream takes only the name of a variable. Set the variable before the "
-                "command, as in 'URL=http://orders.waypost waypost run --upstream URL -- CMD'."
-            )
-
-        known = os.environ | env
-        is_followed_by_port = bool(waiting) and known.get(waiting[0], "").isdecimal()
-        if ":" in text:
-            upstreams.append(open_fixed(text))
-        elif is_followed_by_port:
-            port_variable = waiting.pop(0)
-            env[text], env[port_variable], upstream = open_in_pair(text, port_variable, known)
-            upstreams.append(upstream)
-        else:
-            env[text], opened = open_in_variable(text, known)
-            upstreams += opened
-
-    for upstream in upstreams:
-        _announce(upstream)
-    return upstreams
-
-
-def _announce(upstream: Upstream) -> None:
-    with suppress(OSError):
-        click.echo(announcement(upstream), err=True)
-    if upstream.warning:
-        warn(upstream.warning)
-
-
-def _start_caller(
-    launch: _Launch,
-    sockets: _Sockets,
-    stop_signal: int,
-    program: "LocalProgram | None",
-    options: Mapping[str, Any],
-    confirmation: Path | None,
-) -> "_Follow":
-    """Start a program that is not registered. A file's worker or job is recorded instead."""
-    start = _start(launch, sockets, is_of_file=program is not None)
-
-    from waypost._cli.client_log import log_events
-    from waypost._supervisor.child import follow_unregistered
-
-    log_events()
-    if program is None:
-        return follow_unregistered(start, stop_signal)
-
-    from waypost._supervisor.job_times import seconds_until_next_run
-    from waypost._supervisor.records import Recorder
-
-    guard = _guard_of(program, confirmation, options["server"])
-    # Only a deployed job is started by a timer, so a run by hand has no next run that it delays.
-    has_timer = program.times and confirmation is not None
-    due_in_s = seconds_until_next_run(program.times) if has_timer else None
-    return Recorder(program.name, program.kind, options, due_in_s).follow(start, stop_signal, guard)
-
-
-def _start_provider(
-    launch: _Launch,
-    sockets: _Sockets,
-    settings: InstanceSettings,
-    stop_signal: int,
-    program: "LocalProgram | None",
-    options: Mapping[str, Any],
-    confirmation: Path | None,
-) -> "_Follow":
-    """Start a program, which the returned coroutine keeps registered."""
-    load_from = options.get("load_from", "")
-    if load_from:
-        # The program is a model server. Its streamed responses end by themselves, so give them the
-        # whole drain time to finish.
-        settings.options.setdefault("drain", DRAIN_S)
-
-    ready_port = settings.ready_port()
-    ready_socket = open_ready_port(ready_port) if ready_port else None
-    # This process serves the ready port, so the program must not open it too.
-    os.environ.pop(READY_PORT_VARIABLE, None)
-
-    # The hooks in the program report to this process through the channel.
-    listener, address = channel.listen()
-    launch.env.update({"WAYPOST_SERVICE": settings.name, RUN_VARIABLE: settings.name})
-    launch.env.update(channel.variable_for(hook_key(settings.name), address))
-
-    own_sockets = filter(None, (*sockets, listener, ready_socket))
-    start = _start(launch, own_sockets, is_of_file=program is not None)
-
-    from waypost._cli.run.provider import RunCommand
-    from waypost._supervisor.program_server import ProgramServer
-
-    if "mtls" not in options:
-        server = ProgramServer(settings, listener, address.secret, load_from)
-    else:
-        from waypost._supervisor.mtls import ProtectedServer
-
-        server = ProtectedServer(
-            settings,
-            listener,
-            address.secret,
-            load_from,
-            port=options.get("mtls_port"),
-            open_paths=value_of(options, "open"),
-            expects_enforcement=program is not None and program.mtls == "enforced",
-        )
-
-    if program is not None and not is_given("port"):
-        from waypost._application.local_programs import fixed_port
-
-        # The server's error messages name the setting that has chosen the port.
-        server.port_source = "port" if fixed_port(program, os.environ) else "$PORT"
-
-    guard = _guard_of(program, confirmation, options["server"])
-    return RunCommand(server, ready_socket, stop_signal).run(start, guard)
-
-
-def _start(launch: _Launch, sockets: _Sockets, *, is_of_file: bool) -> "Start":
-    """Start the program as a child that does not hold the ``sockets`` of this process."""
-    if sys.platform == "win32":
-        from waypost._supervisor.windows import start_program
-
-        return lambda _: start_program(*launch)
-
-    supervisor = fork_supervisor(*launch, sockets)
-
-    from waypost._supervisor.child import DESCENDANTS_S, follow_program
-
-    # A stop also waits for the program's child processes, such as a server behind a shell script.
-    # For a program of a file, its setting "drain" limits that wait, so no other limit applies.
-    descendants_s = None if is_of_file else DESCENDANTS_S
-    return partial(follow_program, supervisor, descendants_s)
-
-
-def _environment(options: Mapping[str, Any]) -> dict[str, str]:
-    """Return the variables to add to the program's environment."""
-    env = {variable: options[key] for key, variable in _VARIABLES.items() if key in options}
-
-    # Pass on only --namespace. The program reads the other sources of a namespace by itself.
-    if options["namespace"] is not None:
-        env[NAMESPACE_VARIABLE] = options["namespace"] or NO_NAMESPACE
-    # Do not pass on the default server, which would take precedence over the program's .env file.
-    if is_given("server"):
-        env[ADDRESS_VARIABLE] = _without_secret(options["server"].strip())
-    if "no_patch" in options:
-        env[NO_PATCH_VARIABLE] = ",".join(options["no_patch"])
-
-    # An enclosing 'waypost run' may have set these variables, so reset them. A space stands for a
-    # program that only calls. For a provider, _start_provider() sets both variables again.
-    env |= {RUN_VARIABLE: " ", channel.CHANNEL_VARIABLE: ""}
-    return env | {"PYTHONPATH": python_path(os.environ.get("PYTHONPATH", ""))}
-
-
-def _without_secret(server: str) -> str:
-    """Return the program's ``$WAYPOST``, which must not contain a token.
-
-    Debug pages and error reports show the environment, so a connection string with a token is
-    passed in a private file.
-    """
-    if server.startswith("@"):
-        return f"@{Path(server[1:]).absolute()}"  # The program may change its directory.
-    return in_private_file(server) if may_have_token(server) else server
-
-
-def _replace(command: Sequence[str], env: Mapping[str, str]) -> int:
-    """Replace this process with the program. Return an exit code on Windows or after an error."""
-    try:
-        if sys.platform == "win32":
-            from waypost._supervisor.windows import run_in_foreground
-
-            return run_in_foreground(command, env)
-
-        # Python ignores these signals, and the program would inherit that.
-        for number in signal.SIGPIPE, signal.SIGXFSZ:
-            signal.signal(number, signal.SIG_DFL)
-        os.execvpe(command[0], list(command), {**os.environ, **env})
-    except OSError as error:
-        from waypost._supervisor.child import report_failed_start
-
-        return report_failed_start(command[0], error)

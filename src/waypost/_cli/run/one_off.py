@@ -29,7 +29,10 @@ class Surroundings(NamedTuple):
 
 
 def is_offered_by_replica(port: int) -> bool:
-    """Return True if the program listens on an upstream's fixed port, or False if nobody does.
+    """Return True if a running replica of the program listens on an upstream's fixed port.
+
+    Any listener that belongs to this process's user is taken to be such a replica. The result is
+    False if nobody listens on the port.
 
     Raises:
         Rejected: Another user listens there, and would receive the command's calls and passwords.

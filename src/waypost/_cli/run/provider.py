@@ -160,14 +160,20 @@ class RunCommand(_Command):
         server.on_error = self._on_error
 
     async def run(self, start: child.Start, guard: child.Guard) -> child.Program | OSError:
-        """Return the program after it has ended, or the error if it cannot be run."""
+        """Return the program after it has ended, or the error if it cannot be run.
+
+        Args:
+            start: Returns the running program. It takes a callback, with which it checks for a
+                daemon if the main process exits successfully but leaves children behind.
+            guard: Takes the program and the handler for stop signals, and returns the handler to
+                install. The guard also calls the handler if a later deploy supersedes the program.
+        """
         try:
-            program = await start(self._is_replaced)
+            program = await start(self._has_daemonized)
         except OSError as error:
             return error
         self._program = program
 
-        # The guard can also begin a stop, if a later deploy has superseded the program.
         stop_signals = {*signals.STOP, self._stop_signal or signal.SIGTERM}
         signals.on_signals(stop_signals, guard(program, self._on_signal))
         program.pass_signals_on(but=stop_signals)
@@ -214,8 +220,9 @@ class RunCommand(_Command):
             self._program.end(self._stop_signal or self._signal)
             await self._program.ended
 
-    async def _is_replaced(self) -> bool:
+    async def _has_daemonized(self) -> bool:
         """Return True if the program still serves after its main process has exited."""
+        # If no address is known yet, the daemon may still be starting, so allow for a whole start.
         timeout_s = WARN_S if self._server.listening is None else RESPONSE_TIMEOUT_S
 
         with contextlib.suppress(TimeoutError):

@@ -38,7 +38,8 @@ def register(name: str, server: str, namespace: str | None, **flags: Any) -> int
 
     options = validated_flags(flags, has_name=True)
     settings = settings_of(name, {**options, "server": server, "namespace": namespace})
-    settings.options.update(wait=0, linger=0)  # The server outlives this command.
+    # The service's process keeps running after this command, so a stop has nothing to wait for.
+    settings.options.update(wait=0, linger=0)
 
     ready_port = settings.ready_port()
     ready_socket = open_ready_port(ready_port) if ready_port else None
@@ -60,14 +61,15 @@ def settings_of(name: str, options: Mapping[str, Any]) -> InstanceSettings:
     if options["namespace"] is not None:
         values["namespace"] = options["namespace"]
 
-    # A program receives these options as variables, and may change them, as at a reload.
+    # The program receives --server and --version as variables, and may change them, as at a reload.
+    # So treat them like variables here too. given() drops the ones without a value.
     server = options["server"] if is_given("server") else None
     variables = given({"registry": conceal(server), "version": options.get("version")})
     settings = InstanceSettings(name, values, read_variables() | variables)
 
     registry = settings.get("registry")
     if registry and not is_static(reveal(registry)):
-        parse_connection_string(registry)
+        parse_connection_string(registry)  # This raises Invalid if the string is malformed.
 
     validate_settings(settings)  # This also covers the name, and the values from variables.
     return settings

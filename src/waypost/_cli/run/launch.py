@@ -1,0 +1,216 @@
+"""Prepares the command line, the variables and the upstreams of a program of ``waypost run``.
+
+An upstream is a local port on which the proxy of ``waypost run`` forwards calls to a service. For
+example, ``--upstream URL`` with ``URL=http://orders.waypost`` opens a port, and gives the program
+``URL=http://127.0.0.1:PORT`` instead.
+
+The functions return only the variables that are added to the inherited environment. Those come from
+the options (``variables_from_options``), from the program's table in ``--file``
+(``variables_from_file``) and from the upstreams (``prepare_launch``), in that order.
+"""
+
+import os
+import socket
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import click
+
+from waypost._cli.options import is_given
+from waypost._cli.proxy import announcement
+from waypost._client.settings.extras import require_proxy
+from waypost._client.settings.variables import (
+    NAMESPACE_VARIABLE,
+    NO_NAMESPACE,
+    NO_PATCH_VARIABLE,
+    VERSION_VARIABLE,
+    ZONE_VARIABLE,
+)
+from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
+from waypost._lifecycle.channel import CHANNEL_VARIABLE
+from waypost._os.terminal import warn
+from waypost._protocol.access.connection_string import may_have_token
+from waypost._proxy.outbound.upstreams import (
+    Upstream,
+    loopback_exemptions,
+    open_fixed,
+    open_in_pair,
+    open_in_variable,
+)
+from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
+
+if TYPE_CHECKING:
+    from waypost._application.local_programs import LocalProgram
+
+_VARIABLES: Final = {"version": VERSION_VARIABLE, "zone": ZONE_VARIABLE}
+"""These settings are passed as variables, so that they also apply to the program's own clients."""
+_NO_SERVICE: Final = " "
+"""The value of ``RUN_VARIABLE`` for a program that is instrumented, but not registered."""
+
+
+class Launch(NamedTuple):
+    """A program that is ready to start."""
+
+    command: Sequence[str]
+    env: Mapping[str, str]
+    """The variables to add to the program's environment."""
+    directory: Path | None
+    """The working directory, or None to inherit that of this process."""
+    upstreams: Sequence[Upstream]
+
+    @property
+    def upstream_sockets(self) -> list[socket.socket]:
+        return [listener for upstream in self.upstreams for listener in upstream.sockets]
+
+
+def variables_from_options(options: Mapping[str, Any]) -> dict[str, str]:
+    """Return the variables that instrument a program, and pass the options on to its clients."""
+    env = {variable: options[key] for key, variable in _VARIABLES.items() if key in options}
+
+    # Pass on only --namespace. The program reads the other sources of a namespace by itself.
+    if options["namespace"] is not None:
+        env[NAMESPACE_VARIABLE] = options["namespace"] or NO_NAMESPACE
+    # Do not pass on the default server, which would take precedence over the program's .env file.
+    if is_given("server"):
+        env[ADDRESS_VARIABLE] = _without_secret(options["server"].strip())
+    if "no_patch" in options:
+        env[NO_PATCH_VARIABLE] = ",".join(options["no_patch"])
+
+    # An enclosing 'waypost run' may have set these two variables for its own service, so reset
+    # them. If this program is registered too, it gets its own values just before it starts.
+    env[RUN_VARIABLE] = _NO_SERVICE
+    env[CHANNEL_VARIABLE] = ""
+
+    env["PYTHONPATH"] = python_path(os.environ.get("PYTHONPATH", ""))
+    return env
+
+
+def _without_secret(server: str) -> str:
+    """Return the program's ``$WAYPOST``, which must not contain a token.
+
+    Debug pages and error reports show the environment, so a connection string with a token is
+    passed in a private file.
+    """
+    if server.startswith("@"):
+        return f"@{Path(server[1:]).absolute()}"  # The program may change its directory.
+    return in_private_file(server) if may_have_token(server) else server
+
+
+def variables_from_file(program: "LocalProgram") -> dict[str, str]:
+    """Return the variables for a program of a file, and create its writable folders."""
+    env = {"PWD": str(program.directory)}
+    if program.kind != "service":
+        env["WAYPOST_SERVICE"] = program.name
+
+    if program.table.data:
+        env["STATE_DIRECTORY"] = str(program.data_folder)
+        program.data_folder.mkdir(0o700, parents=True, exist_ok=True)
+    for path in *program.table.volumes, *program.table.temporary:
+        (program.file.parent / path).mkdir(parents=True, exist_ok=True)
+
+    for key, address in program.outside.items():
+        with suppress(OSError):
+            click.echo(f"{key} leads to {address.host}, outside Waypost.", err=True)
+    return env | program.upstreams
+
+
+def prepare_launch(
+    command: Sequence[str],
+    program: "LocalProgram | None",
+    variables: dict[str, str],
+    upstream_arguments: Sequence[str],
+) -> Launch:
+    """Open the upstreams, and complete the program's variables and command.
+
+    Args:
+        command: The command to run if there is no ``program``.
+        program: The program of ``--file``, if any.
+        variables: The variables from the options and from the file.
+        upstream_arguments: The values of ``--upstream``.
+    """
+    # Open the upstreams first, because a file's 'env' and 'command' may refer to their addresses.
+    upstreams, local_addresses = _open_upstreams(upstream_arguments, os.environ | variables)
+    env = variables | local_addresses
+
+    directory = None
+    if program is not None:
+        env |= program.expanded_env(os.environ | env)
+        # The file may have replaced PYTHONPATH, so put the folder of our sitecustomize back.
+        env["PYTHONPATH"] = python_path(env["PYTHONPATH"])
+        command = program.expanded_command(os.environ | env)
+        directory = program.directory
+
+    if upstreams:
+        env |= loopback_exemptions(os.environ | env)
+    return Launch(command, env, directory, upstreams)
+
+
+def _open_upstreams(
+    arguments: Sequence[str], environment: dict[str, str]
+) -> tuple[list[Upstream], dict[str, str]]:
+    """Open the proxy's ports. Return the upstreams, and the variables that now lead to them."""
+    if arguments:
+        require_proxy()
+
+    upstreams: list[Upstream] = []
+    local_addresses: dict[str, str] = {}
+    for text, port_variable in _pair_hosts_with_ports(arguments, environment):
+        if "=" in text:
+            raise click.UsageError(
+                "--upstream takes only the name of a variable. Set the variable before the "
+                "command, as in 'URL=http://orders.waypost waypost run --upstream URL -- CMD'."
+            )
+
+        if ":" in text:
+            upstreams.append(open_fixed(text))
+        elif port_variable is not None:
+            host, port, upstream = open_in_pair(text, port_variable, environment)
+            local_addresses[text] = host
+            local_addresses[port_variable] = port
+            upstreams.append(upstream)
+        else:
+            value, opened = open_in_variable(text, environment)
+            local_addresses[text] = value
+            upstreams += opened
+
+    for upstream in upstreams:
+        _announce(upstream)
+    return upstreams, local_addresses
+
+
+class _UpstreamArgument(NamedTuple):
+    text: str
+    """Either ``SERVICE:PORT``, or the name of a variable."""
+    port_variable: str | None
+    """The variable that holds the port, if the variable ``text`` holds only a host."""
+
+
+def _pair_hosts_with_ports(
+    arguments: Sequence[str], environment: Mapping[str, str]
+) -> list[_UpstreamArgument]:
+    """Drop repeated values of ``--upstream``, and join each host variable with its port variable.
+
+    A variable that holds a number is the port for the variable before it. For example, with
+    ``DB_PORT=5432``, the arguments ``URL, DB_HOST, DB_PORT`` give ``(URL, None)`` and
+    ``(DB_HOST, DB_PORT)``.
+    """
+    remaining = deque(dict.fromkeys(arguments))
+
+    paired: list[_UpstreamArgument] = []
+    while remaining:
+        text = remaining.popleft()
+        is_variable = ":" not in text
+        is_followed_by_port = bool(remaining) and environment.get(remaining[0], "").isdecimal()
+        port_variable = remaining.popleft() if is_variable and is_followed_by_port else None
+        paired.append(_UpstreamArgument(text, port_variable))
+    return paired
+
+
+def _announce(upstream: Upstream) -> None:
+    with suppress(OSError):
+        click.echo(announcement(upstream), err=True)
+    if upstream.warning:
+        warn(upstream.warning)

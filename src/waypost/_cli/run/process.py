@@ -1,0 +1,322 @@
+"""Starts the program of ``waypost run``, and waits for its end.
+
+A program with a service name, an upstream or a ``--file`` runs as a child, because this process has
+work to do beside it. Any other program replaces this process.
+
+A child is started in two steps, because any time before its start prolongs every restart:
+
+1. ``_fork`` starts the program, before the client is imported and before any thread exists.
+2. The event loop then runs a coroutine that follows the program until it ends.
+
+The imports of the second step are therefore inside the functions, after the call of ``_fork``.
+"""
+
+import os
+import signal
+import socket
+import sys
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from waypost._application.options import value_of
+from waypost._cli.options import is_given
+from waypost._cli.proxy import access_log_variables, serving
+from waypost._cli.run.launch import (
+    Launch,
+    prepare_launch,
+    variables_from_file,
+    variables_from_options,
+)
+from waypost._cli.run.register import settings_of
+from waypost._client.settings.extras import require_proxy
+from waypost._client.settings.variables import READY_PORT_VARIABLE
+from waypost._lifecycle import channel
+from waypost._lifecycle.settings import DRAIN_S, InstanceSettings, hook_key
+from waypost._lifecycle.sockets import open_ready_port
+from waypost._supervisor.supervisor import die_of, fork_supervisor
+from waypost.integrations._instrument.program import RUN_VARIABLE
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
+
+    from waypost._application.local_programs import LocalProgram
+    from waypost._supervisor.child import Guard, Program, Start, Stop
+    from waypost._supervisor.program_server import ProgramServer
+
+    _Outcome = Program | OSError | int
+    """The ended program, the error that kept it from starting, or an exit code to use instead."""
+    _Follower = Coroutine[Any, Any, _Outcome]
+    """A coroutine that forwards signals to a program, and returns when the program has ended."""
+
+
+class Invocation(NamedTuple):
+    """The program that ``waypost run`` was asked to run, and its settings."""
+
+    service: str | None
+    """The name to register, or None if the program only calls services."""
+    command: Sequence[str]
+    """The command after ``--``."""
+    options: Mapping[str, Any]
+    """The program's options, with the values of ``--server`` and ``--namespace``."""
+    stop_signal: int
+    """The number of ``--stop-signal``, or 0 if the option is not set."""
+    program: "LocalProgram | None" = None
+    """The program of ``--file``, if any."""
+    confirmation: Path | None = None
+    """The file in which a deploy accepts the program's version, or None for a run by hand."""
+
+
+def run_program(invocation: Invocation) -> int:
+    """Run a program to its end, and return its exit code."""
+    service = invocation.service
+    program = invocation.program
+    options = invocation.options
+
+    os.environ |= access_log_variables(options)  # This covers the proxy and the program.
+    variables = variables_from_options(options)
+
+    needs_parent = program is not None or service is not None or "upstream" in options
+    if not needs_parent:
+        return _replace_this_process(invocation.command, variables)
+
+    if program is not None:
+        variables |= variables_from_file(program)
+    settings = None if service is None else settings_of(service, options)
+    if "mtls" in options:
+        require_proxy()
+    launch = prepare_launch(invocation.command, program, variables, value_of(options, "upstream"))
+
+    if settings is None:
+        follower = _start_unregistered(invocation, launch)
+    else:
+        follower = _start_registered(invocation, launch, settings)
+
+    outcome = _run_event_loop(invocation, launch, follower)
+    return _end_like_program(outcome, launch)
+
+
+def _replace_this_process(command: Sequence[str], env: Mapping[str, str]) -> int:
+    """Replace this process with the program. Return an exit code on Windows or after an error."""
+    try:
+        if sys.platform == "win32":
+            from waypost._supervisor.windows import run_in_foreground
+
+            return run_in_foreground(command, env)
+
+        # Python ignores these signals, and the program would inherit that.
+        for number in signal.SIGPIPE, signal.SIGXFSZ:
+            signal.signal(number, signal.SIG_DFL)
+        os.execvpe(command[0], list(command), {**os.environ, **env})
+    except OSError as error:
+        from waypost._supervisor.child import report_failed_start
+
+        return report_failed_start(command[0], error)
+
+
+# Starting the program as a child
+
+
+def _start_unregistered(invocation: Invocation, launch: Launch) -> "_Follower":
+    """Start a program that is not an instance. The runs of a file's worker or job are recorded."""
+    attach = _fork(invocation, launch, launch.upstream_sockets)
+
+    from waypost._cli.client_log import log_events
+    from waypost._supervisor.child import follow_unregistered
+
+    log_events()
+    program = invocation.program
+    if program is None:
+        return follow_unregistered(attach, invocation.stop_signal)
+
+    from waypost._supervisor.job_times import seconds_until_next_run
+    from waypost._supervisor.records import Recorder
+
+    guard = _guard_of(invocation)
+    # Only a deployed job is started by a timer, so a run by hand has no next run that it delays.
+    has_timer = program.times and invocation.confirmation is not None
+    due_in_s = seconds_until_next_run(program.times) if has_timer else None
+    recorder = Recorder(program.name, program.kind, invocation.options, due_in_s)
+    return recorder.follow(attach, invocation.stop_signal, guard)
+
+
+def _start_registered(
+    invocation: Invocation, launch: Launch, settings: InstanceSettings
+) -> "_Follower":
+    """Start a program, which the returned coroutine keeps registered."""
+    if invocation.options.get("load_from"):
+        # The program is a model server. Its streamed responses end by themselves, so give them the
+        # whole drain time to finish.
+        settings.options.setdefault("drain", DRAIN_S)
+
+    ready_port = settings.ready_port()
+    ready_socket = open_ready_port(ready_port) if ready_port else None
+    # This process serves the ready port, so the program must not open it too.
+    os.environ.pop(READY_PORT_VARIABLE, None)
+
+    # Waypost's hooks inside a Python program report to this process through the channel.
+    listener, address = channel.listen()
+    env = {
+        **launch.env,
+        "WAYPOST_SERVICE": settings.name,
+        RUN_VARIABLE: settings.name,
+        **channel.variable_for(hook_key(settings.name), address),
+    }
+
+    own_sockets = filter(None, (*launch.upstream_sockets, listener, ready_socket))
+    attach = _fork(invocation, launch._replace(env=env), own_sockets)
+
+    from waypost._cli.run.provider import RunCommand
+
+    server = _server_of(invocation, settings, listener, address)
+    guard = _guard_of(invocation)
+    return RunCommand(server, ready_socket, invocation.stop_signal).run(attach, guard)
+
+
+def _fork(invocation: Invocation, launch: Launch, own_sockets: Iterable[socket.socket]) -> "Start":
+    """Start the program as a child that does not inherit ``own_sockets``.
+
+    Returns:
+        An async function that attaches the event loop to the child, and returns the running
+        program. Windows cannot fork, so the program starts there only when that function is called.
+    """
+    if sys.platform == "win32":
+        from waypost._supervisor.windows import start_program
+
+        # The callback detects a program that has daemonized, which is supported only on Unix.
+        return lambda _callback: start_program(launch.command, launch.env, launch.directory)
+
+    supervisor = fork_supervisor(launch.command, launch.env, launch.directory, own_sockets)
+
+    from waypost._supervisor.child import DESCENDANTS_S, follow_program
+
+    # A stop also waits for the program's child processes, such as a server behind a shell script.
+    # For a program of a file, its setting "drain" limits that wait, so no other limit applies.
+    descendants_s = DESCENDANTS_S if invocation.program is None else None
+    return partial(follow_program, supervisor, descendants_s)
+
+
+def _server_of(
+    invocation: Invocation,
+    settings: InstanceSettings,
+    listener: socket.socket,
+    address: channel.ChannelAddress,
+) -> "ProgramServer":
+    """Return the object that observes the program's server, and with --mtls puts a proxy in front.
+
+    ``listener`` and ``address`` belong to the channel on which the program's hooks report.
+    """
+    from waypost._supervisor.program_server import ProgramServer
+
+    program = invocation.program
+    options = invocation.options
+    load_from = options.get("load_from", "")
+
+    if "mtls" not in options:
+        server = ProgramServer(settings, listener, address.secret, load_from)
+    else:
+        from waypost._supervisor.mtls import ProtectedServer
+
+        server = ProtectedServer(
+            settings,
+            listener,
+            address.secret,
+            load_from,
+            port=options.get("mtls_port"),
+            open_paths=value_of(options, "open"),
+            expects_enforcement=program is not None and program.mtls == "enforced",
+        )
+
+    if program is not None and not is_given("port"):
+        from waypost._application.local_programs import fixed_port
+
+        # The server's error messages name the setting that has chosen the port.
+        server.port_source = "port" if fixed_port(program, os.environ) else "$PORT"
+    return server
+
+
+def _guard_of(invocation: Invocation) -> "Guard":
+    """Return the function that stops a deployed program once a later deploy forbids it to run.
+
+    That function is called with the running program and the handler for stop signals. It begins to
+    poll the registry, and returns the handler to install instead. A program that was started by
+    hand is never stopped in this way, and a running job may finish.
+    """
+    program = invocation.program
+    if program is None or invocation.confirmation is None or program.kind == "job":
+        from waypost._supervisor.child import unguarded
+
+        return unguarded
+
+    from waypost._os.signals import on_signals
+    from waypost._supervisor.standing import StandingGuard, kill_overdue
+
+    standing = StandingGuard(invocation.confirmation, invocation.options["server"], program.stop_s)
+
+    def guard(running: "Program", stop: "Stop") -> "Stop":
+        # systemd sends SIGABRT when a stop exceeds the unit's timeout. Kill the program then, and
+        # record why. A timer in this process could be too early, because a later deploy may have
+        # raised the unit's timeout.
+        on_signals([signal.SIGABRT], lambda _: kill_overdue(running))
+        return standing.watch(running, stop)
+
+    return guard
+
+
+# Waiting for the child's end
+
+
+def _run_event_loop(invocation: Invocation, launch: Launch, follower: "_Follower") -> "_Outcome":
+    """Run ``follower`` until the program ends. Meanwhile, serve the upstreams, if there are any."""
+    import asyncio
+
+    from waypost._cli.client_log import log_warnings
+
+    log_warnings()
+    if not launch.upstreams:
+        return asyncio.run(follower)
+
+    with serving(launch.upstreams, _caller_name(invocation, launch), invocation.options) as proxy:
+        return asyncio.run(_follow_beside_proxy(proxy.ended, follower))
+
+
+def _caller_name(invocation: Invocation, launch: Launch) -> str:
+    """Return the name under which the proxy makes the program's calls."""
+    if invocation.service:
+        return invocation.service
+
+    environment = {**os.environ, **launch.env}
+    return environment.get("WAYPOST_SERVICE") or Path(launch.command[0]).stem
+
+
+async def _follow_beside_proxy(proxy_ended: "Future[None]", follower: "_Follower") -> "_Outcome":
+    """Follow the program. If its proxy fails, drain and stop it, because it can make no calls."""
+    import asyncio
+
+    loop = asyncio.get_running_loop()
+
+    def stop(_: object) -> None:
+        with suppress(RuntimeError):  # The loop closes when the program has ended.
+            loop.call_soon_threadsafe(signal.raise_signal, signal.SIGTERM)
+
+    proxy_ended.add_done_callback(stop)
+    return await follower
+
+
+def _end_like_program(outcome: "_Outcome", launch: Launch) -> int:
+    """Return the exit code for this process, or die of the signal that killed the program."""
+    from waypost._supervisor.child import report_failed_start
+
+    if isinstance(outcome, OSError):
+        return report_failed_start(launch.command[0], outcome)
+    if isinstance(outcome, int):
+        return outcome
+
+    status = outcome.ended.result()
+    if sys.platform != "win32" and status < 0:
+        # A negative status is the signal that killed the program. End with the same signal, because
+        # shells and systemd treat a signal differently from an exit code.
+        die_of(-status)
+    return outcome.exit_code
