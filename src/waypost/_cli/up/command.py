@@ -264,12 +264,10 @@ class _Application:
                 if replica.pid is None:  # It has not been started.
                     is_blocked = self._prerequisites[replica.service] & (unready | missing)
                     if not is_blocked:
-                        self._start_replica(replica)
-                        replica.is_ready = replica.program.kind == "job" and not is_awaited
+                        self._start_replica(replica, is_awaited=is_awaited)
                 elif replica.poll():  # It has just ended.
                     self._report_end(replica)
-                    has_failed_job = replica.status and is_awaited
-                    if replica.program.kind != "job" or has_failed_job:
+                    if _end_prevents_start(replica, is_awaited=is_awaited):
                         return replica
                     replica.is_ready = True
                 elif not replica.is_ready:
@@ -297,12 +295,15 @@ class _Application:
         identity, _ = program.identity(program.namespace)
         return self._registry.login_of(identity)
 
-    def _start_replica(self, replica: Replica) -> None:
+    def _start_replica(self, replica: Replica, *, is_awaited: bool) -> None:
         env = self._env | {"WAYPOST": self._login_of(replica.program)}
         if replica.program.kind == "service":
             env["PORT"] = str(self._port_of(replica))
         say(self._prefix, f"Starting {replica.name}.")
         replica.start(self._file, env)
+
+        # If nothing waits for a job's result, the job must not delay the application's start.
+        replica.is_ready = replica.program.kind == "job" and not is_awaited
 
     def _port_of(self, replica: Replica) -> int:
         return int(replica.program.options.get("port") or self._ports[replica])
@@ -319,9 +320,11 @@ class _Application:
         """Return the shell command that runs a left-out program."""
         program = self._left_out[name]
         values = {"WAYPOST": self._login_of(program)}
+
+        # A variable in the second terminal or in a .env file might point an upstream outside
+        # Waypost. Clear such variables, so that the program calls the same services as it would
+        # here. Keep them if the user has chosen an outside address with --allow-outside.
         if not outside_addresses(program, os.environ):
-            # The second terminal or a .env file might point an upstream outside Waypost. Clear
-            # those variables, so that the program calls the same services as it would here.
             values |= dict.fromkeys(replaceable_variables(program), "")
 
         words = "waypost", "run", "--file", str(self._file), program.name
@@ -353,6 +356,9 @@ class _Application:
         """Return the address at which a browser reaches the program, or "" if none is known."""
         if not has_mutual_tls(instance):
             return "" if instance.port == NO_PORT else join_host_port(instance.host, instance.port)
+
+        # The registered port requires a client certificate, which a browser does not have. Use the
+        # program's own port behind the proxy instead.
         port = self._port_of(replica)
         return f"127.0.0.1:{port}" if is_in_use(port) else ""
 
@@ -483,3 +489,10 @@ class _Application:
             names += (f"{name} (run it in a second terminal)" for name in sorted(left_out))
             if names:
                 say(self._prefix, text.format(", ".join(names)))
+
+
+def _end_prevents_start(replica: Replica, *, is_awaited: bool) -> bool:
+    """Return True if the application cannot start, now that this replica has ended."""
+    if replica.program.kind != "job":  # A service or a worker must keep running.
+        return True
+    return is_awaited and replica.status != 0

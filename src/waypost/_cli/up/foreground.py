@@ -1,7 +1,12 @@
 """The command of ``waypost up -- CMD``, which keeps the terminal and the standard streams.
 
-It runs as a job whose table has the variables of all programs, so that a test finds the same
-database and the same secrets as the application.
+CMD is typically a test suite, which must find the same database and the same secrets as the
+application. This module therefore writes a TOML file with a single job, whose command is CMD and
+whose ``env`` and ``upstreams`` are those of all programs together. It then starts ``waypost run``
+on that file.
+
+The job gets no variable that two programs define differently, and none that refers to a variable
+that is not set for the job, such as a service's ``$PORT``.
 """
 
 import os
@@ -30,7 +35,7 @@ class _Group(NamedTuple):
     """Variables that the command gets together or not at all, such as a host and its port."""
 
     key: str
-    """The key of the program's table, which is "env" or "upstreams"."""
+    """The key under which the variables are written in the file: "env" or "upstreams"."""
     values: tuple[tuple[str, str], ...]
     """The name and the value of each variable."""
 
@@ -40,10 +45,11 @@ class _Group(NamedTuple):
 
 
 class Foreground:
-    """A command that may not have started yet.
+    """The command after ``--``, and its process once ``start`` has been called.
 
     Attributes:
-        withheld: The programs' variables that it does not get, because they have no single value.
+        withheld: The names of the programs' variables that the command does not get, because their
+            definitions conflict or refer to a variable that is not set.
     """
 
     def __init__(self, command: Sequence[str], programs: Collection[FileProgram]) -> None:
@@ -54,29 +60,24 @@ class Foreground:
         self.command = command
         self._file = next(iter(programs)).file
 
-        groups = _distinct_groups(programs)
-        definitions = Counter[str]()
-        for group in groups:
-            definitions.update(group.names)
-
-        ambiguous = {name for name, count in definitions.items() if count > 1}
-        self._groups = [group for group in groups if ambiguous.isdisjoint(group.names)]
-        while unusable := self._unusable_variable():
-            self._groups = [group for group in self._groups if unusable not in group.names]
-
-        passed_on = {name for group in self._groups for name in group.names}
-        self.withheld = sorted(definitions.keys() - passed_on)
+        all_groups = _distinct_groups(programs)
+        unambiguous = _without_conflicts(all_groups)
+        self._groups = _without_unusable(unambiguous, command, self._file)
+        self.withheld = sorted(_names_in(all_groups) - _names_in(self._groups))
 
     def start(self, login: str, workspace: Workspace) -> None:
+        """Write the job's file, and start ``waypost run`` with ``login`` as its ``$WAYPOST``."""
         file = workspace.folder / "command.toml"
-        lines = (line_text(("jobs", DEVELOPER, key), value) for key, value in self._table().items())
+        table = _job_table(self.command, self._groups)
+        lines = (line_text(("jobs", DEVELOPER, key), value) for key, value in table.items())
         file.write_text("\n".join(lines), "utf-8")
 
+        # 'waypost run' reads the .env file that is beside the job's file.
         env_file = self._file.with_name(variables.ENV_FILE)
         if env_file.is_file():
             shutil.copyfile(env_file, file.with_name(variables.ENV_FILE))
 
-        # The shell's own value of such a variable might lead to production.
+        # Do not inherit a withheld variable either, as the shell's value might lead to production.
         env = {name: value for name, value in os.environ.items() if name not in self.withheld}
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", "waypost", "run", "--file", str(file), DEVELOPER],
@@ -94,7 +95,11 @@ class Foreground:
         return 128 - status if status < 0 else status
 
     def pass_on(self, number: int) -> None:
-        """Forward a signal. A terminal sends Ctrl-C to both, and a second one aborts a teardown."""
+        """Forward a signal to the command, unless the terminal has already delivered it.
+
+        A terminal sends Ctrl-C to all of its foreground processes. If this method forwarded it too,
+        the command would see a second Ctrl-C, and abort its cleanup.
+        """
         was_delivered = number == signal.SIGINT and (sys.platform == "win32" or _is_in_foreground())
         if not was_delivered:
             self._process.send_signal(signal.SIGTERM if sys.platform == "win32" else number)
@@ -102,30 +107,9 @@ class Foreground:
     def kill(self) -> None:
         self._process.kill()
 
-    def _table(self) -> dict[str, Any]:
-        table: dict[str, Any] = {
-            "command": [word.replace("$", "$$") for word in self.command],
-            "directory": str(Path.cwd()).replace("$", "$$"),
-        }
-        for group in self._groups:
-            table.setdefault(group.key, {}).update(group.values)
-        return table
-
-    def _unusable_variable(self) -> str:
-        """Return a variable that needs an unset one, such as a program's ``$PORT``, or ""."""
-        table = msgspec.convert(self._table(), JobTable)
-        try:
-            written = program_of(self._file, DEVELOPER, "CMD", table, "job", None)
-            job = on_this_machine(written, os.environ)
-            job.expanded_env({**os.environ, **job.upstreams})
-        except Invalid as error:
-            if not error.field.startswith(("env.", "upstreams.")):
-                raise
-            return error.field.partition(".")[2]
-        return ""
-
 
 def _distinct_groups(programs: Collection[FileProgram]) -> list[_Group]:
+    """Return the variables of all programs. Identical definitions appear only once."""
     groups = list[_Group]()
     for program in programs:
         groups += _groups_of(program)
@@ -133,20 +117,85 @@ def _distinct_groups(programs: Collection[FileProgram]) -> list[_Group]:
 
 
 def _groups_of(program: FileProgram) -> list[_Group]:
+    """Return the variables under a program's ``upstreams`` and ``env``.
+
+    The keys of ``upstreams`` have these forms::
+
+        URL = "http://orders.waypost"  # A group by itself.
+        DB_HOST = "db.waypost"         # A host, which forms a group with the next key.
+        DB_PORT = "5432"               # It names no service, so it is the port of the previous key.
+        9000 = "orders"                # A fixed local port. It is no variable, so it is skipped.
+    """
     groups = list[_Group]()
     for name, text in program.table.upstreams.items():
         variable = (name, str(text))
         is_port_of_previous_host = not program.upstream_services[name]
+        is_fixed_port = name.isdecimal()
         if is_port_of_previous_host:
             host = groups.pop()
             groups.append(_Group("upstreams", (*host.values, variable)))
-        elif not name.isdecimal():
+        elif not is_fixed_port:
             groups.append(_Group("upstreams", (variable,)))
 
     for name, text in program.table.env.items():
         variable = (name, str(text))
         groups.append(_Group("env", (variable,)))
     return groups
+
+
+def _names_in(groups: list[_Group]) -> set[str]:
+    return {name for group in groups for name in group.names}
+
+
+def _without_conflicts(groups: list[_Group]) -> list[_Group]:
+    """Drop each group that has a variable which another group defines too."""
+    definitions = Counter[str]()
+    for group in groups:
+        definitions.update(group.names)
+
+    ambiguous = {name for name, count in definitions.items() if count > 1}
+    return [group for group in groups if ambiguous.isdisjoint(group.names)]
+
+
+def _without_unusable(groups: list[_Group], command: Sequence[str], file: Path) -> list[_Group]:
+    """Drop each group that has a variable whose value cannot be filled in for the job.
+
+    Other variables may refer to a dropped one, so the check is repeated until it finds nothing.
+    """
+    while unusable := _first_unusable_variable(_job_table(command, groups), file):
+        groups = [group for group in groups if unusable not in group.names]
+    return groups
+
+
+def _first_unusable_variable(job_table: dict[str, Any], file: Path) -> str | None:
+    """Return the name of a variable for which ``waypost run`` would reject the job, if any.
+
+    This is a dry run of the steps with which ``waypost run`` loads a job. Their error names the
+    key of the invalid value, such as "env.URL".
+    """
+    table = msgspec.convert(job_table, JobTable)
+    try:
+        written = program_of(file, DEVELOPER, place="CMD", table=table, kind="job", service=None)
+        job = on_this_machine(written, os.environ)
+        job.expanded_env({**os.environ, **job.upstreams})
+    except Invalid as error:
+        if not error.field.startswith(("env.", "upstreams.")):
+            raise
+        _, _, name = error.field.partition(".")
+        return name
+    return None
+
+
+def _job_table(command: Sequence[str], groups: list[_Group]) -> dict[str, Any]:
+    """Return the TOML table of the job that runs the command in the current directory."""
+    # In the file, "$" would begin a variable, and "$$" is a literal dollar sign.
+    table: dict[str, Any] = {
+        "command": [word.replace("$", "$$") for word in command],
+        "directory": str(Path.cwd()).replace("$", "$$"),
+    }
+    for group in groups:
+        table.setdefault(group.key, {}).update(group.values)
+    return table
 
 
 def _is_in_foreground() -> bool:

@@ -17,13 +17,16 @@ from waypost.errors import did_you_mean
 
 def check(configuration: Configuration, selection: Selection) -> dict[str, LocalProgram]:
     """Return the programs to start, or raise ``Invalid`` unless they can run together here."""
-    for written in (selection.started | selection.left_out).values():
-        _check_dependencies(written, configuration)
+    for file_program in (selection.started | selection.left_out).values():
+        _check_dependencies(file_program, configuration)
+
+    # checked_program() adds each program's fixed ports to this dict, to detect a port used twice.
+    owners_by_port = dict[int, str]()
 
     programs = dict[str, LocalProgram]()
-    owners = dict[int, str]()
-    for name, written in selection.started.items():
-        programs[name] = program = program_checks.checked_program(written, os.environ, owners)
+    for name, file_program in selection.started.items():
+        program = program_checks.checked_program(file_program, os.environ, owners_by_port)
+        programs[name] = program
         for key, port in program_checks.fixed_ports(program, is_local=True):
             program_checks.require_free(program, key, port)
     return programs
@@ -43,9 +46,14 @@ def _check_dependencies(program: FileProgram, configuration: Configuration) -> N
 
 def refuse_outside(program: FileProgram) -> None:
     """Raise ``Invalid`` if a variable gives the program an outside address."""
-    for key, (variable, origin, host) in outside_addresses(program, os.environ).items():
-        raise program.invalid(
-            f"upstreams.{key}",
-            f"${variable} from {origin} leads to {host}, outside Waypost. To use that address, add "
-            f"--allow-outside. To use the default, remove the variable, or set it to nothing.",
-        )
+    addresses = outside_addresses(program, os.environ)
+    if not addresses:
+        return
+
+    first_key = next(iter(addresses))
+    variable, origin, host = addresses[first_key]
+    raise program.invalid(
+        f"upstreams.{first_key}",
+        f"${variable} from {origin} leads to {host}, outside Waypost. To use that address, add "
+        f"--allow-outside. To use the default, remove the variable, or set it to nothing.",
+    )

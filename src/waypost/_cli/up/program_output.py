@@ -63,8 +63,11 @@ class ProgramOutput:
         self.is_terminal = sys.platform != "win32" and os.isatty(self.descriptor)
         self._lock = threading.Lock()
         self._unfinished = ""
+        """The text after the latest newline that has not been shown yet."""
         self._due_s = inf
-        self._is_shown = False
+        """When to show that text even without a newline. It is infinite if there is no text."""
+        self._has_shown_start = False
+        """Whether the start of the current line was shown before its newline arrived."""
         self._is_open = True
         self.refresh()
         self._reader = threading.Thread(target=self._read, daemon=True)
@@ -72,9 +75,12 @@ class ProgramOutput:
 
     def refresh(self) -> None:
         """Follow the size of the window, and show a line that has remained unfinished."""
-        # The reader holds the lock while the user's terminal is paused.
-        if sys.platform == "win32" or not (self.is_terminal and self._lock.acquire(blocking=False)):
+        if sys.platform == "win32" or not self.is_terminal:
             return
+        # Do not wait for the lock, which the reader holds while the user's terminal is paused.
+        if not self._lock.acquire(blocking=False):
+            return
+
         import termios
 
         try:
@@ -108,10 +114,12 @@ class ProgramOutput:
     def _add(self, text: str) -> None:
         *lines, self._unfinished = (self._unfinished + text).split("\n")
         for line in map(plain_line, lines):
-            if line or not self._is_shown:
+            # If only the newline of a shown line was missing, do not add an empty line for it.
+            is_fully_shown = self._has_shown_start and not line
+            if not is_fully_shown:
                 self._on_line(line)
             self._due_s = inf
-            self._is_shown = False
+            self._has_shown_start = False
 
         if len(self._unfinished) >= _LINE_CHARS_MAX:
             self._show_unfinished()
@@ -121,7 +129,7 @@ class ProgramOutput:
     def _show_unfinished(self) -> None:
         if line := plain_line(self._unfinished):
             self._on_line(line)
-            self._is_shown = True
+            self._has_shown_start = True
         self._unfinished = ""
         self._due_s = inf
 

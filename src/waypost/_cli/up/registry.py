@@ -26,7 +26,10 @@ from waypost.errors import Denied, Invalid, Rejected
 from waypost.model import Instance, qualified
 
 DEVELOPER: Final = "waypost-up"
-"""The identity for a second terminal, which may call everything, and the job of ``up -- CMD``."""
+"""The name of the admin identity that the user gets for a second terminal.
+
+The command of ``waypost up -- CMD`` uses this identity too, and runs as a job of the same name.
+"""
 _USABLE: Final = "passing", "warning"
 
 
@@ -65,9 +68,10 @@ class LocalRegistry:
                 entries[key] = replace(entry, min_instances=0)
 
         namespace = configuration.namespace
-        # With the file's source, the admin would be pruned by the user's own 'waypost apply'.
         grants = Grants(admin=True, calls=(EVERYTHING,), namespace=namespace)
         jobs = {qualified(DEVELOPER, namespace): DeclaredJob()} if DEVELOPER in expected else {}
+        # The developer gets a source of its own. When the user runs 'waypost apply' on the file,
+        # that can prune every entry of the file's source that is not in the file.
         developer = Apply(DEVELOPER, identities={DEVELOPER: grants}, jobs=jobs)
         application = Apply(configuration.source, namespace=namespace).with_entries(entries)
         if ("identities", DEVELOPER) in entries:
@@ -87,7 +91,9 @@ class LocalRegistry:
             )
             file = self._token_file(identity)
             file.touch(0o600)
-            directory_beside(file).mkdir(0o700)  # The cached keys go with the workspace.
+            # If this directory exists, clients cache their keys in it instead of in the user's
+            # cache. The keys are then deleted together with the workspace.
+            directory_beside(file).mkdir(0o700)
             file.write_text(f"WAYPOST={self._connection_string(token)}\n")
 
         programs = configuration.programs.values()

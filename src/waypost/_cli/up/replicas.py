@@ -32,7 +32,10 @@ def say(prefix: str, text: str) -> None:
 
 
 class Replica:
-    """A process that may not have started yet. It starts faster if it is created before any thread.
+    """One process of a program, which runs once ``start`` has been called.
+
+    Create all replicas before any thread. The constructor can then fork a ``Standby``, a waiting
+    process that already has the imported modules. Otherwise, ``start`` needs a new interpreter.
 
     Attributes:
         address: The program's address, once it is ready.
@@ -91,9 +94,13 @@ class Replica:
 
     @property
     def ending(self) -> str:
-        """The way in which the process has ended, as a predicate."""
-        if not self.has_crashed and (self.status or self.is_stopping):
-            return "has stopped" if self.is_stopping else "was stopped by a signal"
+        """How the process has ended, in words that follow its name, such as "has finished"."""
+        if not self.has_crashed:
+            if self.is_stopping:
+                return "has stopped"
+            if self.status:  # The process has obeyed a stop signal from somebody else.
+                return "was stopped by a signal"
+
         if self.status is not None and self.status < 0:
             return f"was killed by signal {-self.status}"
         if ending := self.program.timeout_ending(self.status, self.age_s):
@@ -149,7 +156,7 @@ class Replica:
     def kill(self) -> None:
         if self._process is not None:
             self.is_stopping = True
-            self._stopped_s = inf
+            self._stopped_s = inf  # A killed process is never overdue.
             self._process.kill()
 
     def wait_for_output(self, timeout_s: float) -> None:

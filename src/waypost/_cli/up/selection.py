@@ -33,10 +33,13 @@ def select(
     left_out = {_full_name(file, configuration, name) for name in without}
     chosen = {_full_name(file, configuration, name) for name in names}
     chosen = chosen or {name for name, program in programs.items() if not program.schedule}
-    chosen = order.with_dependencies(programs, chosen | left_out, os.environ) - left_out
+
+    # The user runs the left-out programs in a second terminal, so their dependencies must start.
+    needed = order.with_dependencies(programs, chosen | left_out, os.environ)
+    started = needed - left_out
 
     return Selection(
-        {name: program for name, program in programs.items() if name in chosen},
+        {name: program for name, program in programs.items() if name in started},
         {name: program for name, program in programs.items() if name in left_out},
         order.prerequisites(programs, os.environ),
     )

@@ -173,12 +173,15 @@ def _detach(channel: socket.socket) -> None:
 
 
 def _set_title(title: str) -> None:
-    """Replace the command line that ``ps`` shows, and erase the variables of the process's start.
+    """Replace the command line that ``ps`` shows, and erase the original environment variables.
 
-    Linux continues a long command line in the memory of those variables, which follows it. They are
-    unused after ``os.environ.clear``. See the fields 48 to 51 in proc_pid_stat(5).
+    Linux shows the command line from the process's own memory, where the environment usually comes
+    directly after it. The environment is unused after ``os.environ.clear``, so a title that is
+    longer than the original command line may overwrite it.
     """
     with suppress(OSError, ValueError):
+        # These are arg_start, arg_end, env_start and env_end, the fields 48 to 51 in
+        # proc_pid_stat(5). The list of status_of() begins with field 3.
         start, end, env_start, env_end = map(int, status_of(os.getpid())[45:49])
         are_adjacent = env_start == end
         writable_end = env_end if are_adjacent else end
