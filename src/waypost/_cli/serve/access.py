@@ -57,16 +57,17 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
     options.
     """
     data_dir = options["data_dir"]
-    is_private = is_loopback(host) and not options["secured"]
-    is_given_secret = data_dir and options["secret_file"]
-    if options["insecure"] or (is_private and not is_given_secret):
+    if options["insecure"]:
         return False
 
-    identity = member_identity(data_dir)
+    is_private = is_loopback(host) and not options["secured"]
     if is_private:
-        # An existing registry keeps its mode, because its clients may not have tokens yet.
-        return identity is None
+        # On loopback, only a new registry that is given a secret is secured. An existing registry
+        # keeps its mode, because its clients may not have tokens yet.
+        is_given_secret = bool(data_dir and options["secret_file"])
+        return is_given_secret and member_identity(data_dir) is None
 
+    identity = member_identity(data_dir)
     has_stored_secret = data_dir and secret_path(data_dir).exists()
     if has_stored_secret or (identity and identity.fingerprint):
         return True
@@ -122,17 +123,21 @@ async def access_hints(server: Server, data_dir: str) -> str:
     """Return example commands for adding services and nodes to a secured registry."""
     node = server.node
     native = server.native_address
-    where = f" --data-dir {shlex.quote(data_dir)}"
-    if not (data_dir and HAS_OPERATOR_SOCKET):
-        connection = (
-            f" --server {native} --secret-file {secret_path(data_dir) if data_dir else 'FILE'}"
-        )
+    data_dir_option = f" --data-dir {shlex.quote(data_dir)}"
+
+    # Choose the options with which 'waypost allow' reaches this node as its operator.
+    has_operator_socket = data_dir and HAS_OPERATOR_SOCKET
+    if has_operator_socket and native.endswith(f":{NATIVE_PORT}"):
+        login_options = ""
+    elif has_operator_socket:
+        login_options = data_dir_option
     else:
-        connection = "" if native.endswith(f":{NATIVE_PORT}") else where
+        secret_file = secret_path(data_dir) if data_dir else "FILE"
+        login_options = f" --server {native} --secret-file {secret_file}"
 
     lines = [
         "Clients need a token. If your service 'orders' calls 'prices', run on this machine:",
-        f"  waypost allow orders --calls prices{connection}",
+        f"  waypost allow orders --calls prices{login_options}",
     ]
 
     if invites := await _invites(node):
@@ -145,7 +150,7 @@ async def access_hints(server: Server, data_dir: str) -> str:
         ]
         names = [name for name in "bcd" if name != node.name]
         lines += [
-            f"  waypost serve --name {name}{where} --host NODE_ADDRESS --join '{invite}'"
+            f"  waypost serve --name {name}{data_dir_option} --host NODE_ADDRESS --join '{invite}'"
             for name, invite in zip(names, invites, strict=False)
         ]
     return "\n".join(lines) + "\n"

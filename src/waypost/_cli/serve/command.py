@@ -236,6 +236,8 @@ def serve(
     Exit codes: 0 stopped, 64 usage error, 65 corrupt data,
     70 disk failure or internal error, 71 cannot listen on the address.
     """
+    # InstallableCommand handles --install on the command line without calling this function. If the
+    # flag is set here, it came from the configuration file or from a variable.
     if others.pop("install"):
         raise click.UsageError("--install works only on the command line. Pass it there.")
 
@@ -248,6 +250,7 @@ def serve(
     etcd = etcd_settings(**etcd_options)
     apis = api_arguments(**others)
 
+    # The checks read many options, so they get all of them as one dict, by parameter name.
     options = click.get_current_context().params
     _validate_values(options)
 
@@ -419,6 +422,7 @@ def _warn_of_ignored_options(server: Server, *, is_insecure: bool) -> None:
     if is_insecure and node.catalog.mode != "open":
         warn("Ignoring --insecure because this registry is already secured.")
 
+    # keys.given is the secret from --secret-file. The fingerprint is empty until one is in use.
     has_unused_secret = node.keys.given is not None and not node.fingerprint
     if has_unused_secret:
         warn("This registry does not use --secret-file yet. Run 'waypost secure' to enable it.")

@@ -19,7 +19,8 @@ from waypost.errors import did_you_mean
 _PREFIX: Final = "WAYPOST_SERVE_"
 FILE: Final = Path("waypost.toml")
 _DECLARATIONS: Final = ("services", "workers", "jobs", "identities", "trust")
-_GIVEN: Final = "waypost.install"
+_INSTALL_OPTIONS: Final = "waypost.install"
+"""The key in ``Context.meta`` for the options to save. It is present only with ``--install``."""
 
 
 class InstallableCommand(GroupedCommand):
@@ -34,18 +35,20 @@ class InstallableCommand(GroupedCommand):
 
         values, rest, order = self.make_parser(ctx).parse_args(list(args))
         given = {_name(option): _saved(option, values[str(option.name)]) for option in order}
-        if rest or "help" in given or not given.pop("install", False):
+        is_installing = given.pop("install", False)  # "--install" could be another option's value.
+        if rest or "help" in given or not is_installing:
             return super().parse_args(ctx, args)
 
-        ctx.meta[_GIVEN] = given
+        ctx.meta[_INSTALL_OPTIONS] = given
         return []
 
     def invoke(self, ctx: click.Context) -> Any:
-        if ctx.params:
+        if _INSTALL_OPTIONS not in ctx.meta:
             return super().invoke(ctx)
+
         from waypost._cli.serve.install import install
 
-        return ctx.invoke(install, self, ctx.meta[_GIVEN])
+        return ctx.invoke(install, self, ctx.meta[_INSTALL_OPTIONS])
 
 
 def _saved(option: click.Parameter, value: Any) -> Any:
@@ -107,7 +110,9 @@ def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None
     except (OSError, ValueError) as error:
         raise click.BadParameter(f"Cannot read {path} ({error}).") from None
 
-    options = {_name(option): option for option in context.command.params[1:]}
+    # The file cannot set --config itself, which configurable() has inserted as the first option.
+    _config, *settable = context.command.params
+    options = {_name(option): option for option in settable}
     context.default_map = {}
     for key, value in settings.items():
         option = options.get(key.replace("_", "-"))

@@ -117,20 +117,21 @@ def install(command: click.Command, given: dict[str, Any]) -> int:
     if state is not None and not is_running:
         raise Rejected(f"A node outside systemd uses {USUAL_DATA_DIR}. Stop it, and try again.")
     _, invite = read_join(join)
-    if invite and state and _has_joined(state, is_learner=options["learner"]):
+    if invite and state and _has_joined(state, must_vote=not options["learner"]):
         join = ""  # The command is being repeated, so its invite is no longer needed.
 
     host.ensure_user(host.NODE_USER, "Waypost node", USUAL_DATA_DIR.parent)
     digest = _write_config(before, settings)
 
     # Start or restart the node only to join, or if its build or configuration is out of date.
-    is_started = bool(join) or not _runs_with(digest)
+    must_start = bool(join) or not _runs_with(digest)
     try:
-        if is_started:
+        if must_start:
             _restart(join)
         # A node with --cluster but without an identity on disk is forming a new cluster.
         is_forming = bool(options["members"]) and member_identity(str(USUAL_DATA_DIR)) is None
-        state = _wait(must_vote=bool(join) and not options["learner"], is_forming=is_forming)
+        must_vote = bool(join) and not options["learner"]
+        state = _wait(must_vote=must_vote, is_forming=is_forming)
     except Rejected as error:
         raise Rejected(f"{error.message} {_undo(earlier, was_running=is_running)}") from None
     finally:
@@ -138,7 +139,7 @@ def install(command: click.Command, given: dict[str, Any]) -> int:
 
     host.run("systemctl", "enable", UNIT)
     os.sync()  # systemctl does not sync the link that starts the unit at boot.
-    _report(options["name"], state, is_started=is_started)
+    _report(options["name"], state, is_started=must_start)
     return exits.OK
 
 
@@ -325,23 +326,28 @@ def _wait(*, must_vote: bool, is_forming: bool) -> ClusterState | None:
         Rejected: The node has exited, or is not ready in time.
     """
     deadline = time.monotonic() + (_FORMING_S if is_forming else READY_S)
-    # The unit is in "start" until the node reports that it is ready, and then in "running". It is
-    # in "failed" or "auto-restart" after the node has exited with an error.
-    while (step := _property("SubState")) not in ("failed", "auto-restart"):
+    while True:
+        # The unit is in "start" until the node reports that it is ready, and then in "running". It
+        # is in "failed" or "auto-restart" after the node has exited with an error.
+        step = _property("SubState")
+        if step in ("failed", "auto-restart"):
+            raise _error_with_log("The node has failed to start.")
+
         state = _cluster_state() if step == "running" else None
-        if state is not None and _has_joined(state, is_learner=not must_vote):
+        if state is not None and _has_joined(state, must_vote=must_vote):
             return state
+
         if time.monotonic() > deadline:
             if is_forming and step == "start":
                 return None
-            problem = f"The node was not ready within {READY_S:g} s."
-            break
+            raise _error_with_log(f"The node was not ready within {READY_S:g} s.")
         time.sleep(_POLL_S)
-    else:
-        problem = "The node has failed to start."
 
+
+def _error_with_log(problem: str) -> Rejected:
+    """Return an error that states a problem, followed by the last lines of the node's log."""
     log = " ".join(line.removeprefix("waypost: ") for line in host.journal_lines(UNIT, 3))
-    raise Rejected(f"{problem} Its log ends with: {log or 'nothing.'}")
+    return Rejected(f"{problem} Its log ends with: {log or 'nothing.'}")
 
 
 def _undo(earlier: dict[Path, str], *, was_running: bool) -> str:
@@ -374,12 +380,13 @@ def _cluster_state() -> ClusterState | None:
     return None
 
 
-def _has_joined(state: ClusterState, *, is_learner: bool) -> bool:
-    """Return True if this node is a voting member. A learner has joined as soon as it responds."""
+def _has_joined(state: ClusterState, *, must_vote: bool) -> bool:
+    """Return True if this node is a voting member. If it need not vote, responding is enough."""
     # Compare the ids, because a replacement has the name of a lost member.
     identity = member_identity(str(USUAL_DATA_DIR))
     voters = [member.nid for member in state.members if member.votes]
-    return is_learner or (identity is not None and identity.nid in voters)
+    is_voter = identity is not None and identity.nid in voters
+    return is_voter or not must_vote
 
 
 def _report(name: str, state: ClusterState | None, *, is_started: bool) -> None:

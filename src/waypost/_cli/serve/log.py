@@ -56,10 +56,8 @@ class Unhindered(logging.Handler):
         """Write the record, unless it repeats a traceback or stderr is not ready."""
         repeats = 0
         if record.exc_info:
-            kind, _, traceback = record.exc_info
-            places = [(frame.f_code.co_filename, line) for frame, line in walk_tb(traceback)]
-            # A bug is identified by the log statement, the exception's type and the last frame.
-            bug = record.pathname, record.lineno, kind, *places[-1:]
+            bug = _bug_of(record)
+            # Read the count first, because admit() resets it when a new interval begins.
             repeats = self._tracebacks.omitted(bug)
             if not self._tracebacks.admit(bug, time.monotonic()):
                 return
@@ -72,6 +70,15 @@ class Unhindered(logging.Handler):
         if self._dropped:
             line = f"{line} | {self._dropped} earlier lines were dropped."
         self._dropped = 0 if write_now(line) else self._dropped + 1
+
+
+def _bug_of(record: logging.LogRecord) -> tuple[object, ...]:
+    """Identify a bug by its log statement, its exception's type and the line that raised it."""
+    assert record.exc_info
+    kind, _, traceback = record.exc_info
+    places = [(frame.f_code.co_filename, line) for frame, line in walk_tb(traceback)]
+    raised_at = places[-1] if places else None
+    return record.pathname, record.lineno, kind, raised_at
 
 
 def write_now(line: str) -> bool:

@@ -302,8 +302,8 @@ API_OPTIONS: Final = (
         type=_names,
         default="",
         metavar="NAME[,NAME]",
-        help="Refuse the writes of these identities, IP addresses or commands, as the error of a "
-        "failed log entry names them.",
+        help="Refuse the writes of these identities, IP addresses or commands. Use the names "
+        "shown in the error of a failed log entry.",
     ),
 )
 _HELP_GROUPS: Final = {
@@ -330,6 +330,7 @@ def with_extensions(command: click.Command) -> click.Command:
     """Add the options of the extensions to ``serve``, and group all options under headings."""
     assert isinstance(command, GroupedCommand)
     groups = dict(_HELP_GROUPS)
+    # Needs("--a --b", "--x --y") means that --a and --b each require at least one of --x and --y.
     rules = [Needs("--check-scripts", "--with=consul")]
 
     for name, options in _EXTENSION_OPTIONS.items():
