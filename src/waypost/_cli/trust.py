@@ -115,9 +115,7 @@ def add(
     Without --calls or --resolve, the workloads get --resolve '*', unless --agent is the only grant.
     The command warns if the node cannot load the issuer's keys, but still adds the rule.
     """
-    agent_grants = Grants(agent=grants.agent, namespace=grants.namespace)
-    is_only_agent = grants.agent and grants == agent_grants
-    if not (is_only_agent or grants.lookups):
+    if not (_is_only_agent(grants) or grants.lookups):
         grants = msgspec.structs.replace(grants, resolve=("*",))
 
     required = {("sub", glob) for glob in subjects} | set(claims)
@@ -140,6 +138,11 @@ def add(
     )
 
 
+def _is_only_agent(grants: Grants) -> bool:
+    """Return True if ``--agent`` is the only grant. ``--namespace`` does not count as a grant."""
+    return bool(grants.agent) and grants == Grants(agent=grants.agent, namespace=grants.namespace)
+
+
 @click.command("trust-rules", short_help="List the trust rules.")
 @server_option
 @json_option
@@ -159,7 +162,9 @@ def remove(name: str, server: str) -> int | None:
 
 async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) -> int:
     if replaces:
-        # The name only shortens the list of identities. The response still has all rules.
+        # If the existing rule has a namespace, --namespace must be given again. Otherwise, the
+        # replacement would silently move the grants out of that namespace.
+        # The name in the request filters only the identities, so the response has all rules.
         listed = await request_access(server, AccessRequest("list", rule.name))
         for existing in listed.rules:
             if existing.name == rule.name:

@@ -113,7 +113,8 @@ class RegistryHttp:
         The token is included only over TLS or loopback.
         """
         host, port, tls = self._node
-        # The second header marks the names as complete, so the node ignores the token's namespace.
+        # The console's service names already include their namespace. X-Waypost-Console tells the
+        # node not to add the token's default namespace to them.
         headers = {"Connection": "close", "X-Waypost-Console": "proxy"}
         if self._token and (tls is not None or is_loopback(host)):
             headers["Authorization"] = f"Bearer {self._token}"
@@ -150,15 +151,16 @@ class PageServer(ThreadingHTTPServer):
 class _PageRequest(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         page = cast("PageServer", self.server)
-        sent_key = self.headers.get(KEY_HEADER, "")
+        # The header holds the link's one-time code in a request for /key, and otherwise the key.
+        credential = self.headers.get(KEY_HEADER, "")
         if self.headers.get("Host") != page.host:
             self._respond(403, detail=f"The Host header must be {page.host}.")
-        elif self.path == "/key" and (key := page.key_by_code.pop(sent_key, "")):
+        elif self.path == "/key" and (key := page.key_by_code.pop(credential, "")):
             self._respond(200, key=key)
         elif self.command == "GET" and _FILES.fullmatch(self.path):
             # Serve static files without checking the key, because they contain no registry data.
             self._pass_on(page)
-        elif not secrets.compare_digest(sent_key.encode(), page.key.encode()):
+        elif not secrets.compare_digest(credential.encode(), page.key.encode()):
             self._respond(401, detail="This link is for another browser. Run 'waypost ui' again.")
         elif self.command == "POST" and self.path in page.actions:
             page.actions[self.path]()

@@ -10,7 +10,10 @@ from waypost.errors import did_you_mean
 
 _PREFIX: Final = "WAYPOST_"
 _SIMILARITY_MIN: Final = 0.85
-"""It admits one wrong letter in seven, but not a Kubernetes name like ``WAYPOST_REDIS_PORT``."""
+"""How similar a name must be to a known one to count as a misspelling.
+
+The value admits one wrong letter in seven, but not a Kubernetes name like ``WAYPOST_REDIS_PORT``.
+"""
 
 
 def warn_of_unknown_variables(prefix: str, known: Collection[str]) -> None:
@@ -20,7 +23,11 @@ def warn_of_unknown_variables(prefix: str, known: Collection[str]) -> None:
 
 
 def warn_of_misspelled_variables() -> None:
-    """Warn about each near match of a client's variable. Kubernetes uses the same prefix."""
+    """Warn about each unknown ``WAYPOST_`` variable that closely resembles a known one.
+
+    Other unknown names cause no warning, because Kubernetes sets variables with the same prefix for
+    every service whose name begins with "waypost".
+    """
     known = [variable.removeprefix(_PREFIX) for variable in VARIABLES]
     for name in _unknown(_PREFIX, VARIABLES):
         from difflib import get_close_matches

@@ -51,9 +51,9 @@ def watch(name: str | None, namespace: str | None, server: str) -> int | None:
 
 
 async def _watch(server: str, namespace: str | None, service: str) -> int:
-    unread = _when_unread()
+    pipe_closed = _when_pipe_closed()
     async with waypost.connect(server, namespace=namespace) as registry:
-        running = [asyncio.create_task(_follow(registry, service)), unread]
+        running = [asyncio.create_task(_follow(registry, service)), pipe_closed]
         try:
             done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
             return done.pop().result()
@@ -94,26 +94,26 @@ async def _follow(registry: "waypost.Registry", service: str) -> int:
     return exits.OK
 
 
-def _when_unread() -> "asyncio.Future[int]":
+def _when_pipe_closed() -> "asyncio.Future[int]":
     """Return a future that resolves to an exit code when the reader closes the stdout pipe.
 
     Without this future, ``waypost watch | head -1`` would keep running until the next change.
     """
     loop = asyncio.get_running_loop()
-    unread: asyncio.Future[int] = loop.create_future()
+    pipe_closed: asyncio.Future[int] = loop.create_future()
     stdout = sys.stdout.fileno()
 
-    def gone() -> None:
+    def on_closed() -> None:
         loop.remove_reader(stdout)
-        unread.set_result(exits.PIPE_CLOSED)
+        pipe_closed.set_result(exits.PIPE_CLOSED)
 
     if stat.S_ISFIFO(os.fstat(stdout).st_mode):
         # The event loop reports the write end of a pipe as readable only when the reader has closed
         # it. Windows cannot poll a pipe, so on Windows the closed pipe is detected at the next
         # write.
         with contextlib.suppress(NotImplementedError):
-            loop.add_reader(stdout, gone)
-    return unread
+            loop.add_reader(stdout, on_closed)
+    return pipe_closed
 
 
 def _print_snapshot(service: str, watch: "waypost.Watch", events: list[WatchEvent]) -> None:

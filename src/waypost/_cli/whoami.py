@@ -1,6 +1,6 @@
 """The ``waypost whoami`` command, which shows how the registry and the client see this process."""
 
-from typing import Any
+from typing import Any, Final
 
 import click
 import msgspec
@@ -16,6 +16,11 @@ from waypost._protocol.access.static_instances import is_static
 from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.native.wire import Inspect
 from waypost.errors import Unavailable
+
+_ANY_SERVICE: Final = "name"
+"""A service name without a namespace. Its full name is certain once the default namespace is."""
+_NEVER_EXPIRES: Final = -1
+"""The value for which ``expiry_text`` returns "never". In ``Whoami``, that value is 0."""
 
 
 @click.command()
@@ -39,7 +44,8 @@ async def whoami(registry: "waypost.Registry") -> int:
         error = refusal
 
     namespace = core.namespace
-    is_known = namespace.is_certain("name") or namespace.name not in ("", UNKNOWN)
+    # Without a connection, an empty namespace can mean either "none" or "not learned yet".
+    is_known = namespace.is_certain(_ANY_SERVICE) or namespace.name not in ("", UNKNOWN)
     facts: dict[str, Any] = {
         "identity": None,
         "login": "operator" if caller and caller.identity == OPERATOR else _login_of(server),
@@ -102,11 +108,17 @@ def _rows(facts: dict[str, Any], caller: Whoami | None) -> list[tuple[str, str]]
             permissions = f"not checked, because the authentication mode is {caller.mode}"
         rows.append(("permissions", permissions))
         if facts["login"] in ("token", "jwt"):
-            rows.append(("token expires", output.expiry_text(caller.token_left_ms or -1)))
+            left_ms = caller.token_left_ms or _NEVER_EXPIRES
+            rows.append(("token expires", output.expiry_text(left_ms)))
 
-    namespace = facts["namespace"]
-    source = facts["namespace_source"]
+    return [*rows, ("namespace", _namespace_text(facts["namespace"], facts["namespace_source"]))]
+
+
+def _namespace_text(namespace: str | None, source: str) -> str:
+    """Describe the default namespace, which is None if it is unknown and "" if there is none."""
     shown = "unknown" if namespace is None else (namespace or "none")
-    if namespace or source != "identity":
-        shown += f" (from {NAMESPACE_SOURCES[source]})"
-    return [*rows, ("namespace", shown)]
+
+    # The identity is the last source that is tried, so this case means that nothing has set one.
+    if not namespace and source == "identity":
+        return shown
+    return f"{shown} (from {NAMESPACE_SOURCES[source]})"

@@ -85,7 +85,7 @@ async def write_application(
         server: The connection string of an admin.
         record: The new record.
         after: The number of the latest deploy that the caller knew when it began.
-        departures: The programs whose tokens and instances on a machine end.
+        departures: The programs that leave a machine, and lose their tokens and instances there.
 
     Raises:
         Invalid: The record is malformed or too large.

@@ -94,6 +94,7 @@ class BlockingService(_Recreated[LiveService]):
 
     def _open(self, core: ClientCore) -> LiveService:
         service = self._create(core)
+        # The client keeps watching a service while this weak set has a member.
         service.holders.add(self)
         return service
 
@@ -390,6 +391,9 @@ class BlockingRegistry:
             wait=wait,
         )
 
+        # A blocking caller cannot await 'pending', so run its request on the client thread. If the
+        # wait is interrupted, as by Ctrl-C, the request may already have succeeded there. Withdraw
+        # it, because the caller gets no object with which to deregister the instance.
         request = request_of(pending)
         try:
             return BlockingRegistration(client_loop_of(registry).wait(request.start()))

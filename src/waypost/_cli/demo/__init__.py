@@ -94,7 +94,7 @@ def run_demo(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable
 
     screen = DemoScreen()
 
-    async def play() -> None:
+    async def play(processes: DemoProcesses, directory: str) -> None:
         task = asyncio.current_task()
         assert task is not None
         signals.on_signals((*signals.STOP, *signals.HANGUP), lambda _: task.cancel())
@@ -103,7 +103,7 @@ def run_demo(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable
     with tempfile.TemporaryDirectory(prefix="waypost-demo-") as directory:
         processes = DemoProcesses(directory)
         try:
-            asyncio.run(play())
+            asyncio.run(play(processes, directory))
         except (DemoFailure, WaypostError) as failure:
             print(f"waypost: The demo stopped early. {failure}", file=sys.stderr)
             for line in processes.last_errors():

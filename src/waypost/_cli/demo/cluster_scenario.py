@@ -354,6 +354,7 @@ class _ClusterScenario:
                 state.released  # The epoch is no longer starting.
                 and [member.name for member in voting] == list(names)
                 and all(member.role != "away" for member in voting)
+                # 'held' is the index of the last log entry that a member has stored.
                 and all(state.commit - member.held <= LAG_MAX for member in voting)
             )
             return state if is_settled else None

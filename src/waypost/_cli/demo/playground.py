@@ -53,18 +53,21 @@ async def run_playground(screen: DemoScreen, processes: DemoProcesses, _director
             "--port", port, "--cluster", members, name=name
         )
 
-    async def kill(count: int) -> None:
-        if len(nodes) == len(addresses):
-            leader = (await registry.status()).leader
-            leader_first = sorted(nodes, key=lambda name: name != leader)
-            victims = leader_first[:count]
-            screen.narrate(
-                f"Killing {' and '.join(victims)} (kill -9) and restarting in {AWAY_S:g} s"
-            )
-            for name in victims:
-                processes.kill(nodes.pop(name))
-            await asyncio.sleep(AWAY_S)
-            await asyncio.gather(*map(start, victims))
+    async def kill(registry: waypost.Registry, count: int) -> None:
+        """Kill ``count`` nodes, beginning with the leader, and restart them after ``AWAY_S``."""
+        is_any_node_down = len(nodes) != len(addresses)
+        if is_any_node_down:
+            return
+
+        leader = (await registry.status()).leader
+        leader_first = sorted(nodes, key=lambda name: name != leader)
+        victims = leader_first[:count]
+        screen.narrate(f"Killing {' and '.join(victims)} (kill -9) and restarting in {AWAY_S:g} s")
+        for name in victims:
+            processes.kill(nodes.pop(name))
+
+        await asyncio.sleep(AWAY_S)
+        await asyncio.gather(*map(start, victims))
 
     screen.act("Starting three nodes and a sample online shop")
     await asyncio.gather(*map(start, addresses))
@@ -82,8 +85,8 @@ async def run_playground(screen: DemoScreen, processes: DemoProcesses, _director
 
         submit = partial(asyncio.run_coroutine_threadsafe, loop=asyncio.get_running_loop())
         page.actions = {
-            "/demo/kill-leader": lambda: submit(kill(1)),
-            "/demo/kill-majority": lambda: submit(kill(2)),
+            "/demo/kill-leader": lambda: submit(kill(registry, 1)),
+            "/demo/kill-majority": lambda: submit(kill(registry, 2)),
         }
 
         threading.Thread(target=page.serve_forever, daemon=True).start()
@@ -92,6 +95,7 @@ async def run_playground(screen: DemoScreen, processes: DemoProcesses, _director
         screen.narrate(f"The console is at http://{page.host}/")
         screen.narrate(f"For a terminal view, run: waypost list services --server {addresses['a']}")
         screen.narrate("Press Ctrl-C to stop.")
+        # The task group now waits for the shop's instances, which run until Ctrl-C cancels them.
 
 
 async def _instance(server: str, service: str, number: int, latency_ms: int) -> None:

@@ -138,9 +138,11 @@ class DemoProcesses:
 async def _first_line(process: "subprocess.Popen[bytes]") -> bytes:
     """Return the process's first line of output, or empty bytes if it exits without output."""
     stdout = process.stdout
-    line = bytearray()
     assert stdout is not None
-    # Windows cannot poll a pipe. After an interrupt, the thread ends when the process is killed.
+
+    # Read on a thread, because Windows cannot poll a pipe. After an interrupt, the thread ends when
+    # the process is killed. run_in_thread() returns no result, so the thread fills a buffer.
+    line = bytearray()
     await run_in_thread(lambda: line.extend(stdout.readline()), "waypost demo")
     return bytes(line)
 

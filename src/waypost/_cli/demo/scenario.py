@@ -400,9 +400,10 @@ class _Scenario:
     async def _are_all_connected(self) -> bool:
         """Return True if the registry has a connection for each provider and for the consumer."""
         try:
-            return (await self._registry.status()).connections > len(self._providers)
+            status = await self._registry.status()
         except Unavailable:
             return False
+        return status.connections >= len(self._providers) + 1
 
     def _check_no_failure(self, when: str, began: float) -> None:
         self._screen.check_no_failure(self._traffic, when, began)

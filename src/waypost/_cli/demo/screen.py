@@ -75,7 +75,7 @@ class DemoScreen:
         """Record a measurement for the final summary."""
         self._measured.append((what, value))
 
-    async def show(self, traffic: Traffic, beside: Callable[[], str] = str) -> None:
+    async def show(self, traffic: Traffic, beside: Callable[[], str] = lambda: "") -> None:
         """Display live traffic statistics until the task is canceled.
 
         ``beside`` is a function that returns extra text to display next to the statistics.

@@ -80,7 +80,9 @@ class Traffic:
 
     def during(self, began: float, until: float) -> list[Sample]:
         """Return the completed calls that were in flight between ``began`` and ``until``."""
-        return [sample for sample in self.since(began - CALL_S_MAX, until) if sample.ended >= began]
+        # A call that was still in flight at 'began' has started at most one timeout earlier.
+        candidates = self.since(began - CALL_S_MAX, until)
+        return [sample for sample in candidates if sample.ended >= began]
 
     def failures_since(self, began: float) -> list[Sample]:
         """Return the failed calls that started after ``began``, newest first."""

@@ -78,6 +78,7 @@ class _Reporter:
         """The numbers of lines at the time of the latest warning about each kind."""
         self._interval_s = REPORT_S
         self._stops_s = float("inf")
+        """The monotonic time at which to stop reading. It is infinite until a signal arrives."""
         self._unsent = 0
         self._error: WaypostError | None = None
         """The reason why the latest report was not sent."""
@@ -96,16 +97,18 @@ class _Reporter:
             except WaypostError as error:
                 self._error = error
                 self._warn("start", f"{error.message} Nothing is reported until a restart.")
+                # Read the input to its end, so that the number of unsent lines is final.
                 await reading
                 self._unsent = self._counts.lines["counted"]
-            await reading
+            await reading  # The task has ended. This raises its exception, if it has one.
 
         self._print_summary()
         if self._error is not None:
             raise self._error
 
     def _stop(self, _number: int) -> None:
-        is_urgent = self._stops_s < float("inf") or sys.stdin.isatty()
+        is_second_signal = self._stops_s < float("inf")
+        is_urgent = is_second_signal or sys.stdin.isatty()
         self._stops_s = time.monotonic() + (0 if is_urgent else LINGER_S)
 
     async def _read(self) -> None:
@@ -139,10 +142,11 @@ class _Reporter:
         if not reports:
             return
 
+        # Remove each report from the list once the node has it, so that the unsent ones remain.
         self._error = None
         while reports:
             try:
-                self._follow(await core.report_attempts(reports[-1], SEND_S))
+                self._apply_receipt(await core.report_attempts(reports[-1], SEND_S))
             except Denied as error:  # The node has recorded the other services.
                 self._error = error
             except WaypostError as error:
@@ -164,7 +168,7 @@ class _Reporter:
             self._has_warned_of_error = False
             write_now("waypost: The registry accepts the reports again.")
 
-    def _follow(self, receipt: ReportReceipt) -> None:
+    def _apply_receipt(self, receipt: ReportReceipt) -> None:
         self._interval_s = receipt.interval_ms / 1000
         for service, addresses in receipt.unknown.items():
             self._warn(

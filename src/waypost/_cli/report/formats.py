@@ -8,6 +8,7 @@ Sources: Traefik's "Logs and Access Logs", and the variables of ``ngx_http_upstr
 
 import math
 import re
+from collections.abc import Iterator
 from datetime import datetime
 from itertools import zip_longest
 from typing import Final, NamedTuple
@@ -146,22 +147,8 @@ def _nginx(line: _Line) -> list[LoggedAttempt]:
     if line.upstream_addr in ("", "-"):  # DNS had no address, or nginx has responded by itself.
         return [LoggedAttempt(line.service, "", 502, None)] if line.status in ("502", 502) else []
 
-    fields = (
-        line.upstream_addr,
-        line.upstream_status,
-        line.upstream_connect_time,
-        line.upstream_header_time,
-        line.upstream_response_time,
-    )
-
-    # Each field lists one value per attempt, with commas. An internal redirect starts a new group.
-    # For example, the addresses "a:80, b:80 : c:80" and the statuses "502, 404 : 200" have two
-    # groups. The first gives the rows (a:80, 502) and (b:80, 404), and the second (c:80, 200).
-    groups_by_field = (_NGINX_GROUPS.split("" if field is None else str(field)) for field in fields)
     attempts: list[LoggedAttempt] = []
-    for group in zip_longest(*groups_by_field, fillvalue=""):
-        columns = (column.split(", ") for column in group)
-        rows = list(zip_longest(*columns, fillvalue=""))
+    for rows in _nginx_groups(line):
         for number, (upstream, code, connected, header, total) in enumerate(rows, 1):
             if not upstream or upstream.startswith("unix:"):
                 continue
@@ -173,6 +160,27 @@ def _nginx(line: _Line) -> list[LoggedAttempt]:
             is_retried = number < len(rows)
             attempts.append(LoggedAttempt(line.service, address, status, seconds, is_retried))
     return attempts
+
+
+def _nginx_groups(line: _Line) -> Iterator[list[tuple[str, ...]]]:
+    """Split the ``upstream_`` fields of a line into one row per attempt, and yield them in groups.
+
+    Each field lists one value per attempt, with commas. An internal redirect starts a new group.
+    For example, the addresses "a:80, b:80 : c:80" and the statuses "502, 404 : 200" have two
+    groups. The first has the rows (a:80, 502) and (b:80, 404), and the second (c:80, 200).
+    """
+    fields = (
+        line.upstream_addr,
+        line.upstream_status,
+        line.upstream_connect_time,
+        line.upstream_header_time,
+        line.upstream_response_time,
+    )
+    groups_by_field = (_NGINX_GROUPS.split("" if field is None else str(field)) for field in fields)
+
+    for fields_of_group in zip_longest(*groups_by_field, fillvalue=""):
+        columns = (field.split(", ") for field in fields_of_group)
+        yield list(zip_longest(*columns, fillvalue=""))
 
 
 def _nginx_result(

@@ -52,15 +52,15 @@ class LineReader:
 
     def _read(self) -> None:
         unfinished = bytearray()
-        is_too_long = False
+        is_skipping_line = False  # The start of an overlong line was dropped, and the rest follows.
 
         with suppress(OSError):  # A terminal reports its end as an error.
             if sys.platform != "win32":
                 os.set_blocking(self._descriptor, True)
             while data := os.read(self._descriptor, _READ_BYTES):
-                if is_too_long:
+                if is_skipping_line:
                     _, newline, data = data.partition(b"\n")
-                    is_too_long = not newline
+                    is_skipping_line = not newline
 
                 lines, newline, rest = data.rpartition(b"\n")
                 if newline:
@@ -70,7 +70,7 @@ class LineReader:
 
                 if len(unfinished) > LINE_BYTES_MAX:
                     unfinished.clear()
-                    is_too_long = True
+                    is_skipping_line = True
                     with self._lock:
                         self._dropped += 1
 

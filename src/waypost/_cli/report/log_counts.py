@@ -91,4 +91,5 @@ class LogCounts:
 
 
 def _middle_ms(bucket: int | None) -> float | None:
+    """Return the latency in the middle of a bucket, which is half a bucket below its end."""
     return None if bucket is None else 1000 * upper_bound_s(bucket - 0.5)
