@@ -10,8 +10,8 @@ from waypost._client.blocking import (
     BlockingWatch,
 )
 from waypost._client.connect import Connector, connect
-from waypost._client.consumer.live_views import Watch
-from waypost._client.consumer.service import Service, ServiceCall
+from waypost._client.consumer.service_handle import Service, ServiceCall
+from waypost._client.consumer.watch import Watch
 from waypost._client.provider.check import Check, CheckDefinition
 from waypost._client.provider.desired_state import RegistrationState
 from waypost._client.provider.registration import PendingRegistration, Registration

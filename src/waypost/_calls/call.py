@@ -438,7 +438,7 @@ class BalancedCall(ABC, Generic[_R]):
             # Count the attempt, but hide it from the pool. The pool might eject the instance,
             # which would move the key to another one.
             started.stop()
-            service.count(started, outcome, None, status, request)
+            service.traffic.count(started, outcome, None, status, request)
         else:
             service.end(
                 started,
@@ -522,7 +522,7 @@ class BalancedCall(ABC, Generic[_R]):
             self.follow(response, body)
         elif is_known and not label and now_s - self.began_s <= KNOWN_S:
             started.stop()  # The pool would learn nothing from this call. See ``KNOWN_S``.
-            started.service.count(started, outcome, int(now_s * 1e9) - started.began_ns, "")
+            started.service.traffic.count(started, outcome, int(now_s * 1e9) - started.began_ns, "")
         else:
             self.end(started, outcome, label)
         return None

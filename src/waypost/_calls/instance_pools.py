@@ -139,7 +139,7 @@ class InstancePools(Generic[_P]):
         """Return the pool for a call. The last arguments are those of ``destination_of``."""
         call = endpoint, name, port, needs_tls, server_name
         instance = endpoint.record.instance
-        certificate = service.certificate
+        certificate = service.tls.certificate
 
         latest = self._latest.get(call)
         if (

@@ -64,8 +64,10 @@ def context_for(instance: Instance, service: LiveService) -> MutualTls | None:
     """Return the context for an instance of a service's pool, or None without an inbound proxy."""
     if not has_mutual_tls(instance):
         return None
-    assert service.certificate is not None, "Without a certificate, the pool has no such instance."
-    return _context_for(service.certificate, instance.service)
+    assert service.tls.certificate is not None, (
+        "Without a certificate, the pool has no such instance."
+    )
+    return _context_for(service.tls.certificate, instance.service)
 
 
 def secured(to: Destination, instance: Instance, service: LiveService) -> Destination:

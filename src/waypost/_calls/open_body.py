@@ -55,7 +55,7 @@ class OpenBody:
         entry: AccessEntry | None = None,
     ) -> None:
         """Take over an attempt. ``outcome`` is that of its status, or None if already recorded."""
-        started.service.note_response(started)
+        started.service.traffic.note_response(started)
         self._route = route
         self._status = status
         self._report = report
@@ -73,7 +73,7 @@ class OpenBody:
         self._waited_ns = self._headers_ns
         """The time spent waiting for the instance, without the caller's pauses between reads."""
         if outcome == "success":
-            started.service.open_stream(started, self._headers_ns)
+            started.service.traffic.open_stream(started, self._headers_ns)
 
     @property
     def started(self) -> StartedCall | None:
@@ -198,7 +198,7 @@ class OpenBody:
         if self._outcome is not None:  # Otherwise, the call has already recorded the attempt.
             # The reported latency ends with the headers, unless the caller gave up on the body.
             latency_ns = self._headers_ns if outcome else monotonic_ns() - started.began_ns
-            started.service.count(started, outcome, latency_ns, status, self._request)
+            started.service.traffic.count(started, outcome, latency_ns, status, self._request)
             is_broken = outcome in ("failed_after_sending", "overloaded")
             if is_broken and is_early(monotonic_ns() - started.began_ns):
                 started.service.count_failed_call()

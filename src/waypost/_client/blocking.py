@@ -17,8 +17,8 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from waypost._balance.affinity import AffinityKey
 from waypost._balance.custom import PolicyFunction
-from waypost._client.consumer.live_views import ChangeQueue
 from waypost._client.consumer.service import LiveService, StartedCall
+from waypost._client.consumer.watch import ChangeQueue
 from waypost._client.core import ClientCore, open_core
 from waypost._client.provider.check import Check
 from waypost._client.provider.desired_state import RegistrationState
@@ -120,7 +120,7 @@ class BlockingService(_Recreated[LiveService]):
     @property
     def records(self) -> tuple[Record, ...]:
         """The records of all matching instances, including drained and unhealthy instances."""
-        return self._ready().listed().records
+        return self._ready().list_records()
 
     @property
     def instances(self) -> tuple[Instance, ...]:

@@ -60,7 +60,7 @@ def connect(
         Invalid: The address or the namespace is malformed, the address's file is unreadable, or a
             timeout is not positive.
     """
-    address = conceal(address)
+    address = conceal(address)  # Keep the token out of tracebacks that show local variables.
     return Connector(
         connect_options(address, timeout, connect_timeout, cache_dir, report_traffic, namespace)
     )

@@ -73,6 +73,8 @@ class ClientCore(ConsumerCore):
         written = await self.writes.write(command, self.timeout_s)
         if isinstance(written.outcome, Refused):
             raise error_of(written.outcome)
+
+        # Wait until this client's own views of the service reflect the write.
         await self.session.show(command.service)
 
     @on_client_loop
@@ -147,7 +149,7 @@ class ClientCore(ConsumerCore):
         If ``drain`` is set, first drain the instances for up to that many seconds.
         """
         with suppress(Unavailable):  # Ignore the error if the client is already closed.
-            await self._closed(lambda: self._leave(drain))
+            await self._close_and_wait(lambda: self._leave(drain))
 
     @on_client_loop
     async def disconnect(self) -> None:
@@ -173,10 +175,10 @@ class ClientCore(ConsumerCore):
                 ]
                 await asyncio.gather(*drains)
             await super()._leave()
-            self.requests.close()
+            self.requests.close()  # Refuse new requests while the session closes.
             await self.session.close()
         finally:
-            self.requests.close()
+            self.requests.close()  # An error or a cancellation may have skipped the call above.
             self.writes.close()
 
     def _close_soon(self) -> None:

@@ -1,10 +1,13 @@
 """Obtain and check the tokens that a machine holds for its programs.
 
-``server`` is always a connection string. On a node's machine, that is the operator's connection
-string from the node's Unix socket, which the option ``--server`` of the commands provides.
+Each such token has a *holder*, which is the machine that it was obtained for.
+
+The argument ``server`` is always a connection string. On a node's machine, the commands pass the
+operator's connection string, which their option ``--server`` reads from the node's Unix socket.
 """
 
 import secrets
+from typing import NamedTuple
 
 from waypost._client.admin import read_whoami, request_access
 from waypost._protocol.access.connection_string import connection_text, parse_connection_string
@@ -15,7 +18,7 @@ from waypost.errors import Invalid, TimedOut, Unauthenticated, Unavailable
 
 
 async def obtain_token(server: str, identity: str, machine: str) -> str:
-    """Create a token of an identity, which ends this holder's earlier one at once.
+    """Create a token of an identity. The holder's earlier token of it becomes invalid at once.
 
     Args:
         server: The connection string of an admin, or of an identity with the grant ``deploy``.
@@ -61,14 +64,22 @@ async def renewed(server: str, identity: str, stored: str) -> str:
     return _connection_string(token, server, state) if state.outcome else ""
 
 
-async def may_deploy(server: str) -> tuple[str, tuple[str, ...] | None]:
-    """Return the caller's identity, and the names in its grant ``deploy`` or None for an admin.
+class DeployRights(NamedTuple):
+    """The programs that a caller may deploy."""
+
+    identity: str
+    programs: tuple[str, ...] | None
+    """The names in the caller's grant ``deploy``, or None for an admin, who may deploy all."""
+
+
+async def deploy_rights(server: str) -> DeployRights:
+    """Ask the registry which programs the caller may deploy.
 
     A client without a token counts as an admin of an open registry.
     """
     caller = await read_whoami(server)
     is_admin = caller.grants.admin or (caller.mode == "open" and not caller.identity)
-    return caller.identity, None if is_admin else caller.grants.deploy
+    return DeployRights(caller.identity, None if is_admin else caller.grants.deploy)
 
 
 def _connection_string(token: str, server: str, state: AccessState) -> str:

@@ -16,15 +16,16 @@ import msgspec
 
 from waypost._balance.custom import PolicyFunction
 from waypost._balance.load_weights import REPORT_S
-from waypost._client.consumer.live_views import Watch
-from waypost._client.consumer.service import LiveService, Service
-from waypost._client.consumer.service_cache import (
+from waypost._client.consumer.cached_service import (
     STALE_MS,
     CachedService,
     is_older,
     outranks_backup,
     site_ages_ms,
 )
+from waypost._client.consumer.service import LiveService
+from waypost._client.consumer.service_handle import Service
+from waypost._client.consumer.watch import Watch
 from waypost._client.core import ClientCore
 from waypost._client.link.connection import NodeConnection
 from waypost._client.provider.check import Check
@@ -697,8 +698,9 @@ class Registry:
                 except WaypostError as error:
                     log.debug("Could not report the load of %s. %s", load.id, error)
                     pause_s = IDLE_REPORT_S
-            else:  # Slow down gradually, so that a short lull does not delay the next report.
-                pause_s = max(pause_s, min(pause_s * 1.1, IDLE_REPORT_S))
+            elif pause_s < IDLE_REPORT_S:
+                # Slow down gradually, so that a short lull does not delay the next report.
+                pause_s = min(pause_s * 1.1, IDLE_REPORT_S)
             await asyncio.sleep(pause_s)
 
     # Discovering services
@@ -718,17 +720,18 @@ class Registry:
     ) -> ResolveResult:
         """Look up the instances of a service.
 
-        A result from the registry is never older than one this client has already seen. If the
-        registry is unreachable or silent for 0.7 seconds, or a node without a quorum has older data
-        than the cache, the last cached result is returned, unless ``consistency`` or ``max_stale``
-        is set.
+        A result from the registry is never older than one this client has already seen.
+
+        The last cached result is returned instead if the registry is unreachable or silent for 0.7
+        seconds, or if a node without a quorum has older data than the cache. Setting
+        ``consistency`` or ``max_stale`` turns this fallback off.
 
         Args:
             service: The service name, such as "orders" or "team-a/orders".
             health: The health state to match. The default, "resolvable", returns the healthy
-                instances, or the suspect ones if none is healthy. Under a split, this applies to
-                each version with a share, and the other versions are returned only if those have no
-                such instance. "any" returns all.
+                instances, or the suspect ones if none is healthy. "any" returns all. Under a split,
+                "resolvable" chooses the instances of each version separately. Versions without a
+                share are returned only if no version with a share has a resolvable instance.
             tags: Only return instances that have all of these tags.
             zone: Only return instances in this zone.
             version: Only return instances with this version.
@@ -780,9 +783,12 @@ class Registry:
             return recalled is not None and bool(recalled.records)
 
         async def connect() -> NodeConnection:
-            if has_instances():
+            """Wait for a connection. The better the cached result, the sooner this gives up."""
+            if has_instances():  # Give up within a second.
                 return await self._channel.connected_promptly()
-            return await self._channel.connected(patient=cached() is None)
+            if cached() is not None:  # The result is empty. Give up once all addresses have failed.
+                return await self._channel.connected(patient=False)
+            return await self._channel.connected(patient=True)
 
         if self._cache.has_static and not self._namespace.is_final:
             # Static instances are stored under full names. Connect first, because the connection
@@ -798,6 +804,7 @@ class Registry:
             return msgspec.structs.replace(static, age=0.0)
 
         try:
+            # If the node stays silent and instances are cached, this raises ``Unavailable`` early.
             async with self._channel.unless_silent(has_instances):
                 body = await self._requests.send(wire.RESOLVE, request, connect=connect)
         except Unavailable as error:
@@ -820,12 +827,12 @@ class Registry:
         recalled = self._recall(service, query)
         if recalled is None or not isinstance(error, MissingSites):
             return recalled
-        node = self._views.node
+        node = self._views.context.node
         if node is not None and node.is_stale:
             return recalled
 
-        # The node has a quorum and only lacks the data of some remote sites, so just the cached
-        # records that its error leaves valid may be used.
+        # The node has a quorum, so it is right that no usable instance exists, except perhaps at
+        # the remote sites that it cannot reach. Keep the records of those sites, and unusable ones.
         records = tuple(error.still_valid(recalled.records))
         return msgspec.structs.replace(recalled, records=records) if records else None
 
@@ -834,7 +841,7 @@ class Registry:
         if (live_view := self._views.find(service)) is not None:
             return live_view.cached()
         recalled = self._cache.recall(service)
-        return None if recalled is None else recalled[0]
+        return None if recalled is None else recalled.entry
 
     def _accept_response(
         self, service: ServiceName, query: Query, resolved: wire.Resolved, *, wants_fresh: bool
@@ -852,7 +859,7 @@ class Registry:
 
         self._channel.saw(revision)
         if query.is_plain and live_view is None:
-            entry = self._cache.known(service, cluster, as_of_ms, resolved.records, revision)
+            entry = self._cache.new_entry(service, cluster, as_of_ms, resolved.records, revision)
             self._cache.remember(entry)
 
         age_s = resolved.age_ms / 1000

@@ -33,7 +33,8 @@ async def follow(
         try:
             current = await get_status(verbatim(first.service))
         except WaypostError as error:
-            is_outage = error.retryable and error.message != CLOSED
+            is_client_closed = error.message == CLOSED
+            is_outage = error.retryable and not is_client_closed
             if not is_outage or time.monotonic() - heard_s > OUTAGE_S_MAX:
                 raise
             if not has_warned:

@@ -274,7 +274,7 @@ class Machine:
             self._server = f"@{TOKEN_FILE}"
 
         try:
-            identity, allowed = asyncio.run(machine_tokens.may_deploy(self._server))
+            identity, allowed = asyncio.run(machine_tokens.deploy_rights(self._server))
         except Unauthenticated as error:
             raise Denied(f"The registry refuses {TOKEN_FILE}. {error.message}") from None
         if allowed is None:  # An admin is not limited to a list of programs.

@@ -20,7 +20,7 @@ from tests.system.proxy.wire import (
     static_registry,
 )
 from waypost._calls.instance_pools import UNUSED_S
-from waypost._client.consumer.service import LiveService
+from waypost._client.consumer.service_traffic import ServiceTraffic
 from waypost._protocol.reports.traffic import PATIENCE_S
 
 pytestmark = on_both_loops
@@ -30,7 +30,7 @@ pytestmark = on_both_loops
 def statuses(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Return the statuses of the attempts that have ended, with "" for no failure."""
     seen: list[str] = []
-    monkeypatch.setattr(LiveService, "count", lambda *arguments: seen.append(arguments[4]))
+    monkeypatch.setattr(ServiceTraffic, "count", lambda *arguments: seen.append(arguments[4]))
     return seen
 
 

@@ -146,7 +146,7 @@ class Registry:
         self._fleet.record("apply")
         return Outcome(self.warnings, self.unenforced)
 
-    async def may_deploy(self, server: str) -> tuple[str, tuple[str, ...] | None]:
+    async def deploy_rights(self, server: str) -> tuple[str, tuple[str, ...] | None]:
         self._receive("whoami", server)
         host = self._fleet.current
         if self.refuses_machines and not host.has_node:
@@ -443,7 +443,7 @@ class Fleet:
             locks: {"time": clock},
             systemctl: {"time": clock},
             machine_tokens: {
-                "may_deploy": self.registry.may_deploy,
+                "deploy_rights": self.registry.deploy_rights,
                 "obtain_token": self.registry.obtain_token,
                 "renewed": self.registry.renewed,
             },

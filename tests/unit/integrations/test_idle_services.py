@@ -107,7 +107,7 @@ def test_idle_service_keeps_its_instances_in_an_outage(
     idle(core, idle_before_s)
 
     server.stop()
-    poll_until(lambda: core.views.connection is None, "the client is disconnected")
+    poll_until(lambda: core.views.context.connection is None, "the client is disconnected")
     idle(core, IDLE_S)
 
     assert client.service("orders").pick().port == 1

@@ -29,7 +29,7 @@ class AttemptCounter:
         self.tally = Tally()
         self.unanswered: set[Any] = set()
         self.is_scheduled = False
-        service.traffic = self
+        service.traffic.reporter = self
 
     @classmethod
     def of(cls, balancer: waypost.Balancer) -> "AttemptCounter":

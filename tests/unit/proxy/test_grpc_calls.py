@@ -15,7 +15,7 @@ from tests.support.callers import reset_shared_clients  # noqa: F401
 from tests.support.http2 import Http2Peer, exchange, request_fields
 from waypost import Balancer
 from waypost._calls.balancer import router_of
-from waypost._client.consumer.service import LiveService
+from waypost._client.consumer.service_traffic import ServiceTraffic
 from waypost._net.http.stream import Header
 from waypost._protocol.reports.tally import Tally
 from waypost._proxy.outbound import grpc_call
@@ -75,7 +75,7 @@ class Proxy:
         self.requests: dict[tuple[Http2Peer, int], Received] = {}
         self.ended: list[tuple[str | None, str]] = []
         """The outcomes and statuses of the attempts."""
-        monkeypatch.setattr(LiveService, "count", lambda *e: self.ended.append((e[2], e[4])))
+        monkeypatch.setattr(ServiceTraffic, "count", lambda *e: self.ended.append((e[2], e[4])))
         monkeypatch.setattr(Dialer, "dial", self._dial)
 
     async def _dial(self, to: Any, make: Any, *_: Any) -> Any:
@@ -369,7 +369,9 @@ async def test_only_a_complete_request_can_become_overdue(
     proxy: Proxy, monkeypatch: pytest.MonkeyPatch, is_last: bool
 ) -> None:
     traffic = Mock(unanswered=set(), tally=Tally(), proxied={})
-    monkeypatch.setattr(proxy.port.router.routes["orders.waypost"].service, "traffic", traffic)
+    monkeypatch.setattr(
+        proxy.port.router.routes["orders.waypost"].service.traffic, "reporter", traffic
+    )
     monkeypatch.setattr(grpc_call, "PATIENCE_S", 0)
     await proxy.call(is_last=is_last)
     proxy.latest.http2.reset_stream(1, ErrorCode.REFUSED_STREAM)  # This attempt leaves no trace.

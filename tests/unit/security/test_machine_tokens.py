@@ -7,7 +7,7 @@ import pytest
 from tests.support.nodes import LocalServer
 from tests.support.secured import administer, allow, connection_string_for
 from waypost._client.admin import read_audit, read_whoami, request_access
-from waypost._client.machine_tokens import may_deploy, obtain_token, renewed
+from waypost._client.machine_tokens import deploy_rights, obtain_token, renewed
 from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.access.trust_rules import TrustRule, validate_trust_rule
 from waypost._protocol.native.admin_wire import AccessOperation, AccessRequest
@@ -29,7 +29,7 @@ async def test_each_machine_holds_its_own_token(server: LocalServer) -> None:
     replaced = await obtain_token(m4, "api", "m1")
     second = await obtain_token(m4, "api", "m1")
 
-    assert [await may_deploy(each) for each in (admin, m4, first)] == [
+    assert [await deploy_rights(each) for each in (admin, m4, first)] == [
         ("operator", None),
         ("m4", ("api",)),
         ("api", ()),

@@ -24,7 +24,7 @@ from waypost._cli.demo.provider import FAULTY
 from waypost._cli.demo.screen import DemoScreen, ms_since, s_since
 from waypost._cli.demo.traffic import Sample, Traffic
 from waypost._client.connect import connect
-from waypost._client.consumer.service import Service
+from waypost._client.consumer.service_handle import Service
 from waypost._client.registry import Registry
 from waypost._net.free_ports import free_ports
 from waypost.errors import Unavailable

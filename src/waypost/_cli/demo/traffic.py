@@ -14,7 +14,7 @@ from typing import Final
 import httpx2
 import msgspec
 
-from waypost._client.consumer.service import Service
+from waypost._client.consumer.service_handle import Service
 from waypost._net.host_port import join_host_port
 from waypost.errors import WaypostError
 

@@ -1,6 +1,17 @@
 """Finds services. A call by name needs only this package and those below it.
 
-``consumer_core`` owns the components. ``live_views`` keeps watched services up to date, for which
-``view`` computes the changes without I/O. ``service_cache`` stores the last known instances on
-disk, and ``service`` picks from them.
+``consumer_core`` owns the components. The other modules fall into these groups:
+
+- Views: ``live_views`` owns a ``live_view`` for each watched service, which ``view_watch`` keeps up
+  to date. Their parts are ``view``, ``view_context``, ``view_roles``, ``view_subscribers``,
+  ``staged_routing``, ``refresh_scheduler``, ``hold_timer`` and ``node_progress``. ``pauses`` brings
+  the views up to date after the process was frozen.
+- Users of a view: ``watch`` yields its changes. ``service`` picks from its instances, with the help
+  of ``service_tls``, and ``service_handle`` is the public interface to it.
+- Silent instances: ``suspects`` decides which of them get calls. It uses ``suspect_records``,
+  ``suspect_probes`` and ``lost_instances``.
+- The cache: ``service_cache`` stores a ``cached_service`` for each service.
+- Traffic reports: ``service_traffic`` counts attempts, and ``traffic`` sends the counts under the
+  name from ``consumer_name``.
+- Mutual TLS: ``certificate`` renews the client's certificate, which ``credential_cache`` stores.
 """

@@ -1,8 +1,10 @@
 """Obtains and renews a client's certificate for mutual TLS between services.
 
 The client requests a certificate on every new connection to the registry, and every hour. It uses
-the new one if its own is a day old, or if the roots or its identity have changed. A rotation of the
-cluster secret can finish only after every client has reconnected, so all have renewed by then.
+the new one if its own is a day old, or if the root certificates or its identity have changed.
+
+The roots change when the cluster secret is rotated. A rotation can finish only after every client
+has reconnected, so every client has received the new roots by then.
 
 The certificate and its key are in the disk cache, so that a program can restart during an outage.
 """
@@ -154,8 +156,10 @@ class CertificateSource:
         """Return True if the certificate is recent, and a new one differs only in its chain."""
         if self.current is None:
             return False
-        is_same = msgspec.structs.replace(self.current.signed, chain=signed.chain) == signed
-        return is_same and 0 <= self.current.age_s < RENEW_S
+
+        # Every response has a new chain, so ignore the chain in the comparison.
+        current_with_new_chain = msgspec.structs.replace(self.current.signed, chain=signed.chain)
+        return current_with_new_chain == signed and 0 <= self.current.age_s < RENEW_S
 
     def _note_failure(self, error: WaypostError) -> None:
         """Store an error, drop an expired certificate, and warn if the renewal is overdue."""

@@ -17,11 +17,12 @@ from typing import TYPE_CHECKING, Final
 
 from waypost._balance.custom import PolicyFunction
 from waypost._balance.policy_names import validate_policy
-from waypost._client.consumer.live_views import ChangeQueue, LiveViews
+from waypost._client.consumer.live_views import LiveViews
 from waypost._client.consumer.pauses import PauseDetector
 from waypost._client.consumer.service import LiveService, connections_to_drained
 from waypost._client.consumer.service_cache import ServiceCache
 from waypost._client.consumer.traffic import TrafficReporter
+from waypost._client.consumer.watch import ChangeQueue
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.settings.arguments import query_of
@@ -65,11 +66,11 @@ class ConsumerCore:
             options.namespace, options.namespace_source, options.registry, self.cache.names
         )
         if options.static is not None:
-            self.namespace.is_final = True
+            self.namespace.is_final = True  # There is no registry that could change it.
         self._static = options.static or ()
         """The instances of a "static:" address, which has no registry."""
-        self._overrides = options.overrides
-        """The configured instances that replace the registry's, before their names are qualified.
+        self._overrides_text = options.overrides
+        """The unparsed list of instances that replace the registry's, such as "orders=host:9000".
         """
         self._load_static()
 
@@ -91,7 +92,7 @@ class ConsumerCore:
 
     def _load_static(self) -> None:
         """Give the cache the static instances, under their full names as far as they are known."""
-        overrides = parse_static(self._overrides, self.namespace.qualify)
+        overrides = parse_static(self._overrides_text, self.namespace.qualify)
         overridden = {instance.service for instance in overrides}
         others = [instance for instance in self._static if instance.service not in overridden]
         self.cache.preload([*overrides, *others])
@@ -206,10 +207,7 @@ class ConsumerCore:
         if self.channel.has_connected:
             return False
         recalled = self.cache.recall(self.namespace.full_name(name))
-        if recalled is None:
-            return False
-        known, _ = recalled
-        return bool(known.records)
+        return recalled is not None and bool(recalled.entry.records)
 
     @on_client_loop
     async def learn_site_names(self, wait_s: float) -> None:
@@ -226,23 +224,24 @@ class ConsumerCore:
     async def close(self) -> None:
         """Disconnect. Closing twice has no effect."""
         with suppress(Unavailable):  # Ignore the error if the client is already closed.
-            await self._closed(self._leave)
+            await self._close_and_wait(self._leave)
 
     @on_client_loop
-    async def _closed(self, leave: Callable[[], Awaitable[None]]) -> None:
+    async def _close_and_wait(self, leave: Callable[[], Awaitable[None]]) -> None:
         """Start closing unless that has begun, and wait until the client is closed.
 
-        ``leave`` sends the last messages while the connection is still open.
+        ``leave`` sends the last messages while the connection is still open. It is an argument so
+        that a subclass can bind the options of its own ``close`` method, such as a drain.
         """
         # Finish closing even if the calling task is canceled.
         await asyncio.shield(self._start_closing(leave))
 
     def _start_closing(self, leave: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
         # This task is not restarted, because its exception belongs to the caller of ``close``.
-        self._closing = self._closing or asyncio.create_task(self._close(leave))
+        self._closing = self._closing or asyncio.create_task(self._close_components(leave))
         return self._closing
 
-    async def _close(self, leave: Callable[[], Awaitable[None]]) -> None:
+    async def _close_components(self, leave: Callable[[], Awaitable[None]]) -> None:
         self._sweep_timer.cancel()
         self.pauses.close()
         for source in self._certificates.values():

@@ -14,7 +14,11 @@ from waypost.model import ServiceName
 
 
 class CredentialCache:
-    """One file per credential and service. A client does not know its identity in an outage."""
+    """Stores one file per credential and service.
+
+    The files are keyed by credential rather than by identity, because a client that starts during
+    an outage cannot ask the registry for its identity.
+    """
 
     def __init__(self, options: ConnectOptions, cache: ServiceCache, suffix: str) -> None:
         self._options = options
@@ -41,6 +45,9 @@ class CredentialCache:
     def _path(self, service: ServiceName) -> Path | None:
         if (registry := self._options.registry) is None:
             return None
+
+        # If the connection string comes from a file, read that again, as the token may have been
+        # replaced. If the file is unreadable now, use the token from when the client was created.
         with suppress(Unavailable):
             registry = registry.present()
         key = f"{registry.token}\n{registry.jwt_file}\n{registry.fingerprint}\n{service}"

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from waypost._client.consumer.service_cache import STALE_MS
+from waypost._client.consumer.cached_service import STALE_MS, UNKNOWN_TIME_MS
 from waypost._client.link.backoff import Backoff
 from waypost._client.link.connection import NodeConnection
 from waypost._protocol.native import wire
@@ -35,7 +35,7 @@ class NodeProgress:
         self.is_stale = False
         """Whether the node has been without a quorum for longer than an election takes."""
         self.as_of_ms = 0
-        """The Unix time at which a stale node was last current, or 1 if it does not know."""
+        """The Unix time at which a stale node was last current, or ``UNKNOWN_TIME_MS``."""
 
         self._connection = connection
         self._on_change = on_change
@@ -79,4 +79,5 @@ class NodeProgress:
 
     def _note_age(self, age_ms: int) -> None:
         self.is_stale = age_ms > STALE_MS
-        self.as_of_ms = max(1, time.time_ns() // 1_000_000 - age_ms)
+        # A node that has never been current reports a huge age, which makes the time negative.
+        self.as_of_ms = max(UNKNOWN_TIME_MS, time.time_ns() // 1_000_000 - age_ms)

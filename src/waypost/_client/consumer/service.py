@@ -1,20 +1,16 @@
-"""A live view of one service, from which a consumer picks instances.
+"""Holds the instance pool of one service, and tracks the attempts that are made with it.
 
-A watch keeps the view up to date, so a pick only reads memory. Calls made through ``call`` are
-counted and timed, and the policy learns from their outcomes.
-
-The client loop updates the view while other threads use it, so updates to the pool take a lock.
+The client loop updates the pool while other threads use it, so updates to the pool take a lock.
 An uncontended lock costs about 0.1 microseconds.
 """
 
 import asyncio
 import os
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from time import monotonic, monotonic_ns, time
-from types import TracebackType
+from time import monotonic, time
 from typing import TYPE_CHECKING, Final, Self
 from weakref import WeakSet
 
@@ -26,39 +22,27 @@ from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
 from waypost._balance.policy_names import validate_keyed
 from waypost._balance.pool import ServicePool
-from waypost._client.consumer.live_views import LiveView
+from waypost._client.consumer.live_view import LiveView
 from waypost._client.consumer.pauses import QUIET_S, PauseDetector
-from waypost._client.consumer.traffic import FIRST_ATTEMPTS_MAX, TrafficReporter
+from waypost._client.consumer.service_tls import Reachable, ServiceTls
+from waypost._client.consumer.service_traffic import ServiceTraffic
+from waypost._client.consumer.traffic import TrafficReporter
 from waypost._os.client_thread import ClientLoop, on_client_loop
 from waypost._os.counter_lock import counter_lock
 from waypost._os.safe_logging import SafeLogger, never_raises, report_fault
 from waypost._os.threads import OsLock
 from waypost._protocol.access.mutual_tls import has_mutual_tls
 from waypost._protocol.calls.call_settings import CALLER_KEY, DEFAULT_POLICY, PolicyName
-from waypost._protocol.reports.routes import route_of
 from waypost._protocol.reports.statuses import CANCELED, EXCEPTION, RESET, TIMEOUT
-from waypost._protocol.reports.tally import (
-    FAILED,
-    LONG_POLL,
-    OVERDUE,
-    OVERDUE_BUCKET,
-    PAGE_PART,
-    UNTIMED,
-    CallResult,
-    PagePart,
-    Tally,
-    bucket_for,
-    is_early,
-    long_poll_status,
-)
-from waypost._protocol.reports.traffic import PATIENCE_S, bucket_of
+from waypost._protocol.reports.tally import CallResult, PagePart
+from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost._protocol.routing.offers import serving
 from waypost._protocol.routing.queries import matching, select
 from waypost.errors import NoInstance, Unavailable
-from waypost.model import SITE_KEY, Change, Instance, Query, Record, Revision, ServiceName, Source
+from waypost.model import Change, Instance, Query, Record, ServiceName
 
 if TYPE_CHECKING:
-    from waypost._client.consumer.certificate import Certificate, CertificateSource
+    from waypost._client.consumer.certificate import CertificateSource
 
 log = SafeLogger("waypost.client")
 
@@ -74,128 +58,23 @@ The time is shorter than ``IDLE_S``, because an empty view is of no use during a
 """
 _CALLER_SEED: Final = os.urandom(16).hex()
 """Distinguishes the processes of different containers, which often have the same pid."""
-_NO_ERRORS: Final = frozenset(("success", "client_error", None))
-"""The outcomes that are no failure of the instance. None stands for an abandoned attempt."""
-
-
-class Service:
-    """A live view of a service, from which instances can be picked.
-
-    Create it with ``Registry.service``. The view is updated in the background, and serves the last
-    known instances while the registry is unreachable. It is empty until the first data arrives, so
-    await ``ready`` before using ``records``, ``instances`` or ``pick``.
-
-    After the process was frozen or the machine has slept, these three block for up to a second
-    until the view is current. To keep the event loop running meanwhile, await ``ready`` first.
-    """
-
-    def __init__(self, live: "LiveService") -> None:
-        self._live = live
-        live.holders.add(self)
-
-    @property
-    def name(self) -> ServiceName:
-        """The full name of the service. It can change until the client has first connected."""
-        return self._live.name
-
-    @property
-    def policy(self) -> PolicyName | PolicyFunction:
-        """The load-balancing policy that picks instances."""
-        return self._live.pool.policy
-
-    async def ready(self) -> None:
-        """Wait until the instances have been loaded from the registry or the cache.
-
-        Raises:
-            Denied: The token may not watch this service.
-            Unavailable: The registry is unreachable and nothing is cached.
-        """
-        await self._live.ready()
-
-    @property
-    def records(self) -> tuple[Record, ...]:
-        """The records of all matching instances, including drained and unhealthy instances."""
-        return self._live.current().listed().records
-
-    @property
-    def instances(self) -> tuple[Instance, ...]:
-        """The usable instances of the versions that get calls."""
-        return self._live.current().called_instances()
-
-    def pick(self, *, key: AffinityKey | None = None) -> Instance:
-        """Pick an instance according to the policy, without a request to the registry.
-
-        The call is not tracked. Use ``call`` instead if the policy should learn from response times
-        and failures.
-
-        Args:
-            key: The key for the "affinity" policy. Equal keys get the same instance.
-
-        Returns:
-            The chosen instance.
-
-        Raises:
-            Invalid: A key was passed, and also a policy other than "affinity".
-            NoInstance: No instance is available, or the view has not been loaded yet.
-        """
-        live = self._live.current()
-        return live.pool.pick(live.key_for(key)).instance
-
-    def call(self, *, key: AffinityKey | None = None) -> "ServiceCall":
-        """Pick an instance for an ``async with`` block, and record the outcome for load balancing.
-
-        The duration of the block counts as the response time, and an exception counts as a failure
-        of the instance. A cancellation counts as a failure only if the call was already unusually
-        slow.
-
-        Args:
-            key: The key for the "affinity" policy. Equal keys get the same instance.
-
-        Returns:
-            An asynchronous context manager that yields the chosen ``Instance``. Entering it awaits
-            ``ready``, and raises ``NoInstance`` if no instance is available.
-        """
-        return ServiceCall(self._live, key)
-
-    @property
-    def revision(self) -> Revision:
-        """The registry revision that this view reflects, or 0 if it is unknown."""
-        return self._live.live_view.view.revision
-
-    @property
-    def source(self) -> Source | None:
-        """The origin of the data, or None before the first data arrives.
-
-        This is "follower" while the watch is connected, and "cache" or "disk" while the registry is
-        unreachable.
-        """
-        return self._live.live_view.view.source
-
-    @property
-    def as_of(self) -> float:
-        """The Unix time at which the data was last known to be current, in seconds."""
-        return self._live.live_view.as_of_s
-
-    @property
-    def age(self) -> float:
-        """The time since the data was last known to be current, in seconds."""
-        return self._live.live_view.age_s
 
 
 class LiveService:
-    """The implementation of ``Service``, which holds the instance pool and tracks calls in flight.
+    """The implementation of ``Service``, which holds the instance pool and tracks attempts.
 
     The integrations use this class directly, because they need control over instance selection and
     retries.
 
-    A call consists of one or more attempts. ``begin`` starts tracking an attempt, and its result
-    has two uses: ``learn`` passes it to the pool, which balances the load, and ``count`` adds it to
-    the traffic report for the registry. ``end`` finishes an attempt and does both, ``release`` only
-    counts it, and ``forget`` does neither.
+    A *call* consists of one or more *attempts*, each at one instance. ``begin`` starts tracking an
+    attempt, and one of three methods must finish it:
 
-    An attempt is *overdue* if it has had no response for ``OVERDUE_S``. A *page part* is an attempt
-    that belongs to the load of a web page. To *catch up* is to wait for the changes that the view
-    has missed while the process was paused.
+    - ``end`` passes the result to the pool, which balances the load, and to the traffic report.
+    - ``release`` only counts the attempt in the traffic report.
+    - ``forget`` does neither.
+
+    An instance is *suspect* if the registry has stopped hearing from its provider. Its failures are
+    passed to the view's ``Suspects``, which decides whether the instance still gets calls.
     """
 
     def __init__(
@@ -219,49 +98,17 @@ class LiveService:
 
         ``query`` must not filter by health, because the pool applies its own health filter.
         """
-        self._client_loop = client_loop
         self.live_view = live_view
         self.query = query
-
-        self._open_source = certificate_source
-        """Returns the source of certificates. It is called when an instance first needs one."""
-        self._source: CertificateSource | None = None
-        self.certificate: Certificate | None = None
-        """The latest certificate for mutual TLS, if any instance has needed one."""
-
-        self._reporter = traffic
-        self.traffic = traffic
-        """The reporter in use. It is None if reports are off, or the instances are static."""
+        self._client_loop = client_loop
+        self._clock_ns = clock_ns
         self._timeout_s = timeout_s
         self._pauses = pauses
-        self._has_caught_up = False
-        """Whether a user has waited for the loaded view to reach the disk cache."""
-        self._reported_run = -1
-        """The latest ``TrafficReporter.run`` whose first call has ended, or -1 if there is none.
+        self.tls = ServiceTls(certificate_source, on_change=self.refresh)
+        self.traffic = ServiceTraffic(live_view, traffic)
 
-        A run is the time between two pauses of the process.
-        """
-        self._first_attempts = 0
-        """The number of attempts that the first call of the current run has made."""
-        self.records: tuple[Record, ...] = ()
-        self._is_listed = False
-        """Whether the application has read the list of instances. If so, no change is postponed."""
-
-        self._clock_ns = clock_ns
+        # The pool
         self._lock = OsLock()  # The lock is reentrant, so a log handler may call this service.
-        self.is_ready = False
-        """Whether the pool has been filled from a loaded view."""
-        self.is_closed = False
-        """Whether the client has been closed. If so, the view no longer receives updates."""
-        self.is_released = False
-        """Whether the client has stopped updating this object because it was not used."""
-        self.holders: WeakSet[object] = WeakSet()
-        """The objects, such as an application's handles, that prevent the release."""
-        self.idle_s = 0.0
-        """The time since the last use, excluding outages. Callers not in ``holders`` reset it."""
-        self.in_flight = 0
-        """The number of calls in flight, including those to instances that have been removed."""
-
         self._own_policy: PolicyName | PolicyFunction | None = policy
         """The policy that the application has chosen, or None to use that of the service."""
         self._default_policy: PolicyName = default_policy
@@ -273,22 +120,146 @@ class LiveService:
             zone=near,
             panic=panic,
         )
-        self._subscribe(live_view)
+        self.records: tuple[Record, ...] = ()
+        """The records that match the query, as of the latest refresh."""
+        self._may_postpone = True
+        """Whether the pool may take small changes without a refresh. See ``_postpone``."""
 
-    def _subscribe(self, live_view: LiveView) -> None:
-        self.pool.on_ejected = self._log_ejection
-        self.pool.may_be_outdated = live_view.may_be_outdated
-        live_view.on_weights.append(self._weigh)
-        live_view.refreshes.append(self.refresh)
-        live_view.postponers.append(self._postpone)
-        self.refresh()
-        if live_view.suspects_in_use[self]:
-            live_view.test_suspects()
+        # The life cycle
+        self.is_ready = False
+        """Whether the pool has been filled from a loaded view."""
+        self._has_caught_up_once = False
+        """Whether ``catch_up`` has run since the pool was first filled."""
+        self.is_closed = False
+        """Whether the client has been closed. If so, the view no longer receives updates."""
+
+        # The release of an unused service
+        self.is_released = False
+        """Whether the client has stopped updating this object because it was not used."""
+        self.holders: WeakSet[object] = WeakSet()
+        """The objects, such as an application's handles, that prevent the release."""
+        self.idle_s = 0.0
+        """The time since the last use, excluding outages. Callers not in ``holders`` reset it."""
+        self.in_flight = 0
+        """The number of open attempts, including those at instances that have been removed."""
+
+        self._subscribe()
 
     @property
     def name(self) -> ServiceName:
         """The name of the service."""
         return self.live_view.service
+
+    # Following the view
+
+    def _subscribe(self) -> None:
+        self.pool.on_ejected = self._log_ejection
+        self.pool.may_be_outdated = self.live_view.may_be_outdated
+
+        subscribers = self.live_view.subscribers
+        subscribers.on_weights.append(self._weigh)
+        subscribers.refreshes.append(self.refresh)
+        subscribers.postponers.append(self._postpone)
+
+        self.refresh()
+        if self._suspects_in_pool():
+            self.live_view.test_suspects()
+
+    def unsubscribe_if_idle(self, elapsed_s: float) -> bool:
+        """Add to the idle time, and unsubscribe from the view if the limit is exceeded.
+
+        Return True if the service was released.
+        """
+        is_used = self.holders or self.in_flight or self.pool.callers_instance
+        self.idle_s = 0.0 if is_used else self.idle_s + elapsed_s
+
+        has_instances = self.records or self.pool.endpoints
+        limit_s = IDLE_S if has_instances else EMPTY_IDLE_S
+        if self.idle_s > limit_s:
+            self.is_released = True
+            self._unsubscribe()
+        return self.is_released
+
+    def _unsubscribe(self) -> None:
+        subscribers = self.live_view.subscribers
+        subscribers.on_weights.remove(self._weigh)
+        subscribers.refreshes.remove(self.refresh)
+        subscribers.postponers.remove(self._postpone)
+        self.tls.close()
+
+        del subscribers.suspects_by_pool[self]
+        self.live_view.test_suspects()
+
+    def refresh(self) -> None:
+        """Fill ``records`` and the pool again from the view."""
+        live_view = self.live_view
+        registered = live_view.view.records.values()
+        # A static instance has no tags or version, and stands in for all instances.
+        records = tuple(registered if live_view.is_static else select(registered, self.query))
+        self.traffic.set_enabled(not live_view.is_static)
+
+        rule = live_view.rule
+        candidates = self._candidates(records)
+        is_local = not any(record.site for record in records)  # Other sites get no reports.
+        can_report = is_local and self.traffic.reporter is not None and live_view.can_report
+
+        with self._lock:
+            self.pool.service = self.name
+            self.pool.set_policy(self._own_policy or live_view.calls.policy or self._default_policy)
+            self.pool.replace(
+                candidates.records,
+                excluded=len(registered) - len(records),
+                rule=rule,
+                can_report=can_report,
+                why_fewer=candidates.why_fewer,
+            )
+            # Other threads take ``records`` or ``is_ready`` as a sign that the pool is filled. Both
+            # are therefore set last, and only once the first request for a certificate has ended.
+            awaits_first_certificate = not self.is_ready and self.tls.is_pending
+            if awaits_first_certificate:
+                self.records = ()
+            else:
+                self.records = records
+                self.is_ready = live_view.is_loaded
+
+        live_view.subscribers.suspects_by_pool[self] = self._suspects_in_pool()
+
+    def _candidates(self, records: tuple[Record, ...]) -> Reachable:
+        """Return the records for the pool, given those in the view that match the query."""
+        suspects = self.live_view.suspects
+        suspects.update()
+
+        # If the registry has lost its data, the instances that it used to list may still work.
+        lost = select(suspects.lost.records.values(), self.query)
+        marked = suspects.mark_avoided((*records, *lost))
+        is_enforced = bool(self.live_view.calls.mtls)
+        return self.tls.select_reachable(self.name, marked, is_enforced=is_enforced)
+
+    def _suspects_in_pool(self) -> list[Record]:
+        return [endpoint.record for endpoint in self.pool.endpoints if endpoint.record.suspect]
+
+    def _postpone(self, change: Change) -> bool:
+        """Offer a change to the pool, and return True if the next refresh can be postponed.
+
+        A refresh of a large service is slow, so the pool absorbs changes that barely affect picks.
+        """
+        live_view = self.live_view
+        if self.tls.certificate or live_view.calls.mtls or has_mutual_tls(change.record.instance):
+            return False  # Only ``refresh`` decides whether a call can use the instance.
+
+        is_gone = change.kind == "down" or not matching([change.record], self.query)
+        with self._lock:
+            return self._may_postpone and self.pool.postpone(change.record, is_gone=is_gone)
+
+    def _weigh(self, weights: dict[str, float]) -> None:
+        with self._lock:
+            self.pool.weigh(weights)
+
+    def _log_ejection(self, endpoint: TrackedEndpoint) -> None:
+        outcome = endpoint.why or f"ejected because {endpoint.ejection.why}"
+        log.warning("Instance %s/%s was %s.", self.name, endpoint.id, outcome)
+
+    # Waiting for current data
 
     async def ready(self) -> None:
         """Wait until the pool has been filled from the registry or the cache, and is current."""
@@ -307,22 +278,23 @@ class LiveService:
     async def _load(self) -> None:
         await self.live_view.ready(self._timeout_s)
         self.refresh()
-        if self._source is not None and not self._source.is_settled.is_set():
-            await self._source.is_settled.wait()
+        if self.tls.is_pending:
+            await self.tls.wait_for_first_request()
             self.refresh()
         await self.catch_up()
 
     def must_catch_up(self) -> bool:
-        """Return True if ``catch_up`` must precede the next pick, and otherwise record the use.
+        """Return True if ``catch_up`` must precede the next pick. Otherwise, record the use.
 
-        A service that was used within ``QUIET_S`` cannot have missed much. The comparison has two
-        sides, because the system clock can be set back.
+        A client that was used within ``QUIET_S`` cannot have been paused for long. Every pick runs
+        this method, so the check and the recording share one reading of the clock.
         """
         now = time()
-        if self._has_caught_up and -QUIET_S < now - self._pauses.used_at < QUIET_S:
+        # The difference can be negative, because the system clock can be set back.
+        if self._has_caught_up_once and -QUIET_S < now - self._pauses.used_at < QUIET_S:
             self._pauses.used_at = now
             return False
-        return self.is_ready
+        return self.is_ready  # A pool that was never filled has nothing to bring up to date.
 
     def current(self) -> Self:
         """Return this service, after blocking until it has caught up if that is necessary."""
@@ -331,12 +303,13 @@ class LiveService:
         return self
 
     async def catch_up(self, time_left_s: float = 0.0) -> None:
-        """Wait until the pool reflects the changes that a pause may have delayed.
+        """Wait until the pool reflects the changes that a pause of the process has delayed.
 
-        See ``PauseDetector.catch_up``.
+        The first time, also wait until the view is in the disk cache. ``time_left_s`` is 0, except
+        for a call that would fail with the old instances. See ``PauseDetector.catch_up``.
         """
         with suppress(Unavailable, TimeoutError):  # A closed or stuck client keeps its last view.
-            async with asyncio.timeout(self._pauses.limit_s(time_left_s)):
+            async with asyncio.timeout(self._pauses.caller_timeout_s(time_left_s)):
                 await self._client_loop.run(self._catch_up(time_left_s))
         self._note_caught_up()
 
@@ -345,20 +318,42 @@ class LiveService:
         if not self._client_loop.is_here:
             with suppress(Unavailable):
                 work = self._client_loop.submit(self._catch_up(time_left_s))
-                work.wait(self._pauses.limit_s(time_left_s))
+                work.wait(self._pauses.caller_timeout_s(time_left_s))
             self._note_caught_up()
 
     async def _catch_up(self, time_left_s: float) -> None:
         await self._pauses.catch_up(time_left_s)
-        self.live_view.settle(even_if_throttled=True)
-        await self.live_view.stored()
+        self.live_view.scheduler.flush()
+        await self.live_view.wait_until_cached()
 
     def _note_caught_up(self) -> None:
-        self._has_caught_up = self.is_ready
+        self._has_caught_up_once = self.is_ready
         self._pauses.used_at = time()
 
+    # Listing and picking instances
+
+    def list_records(self) -> tuple[Record, ...]:
+        """Return the matching records, after blocking for a postponed refresh if there is one."""
+        self._stop_postponing()
+        return self.records
+
+    def called_instances(self) -> tuple[Instance, ...]:
+        """Return the instances that get calls, without those that only stand by for a failure."""
+        self._stop_postponing()
+        records = [endpoint.record for endpoint in self.pool.endpoints]
+        return tuple(record.instance for record in serving(records, self.live_view.rule))
+
+    def _stop_postponing(self) -> None:
+        """Run a postponed refresh, and postpone no more, because a list must show every change."""
+        self._may_postpone = False
+        scheduler = self.live_view.scheduler
+        if scheduler.is_postponed:
+            with suppress(Unavailable):  # The client may be closed.
+                self._client_loop.soon(scheduler.flush)
+            self.catch_up_blocking()
+
     def key_for(self, key: AffinityKey | None) -> AffinityKey | None:
-        """Return the key for a pick without a request, which may be that of this process."""
+        """Validate the caller's affinity key, or use this process's if the service asks for it."""
         if key is not None:
             validate_keyed(self._own_policy)
         elif self._own_policy is None and self.live_view.calls.key == CALLER_KEY:
@@ -373,6 +368,8 @@ class LiveService:
             self.count_failed_call("no_instance")
             raise
 
+    # Tracking attempts
+
     def begin(
         self,
         endpoint: TrackedEndpoint,
@@ -380,10 +377,16 @@ class LiveService:
         long_poll_until_s: float = 0.0,
         page_part: PagePart | None = None,
     ) -> "StartedCall":
-        """Start tracking a call to an endpoint.
+        """Start tracking an attempt.
 
-        When the call finishes, pass the returned object to ``end`` or ``release``. Only a timed
-        call can become overdue. See ``LONG_POLL_SHARE`` for ``long_poll_until_s``.
+        Args:
+            endpoint: The instance that was picked.
+            is_timed: Whether the attempt becomes overdue if it has no response for ``OVERDUE_S``.
+            long_poll_until_s: The monotonic time until which waiting is normal for this attempt.
+            page_part: The load of a web page to which the attempt belongs, if any.
+
+        Returns:
+            The attempt, which the caller must pass to ``end``, ``release`` or ``forget``.
         """
         if self.live_view.is_choice_wanted:
             self._report_choice(endpoint)
@@ -395,171 +398,20 @@ class LiveService:
             self, endpoint, self._clock_ns(), endpoint.record.instance, long_poll_until_s, page_part
         )
 
-        if is_timed and (traffic := self.traffic) is not None:
-            traffic.unanswered.add(started)
-            if not traffic.is_scheduled:  # The check is cheaper than the call.
-                traffic.schedule()
+        if is_timed and (reporter := self.traffic.reporter) is not None:
+            reporter.unanswered.add(started)
+            if not reporter.is_scheduled:  # The check is cheaper than the call.
+                reporter.schedule()
         return started
 
     @never_raises
     def _report_choice(self, endpoint: TrackedEndpoint) -> None:
+        """Explain to the web console, which has asked for a sample, why an instance was picked."""
         self.live_view.is_choice_wanted = False
         with suppress(Unavailable):  # The client may be closed.
             self._client_loop.soon(
                 partial(self.live_view.report_choice, self.pool.explain(endpoint))
             )
-
-    def note_response(self, started: "StartedCall") -> None:
-        """Record that the response headers have arrived, so the call cannot become overdue."""
-        if self.traffic is not None:
-            self.traffic.unanswered.discard(started)
-
-    @never_raises
-    def open_stream(self, started: "StartedCall", latency_ns: int | None) -> None:
-        """Record that a call has succeeded so far, and may stay open for a long time."""
-        traffic = self.traffic
-        instance = started.instance
-        if traffic is not None and SITE_KEY not in instance.meta:
-            bucket = bucket_for("", latency_ns)
-            status = "" if started.page_part is None else PAGE_PART
-            key = self.name, instance.id, instance.version, status, bucket
-            traffic.tally.open_stream(started, key, monotonic_ns())
-            traffic.schedule()
-
-    def count(
-        self,
-        started: "StartedCall",
-        outcome: Outcome | None,
-        elapsed_ns: int | None,
-        status: str,
-        request: tuple[str, str] | None = None,
-    ) -> None:
-        """Count an attempt for the next traffic report. A finalizer may call this method.
-
-        ``elapsed_ns`` is None if the duration says nothing about the instance. ``status`` is one of
-        ``STATUSES``, or "" if the attempt has succeeded or was no longer needed. ``request`` has
-        the method and the target, if they are known.
-        """
-        traffic = self.traffic
-        instance = started.instance
-        if traffic is None:
-            return
-
-        traffic.unanswered.discard(started)
-        try:
-            # This runs for every request, so its steps are not separate methods.
-            name = self.live_view.service
-            tally = traffic.tally
-            if outcome not in _NO_ERRORS or status == CANCELED:
-                bucket = FAILED
-            else:
-                bucket = UNTIMED if elapsed_ns is None else bucket_of(elapsed_ns)
-                if outcome is not None:
-                    with counter_lock:
-                        tally.calls[name, "answered"] += 1
-
-            if SITE_KEY not in instance.meta:  # Other sites get no reports.
-                is_failed_or_slow = status or bucket >= OVERDUE_BUCKET
-                if is_failed_or_slow and started.is_long_poll:
-                    status = long_poll_status(status, bucket)
-                if started.page_part is not None and not status.startswith(LONG_POLL):
-                    self._judge_page(tally, started, status)
-                    status = PAGE_PART + status
-
-                route = ""
-                if bucket == FAILED and request:
-                    method, target = request
-                    if target:
-                        route = route_of(method, target)
-
-                key = name, instance.id, instance.version, status, bucket
-                if started in tally.streams:
-                    tally.end_stream(started, key, monotonic_ns(), route)
-                elif route:
-                    tally.count_failure(key, route)
-                else:
-                    with counter_lock:
-                        tally.attempts[key] += 1
-
-            if not traffic.is_scheduled:
-                traffic.schedule()
-            if self._reported_run != traffic.run:
-                self._report_first_call(traffic, has_failed=bucket == FAILED)
-        except Exception:  # noqa: BLE001
-            report_fault("the traffic counts")
-
-    def _judge_page(self, tally: Tally, started: "StartedCall", status: str) -> None:
-        """Let the status of a page part decide whether its page load has failed.
-
-        A stream that ends after it has been open for a long time says nothing about the page load.
-        """
-        now_ns = monotonic_ns()
-        opened_ns = tally.streams.get(started, now_ns)
-        is_old_stream = not is_early(now_ns - opened_ns)
-        if started.page_part is not None and not is_old_stream:
-            row = self.name, started.instance.id, started.instance.version
-            tally.judge_page(row, started.page_part, status)
-
-    def count_missing_file(self, started: "StartedCall") -> None:
-        """Record that no version has the file that an earlier attempt of a page has requested."""
-        if self.traffic is not None and SITE_KEY not in started.instance.meta:
-            self._judge_page(self.traffic.tally, started, "404")
-
-    @never_raises
-    def count_failed_call(self, result: CallResult = "failed") -> None:
-        """Count a call that has failed for good. A finalizer may call this method."""
-        if (traffic := self.traffic) is not None and self.is_ready:
-            with counter_lock:
-                traffic.tally.calls[self.live_view.service, result] += 1
-            traffic.schedule()
-            if self._reported_run != traffic.run:
-                self._report_first_call(traffic, has_failed=True)
-
-    def _report_first_call(self, traffic: TrafficReporter, *, has_failed: bool) -> None:
-        """Send a report at once, after an attempt of the first call of a run.
-
-        A failed attempt may be retried, so the first call lasts until an attempt does not fail, or
-        for ``FIRST_ATTEMPTS_MAX`` attempts.
-        """
-        self._first_attempts += 1
-        if not has_failed or self._first_attempts >= FIRST_ATTEMPTS_MAX:
-            self._reported_run = traffic.run
-            self._first_attempts = 0
-        traffic.report_now()
-
-    def end_block(self, started: "StartedCall", error: BaseException | None) -> None:
-        """End the call of a ``with`` block, which has raised ``error`` or has succeeded."""
-        if error is None:
-            self.end(started, "success")
-            return
-
-        # A cancellation is not an ``Exception``. It fails the call only after ``PATIENCE_S``.
-        is_failure = isinstance(error, Exception)
-        status = status_of_error(error, otherwise=EXCEPTION)
-        outcome: Outcome | None = "failed_after_sending" if is_failure else None
-        elapsed_ns = self.end(started, outcome, status, has_response=status == EXCEPTION)
-
-        if status == RESET:
-            is_reset = not isinstance(error, ConnectionRefusedError)
-            self.note_failed_connection(started.endpoint, is_reset=is_reset)
-        if is_failure or elapsed_ns >= PATIENCE_S * 1e9:
-            self.count_failed_call()
-
-    @never_raises
-    def note_failed_connection(self, endpoint: TrackedEndpoint, *, is_reset: bool = False) -> None:
-        """Record that a connection could not be opened, or has broken without a response."""
-        if is_reset and not endpoint.seems_down:
-            # A working server also causes a single reset, when it closes an idle connection. A
-            # reset therefore counts only if two consecutive calls have failed (``seems_down``).
-            return
-
-        record = endpoint.record
-        note = partial(self.live_view.suspects.note_failure, record)
-        with suppress(Unavailable):  # The client may be closed.
-            if record.suspect and record.health != "critical":
-                self._client_loop.call(note)  # The caller's next pick must not return the instance.
-            else:
-                self._client_loop.soon(note)
 
     def end(
         self,
@@ -571,27 +423,62 @@ class LiveService:
         has_response: bool = False,
         request: tuple[str, str] | None = None,
     ) -> int:
-        """Count a call, pass its outcome to the pool, and return its duration in nanoseconds.
+        """Finish an attempt, and return its duration in nanoseconds.
 
-        ``has_response`` states that the instance has responded, although the call may have failed.
+        ``has_response`` states that the instance has responded, although the attempt may have
+        failed. See ``ServiceTraffic.count`` for the other arguments.
         """
         started.stop()
         elapsed_ns = self.learn(started, outcome)
+
         endpoint = started.endpoint
-        # Avoid a suspect instance that has failed twice in a row, and has not responded now.
-        if endpoint.seems_down and endpoint.record.suspect and not has_response:
+        has_failed_twice = endpoint.seems_down
+        if has_failed_twice and endpoint.record.suspect and not has_response:
             with suppress(Unavailable):  # The client may be closed.
                 self._client_loop.soon(partial(self.live_view.suspects.skip, endpoint.record))
-        self.count(started, outcome, elapsed_ns if is_timed else None, status, request)
+
+        self.traffic.count(started, outcome, elapsed_ns if is_timed else None, status, request)
         return elapsed_ns
+
+    def release(self, started: "StartedCall", *, is_timed: bool = True) -> None:
+        """Finish an attempt, and count it without affecting the choice of instances."""
+        elapsed_ns = self._clock_ns() - started.began_ns if is_timed else None
+        self.traffic.count(started, None, elapsed_ns, "")
+        started.stop()
+
+    def forget(self, started: "StartedCall") -> None:
+        """Finish an attempt without counting it."""
+        self.traffic.forget(started)
+        started.stop()
+
+    def end_block(self, started: "StartedCall", error: BaseException | None) -> None:
+        """End the single attempt of a ``with`` block, which has raised ``error`` or succeeded."""
+        if error is None:
+            self.end(started, "success")
+            return
+
+        is_failure = isinstance(error, Exception)  # A cancellation is not an ``Exception``.
+        outcome: Outcome | None = "failed_after_sending" if is_failure else None
+        status = status_of_error(error, otherwise=EXCEPTION)
+        # If the error is no timeout, cancellation or connection error, assume that it was raised
+        # because of the instance's response.
+        has_response = status == EXCEPTION
+        elapsed_ns = self.end(started, outcome, status, has_response=has_response)
+
+        if status == RESET:  # This status covers every ``ConnectionError``, even a refusal.
+            was_refused = isinstance(error, ConnectionRefusedError)
+            self.note_failed_connection(started.endpoint, is_reset=not was_refused)
+        # A cancellation fails the call only if the caller has waited for ``PATIENCE_S``.
+        if is_failure or elapsed_ns >= PATIENCE_S * 1e9:
+            self.count_failed_call()
 
     def learn(
         self, started: "StartedCall", outcome: Outcome | None, elapsed_ns: int | None = None
     ) -> int:
-        """Pass the outcome of a call to the pool, and return its duration in nanoseconds.
+        """Pass the outcome of an attempt to the pool, and return its duration in nanoseconds.
 
-        ``outcome`` is None if the caller abandoned the call. ``elapsed_ns`` defaults to the time
-        since the call began.
+        ``outcome`` is None if the caller abandoned the attempt. ``elapsed_ns`` defaults to the time
+        since the attempt began.
         """
         if elapsed_ns is None:
             elapsed_ns = self._clock_ns() - started.began_ns
@@ -605,139 +492,60 @@ class LiveService:
 
     @never_raises
     def note_overdue(self, started: "StartedCall") -> None:
-        """Pass a call that has had no response for ``OVERDUE_S`` to the pool."""
+        """Pass an attempt that has had no response for ``OVERDUE_S`` to the pool."""
         with self._lock:
             self.pool.note_overdue(started.endpoint, started.began_ns)
 
-    def release(self, started: "StartedCall", *, is_timed: bool = True) -> None:
-        """Count a call, and stop tracking it without affecting the choice of instances."""
-        self.count(started, None, self._clock_ns() - started.began_ns if is_timed else None, "")
-        started.stop()
+    @never_raises
+    def note_failed_connection(self, endpoint: TrackedEndpoint, *, is_reset: bool = False) -> None:
+        """Record that a connection could not be opened, or has broken without a response."""
+        has_failed_twice = endpoint.seems_down
+        if is_reset and not has_failed_twice:
+            return  # A working server also causes a single reset, by closing an idle connection.
 
-    def forget(self, started: "StartedCall") -> None:
-        """Stop tracking a call without counting it."""
-        if self.traffic is not None:
-            self.traffic.unanswered.discard(started)
-            self.traffic.tally.forget_stream(started)
-        started.stop()
+        record = endpoint.record
+        note_failure = partial(self.live_view.suspects.note_failure, record)
+        is_suspect_in_use = record.suspect and record.health != "critical"
+        with suppress(Unavailable):  # The client may be closed.
+            if is_suspect_in_use:
+                # The failure can remove the instance from the pool. Block until the client loop
+                # has done that, so that the caller's next pick does not return the instance.
+                self._client_loop.call(note_failure)
+            else:
+                self._client_loop.soon(note_failure)
 
-    def unsubscribe_if_idle(self, elapsed_s: float) -> bool:
-        """Add to the idle time, and unsubscribe from the view if the limit is exceeded.
+    @never_raises
+    def count_failed_call(self, result: CallResult = "failed") -> None:
+        """Count a call that will make no further attempt. A finalizer may call this method."""
+        if self.is_ready:
+            self.traffic.count_failed_call(result)
 
-        Return True if the service was released.
-        """
-        is_used = self.holders or self.in_flight or self.pool.callers_instance
-        self.idle_s = 0.0 if is_used else self.idle_s + elapsed_s
 
-        has_instances = self.records or self.pool.endpoints
-        limit_s = IDLE_S if has_instances else EMPTY_IDLE_S
-        if self.idle_s > limit_s:
-            self.is_released = True
-            self.live_view.on_weights.remove(self._weigh)
-            self.live_view.refreshes.remove(self.refresh)
-            self.live_view.postponers.remove(self._postpone)
-            if self._source is not None:
-                self._source.on_change.remove(self.refresh)
-            del self.live_view.suspects_in_use[self]
-            self.live_view.test_suspects()
-        return self.is_released
+class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
+    """One attempt of a call, while it is in flight."""
 
-    def listed(self) -> Self:
-        """Apply the postponed changes, postpone none from now on, and return this service."""
-        self._is_listed = True
-        if self.live_view.is_postponed:
-            with suppress(Unavailable):  # The client may be closed.
-                self._client_loop.soon(partial(self.live_view.settle, even_if_throttled=True))
-            self.catch_up_blocking()
-        return self
+    service: LiveService
+    endpoint: TrackedEndpoint
+    began_ns: int
+    instance: Instance
+    """The instance as it was registered when the attempt began."""
+    long_poll_until_s: float = 0.0
+    page_part: PagePart | None = None
 
-    def called_instances(self) -> tuple[Instance, ...]:
-        """Return the instances in the pool without the spares."""
-        records = [endpoint.record for endpoint in self.listed().pool.endpoints]
-        return tuple(record.instance for record in serving(records, self.live_view.rule))
+    @property
+    def is_long_poll(self) -> bool:
+        return monotonic() < self.long_poll_until_s
 
-    def _weigh(self, weights: dict[str, float]) -> None:
-        with self._lock:
-            self.pool.weigh(weights)
+    def stop(self) -> None:
+        """Stop counting the attempt as in flight. A finalizer may call this method."""
+        with counter_lock:
+            self.endpoint.in_flight -= 1
+            self.service.in_flight -= 1
 
-    def _log_ejection(self, endpoint: TrackedEndpoint) -> None:
-        outcome = endpoint.why or f"ejected because {endpoint.ejection.why}"
-        log.warning("Instance %s/%s was %s.", self.name, endpoint.id, outcome)
-
-    def _postpone(self, change: Change) -> bool:
-        """Offer a change to the pool, and return True if the pool needs no refresh for it yet."""
-        if self.certificate or self.live_view.calls.mtls or has_mutual_tls(change.record.instance):
-            return False  # Only ``refresh`` decides whether a call can use the instance.
-        is_gone = change.kind == "down" or not matching([change.record], self.query)
-        with self._lock:
-            return not self._is_listed and self.pool.postpone(change.record, is_gone=is_gone)
-
-    def _reachable(self, records: Sequence[Record]) -> tuple[Sequence[Record], str]:
-        """Return the records that a call can use under mutual TLS, and why others were omitted.
-
-        The reason is "" if none was omitted. This method also opens the source of certificates when
-        an instance first needs one, and updates ``certificate``.
-        """
-        why = ""
-        with_tls = [record for record in records if has_mutual_tls(record.instance)]
-        if self.live_view.calls.mtls and len(with_tls) < len(records):
-            records = with_tls
-            why = (
-                f"The service {self.name!r} enforces mutual TLS, and has no usable instance with "
-                "it at this site. Start one with 'waypost run --mtls'."
-            )
-        if self._open_source is None or not with_tls:
-            return records, why
-
-        if self._source is None:
-            self._source = self._open_source()
-            self._source.on_change.append(self.refresh)
-
-        certificate = self._source.current
-        if certificate is not None:
-            self.certificate = certificate
-            return records, why
-
-        without_tls = [record for record in records if not has_mutual_tls(record.instance)]
-        why = f"The client has no certificate for mutual TLS. {self._source.error or ''}".strip()
-        return without_tls, why
-
-    def refresh(self) -> None:
-        """Update the records and the pool from the view."""
-        registered = self.live_view.view.records.values()
-        is_static = self.live_view.is_static
-        # A static instance has no tags or version, and stands in for all instances.
-        records = tuple(registered if is_static else select(registered, self.query))
-        self.traffic = None if is_static else self._reporter
-
-        rule = self.live_view.rule
-        suspects = self.live_view.suspects
-        suspects.update()
-        lost = select(suspects.lost.values(), self.query)
-        candidates = suspects.marked((*records, *lost))
-        candidates, why_fewer = self._reachable(candidates)
-
-        is_local = not any(record.site for record in records)  # Other sites get no reports.
-        can_report = is_local and self.traffic is not None and self.live_view.can_report
-        excluded = len(registered) - len(records)
-
-        with self._lock:
-            self.pool.service = self.name
-            self.pool.set_policy(
-                self._own_policy or self.live_view.calls.policy or self._default_policy
-            )
-            self.pool.replace(
-                candidates, excluded=excluded, rule=rule, can_report=can_report, why_fewer=why_fewer
-            )
-            # Other threads take ``records`` or ``is_ready`` as a sign that the pool is filled. Both
-            # are therefore set last, and only once the first request for a certificate has ended.
-            is_settled = self.is_ready or self._source is None or self._source.is_settled.is_set()
-            is_ready = is_settled and self.live_view.view.source is not None
-            self.records = records if is_settled else ()
-            self.is_ready = is_ready
-
-        in_use = [endpoint.record for endpoint in self.pool.endpoints if endpoint.record.suspect]
-        self.live_view.suspects_in_use[self] = in_use
+    def count_overdue(self) -> None:
+        """Count the attempt as overdue for the pool and the next traffic report."""
+        self.service.note_overdue(self)
+        self.service.traffic.count_overdue(self)
 
 
 def connections_to_drained(traffic: TrafficReporter, live_view: LiveView) -> dict[str, int]:
@@ -766,65 +574,3 @@ def status_of_error(error: BaseException, *, otherwise: str) -> str:
     if "Timeout" in type(error).__name__:
         return TIMEOUT
     return RESET if isinstance(error, ConnectionError) else otherwise
-
-
-class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
-    """A call in flight."""
-
-    service: LiveService
-    endpoint: TrackedEndpoint
-    began_ns: int
-    instance: Instance
-    """The instance as it was registered when the call began."""
-    long_poll_until_s: float = 0.0
-    page_part: PagePart | None = None
-
-    @property
-    def is_long_poll(self) -> bool:
-        return monotonic() < self.long_poll_until_s
-
-    def stop(self) -> None:
-        """Stop counting the call as in flight. A finalizer may call this method."""
-        with counter_lock:
-            self.endpoint.in_flight -= 1
-            self.service.in_flight -= 1
-
-    def count_overdue(self) -> None:
-        """Count the call as overdue for the pool and the next traffic report."""
-        service = self.service
-        instance = self.instance
-        service.note_overdue(self)
-        if (traffic := service.traffic) is not None and SITE_KEY not in instance.meta:
-            status = "" if self.page_part is None else PAGE_PART
-            if self.is_long_poll:
-                status = LONG_POLL
-            key = service.name, instance.id, instance.version, status, OVERDUE
-            traffic.tally.count(key)
-
-
-class ServiceCall:
-    """An async context manager that picks an instance on entry and records the outcome on exit.
-
-    Create it with ``Service.call``.
-    """
-
-    __slots__ = ("_key", "_service", "_started")
-
-    def __init__(self, service: LiveService, key: AffinityKey | None) -> None:
-        self._service = service
-        self._key = key
-        self._started: StartedCall | None = None
-
-    async def __aenter__(self) -> Instance:
-        await self._service.ready()
-        self._started = self._service.begin(self._service.pick_for_call(self._key))
-        return self._started.endpoint.instance
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        assert self._started is not None
-        self._service.end_block(self._started, error)

@@ -237,7 +237,7 @@ class ClientSession:
 
         live_view = self._views.find(service)
         if live_view is not None:
-            live_view.settle(even_if_throttled=True)
+            live_view.scheduler.flush()
 
     async def drain(
         self,

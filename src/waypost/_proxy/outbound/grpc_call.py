@@ -200,8 +200,8 @@ class GrpcCall(HttpCall):
         started = self.started
         if started and attempt and attempt.upload == "waits_for_caller":
             self.is_timed = False
-            started.service.note_response(started)
-            started.service.open_stream(started, None)
+            started.service.traffic.note_response(started)
+            started.service.traffic.open_stream(started, None)
 
     def after_response(self, started: StartedCall, response: Attempt) -> Step | None:
         assert isinstance(response, _GrpcAttempt)

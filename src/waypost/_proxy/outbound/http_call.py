@@ -340,7 +340,7 @@ class HttpCall(ProxyCall[Attempt]):
                 return other
         elif earlier.instance.version != started.instance.version:
             # Both versions lack the file, so it is really missing. Count the earlier attempt too.
-            started.service.count_missing_file(earlier)
+            started.service.traffic.count_missing_file(earlier)
         return self.after_response(started, attempt)
 
     def _pick_other_version(self, started: StartedCall) -> TrackedEndpoint | None:
@@ -354,7 +354,7 @@ class HttpCall(ProxyCall[Attempt]):
 
         Versions normally differ in their files, so a rollout must not hold this against one.
         """
-        started.service.note_response(started)
+        started.service.traffic.note_response(started)
         without_page = replace(started, page_part=PagePart())
 
         status = status_of_http(code)  # This is "" if the code means success.

@@ -119,7 +119,7 @@ class LocalPort:
 
     def _name_source(self, route: Route) -> None:
         """Tell the traffic reports whether the service's counts are of requests or connections."""
-        if (traffic := route.service.traffic) is not None:
+        if (traffic := route.service.traffic.reporter) is not None:
             name = route.service.live_view.service
             if self._sees_calls:
                 traffic.proxied[name] = "proxy"

@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._client.consumer.live_views import HOLD_S
+from waypost._client.consumer.hold_timer import HOLD_S
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection, error_of
 from waypost._client.settings.options import ConnectOptions

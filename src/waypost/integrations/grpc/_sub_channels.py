@@ -439,7 +439,7 @@ class GrpcCall(BalancedCall[Any]):
             # Forget earlier waits for an instance. That normally happens when a call succeeds, but
             # a stream may never end with a success.
             self.route.first_wait_s = inf
-            self._opened.service.open_stream(self._opened, None)
+            self._opened.service.traffic.open_stream(self._opened, None)
         return call
 
     def closed(self, code: StatusCode | None = None, details: str = "", trailers: Any = ()) -> None:

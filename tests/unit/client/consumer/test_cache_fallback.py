@@ -33,7 +33,7 @@ async def fill_cache(
     """Write a cache file for the nodes' registry, and return the registry's address."""
     address = ",".join(sorted(str(node.address) for node in nodes))
     cache = ServiceCache(directory, address)
-    cache.remember(cache.known(service, "c1", 1_000, records, 1))
+    cache.remember(cache.new_entry(service, "c1", 1_000, records, 1))
     await cache.close()
     return address
 
@@ -128,7 +128,7 @@ async def test_cached_suspect_is_picked_within_a_second(tmp_path: Path, is_conne
     async with scripted() as node, tcp_server(lambda *_: asyncio.sleep(0)) as port:
         cache = ServiceCache(tmp_path, str(node.address))
         suspect = replace(record("old", host="127.0.0.1", port=port), suspect=True)
-        known = cache.known("orders", "c1", time_ns() // 1_000_000, [suspect], 1)
+        known = cache.new_entry("orders", "c1", time_ns() // 1_000_000, [suspect], 1)
         cache.remember(known)
         await cache.close()
         node.is_silent = not is_connected

@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.balance.records import record
 from waypost._balance.policy_names import POLICIES
-from waypost._client.consumer.live_views import LiveView
+from waypost._client.consumer.live_view import LiveView
 from waypost._client.consumer.service import LiveService
 from waypost._os.client_thread import ClientLoop
 from waypost._protocol.calls.call_settings import DEFAULT_POLICY

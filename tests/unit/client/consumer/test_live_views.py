@@ -15,7 +15,6 @@ from tests.support.scripted_node import (
 from tests.support.waiting import wait_until
 from tests.unit.client.records import change, record
 from tests.virtual.world import stall
-from waypost._client.consumer import live_views
 from waypost._client.consumer.consumer_name import own_name
 from waypost._protocol.native import wire
 from waypost.errors import Invalid, NoInstance, TooStale
@@ -50,7 +49,10 @@ async def test_confirmation_waits_for_a_throttled_refresh() -> None:
     async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
         view, refreshed = watch._queue.live_view, list[int]()
-        view.refreshes += [lambda: stall(0.05), lambda: refreshed.append(watch.revision)]
+        view.subscribers.refreshes += [
+            lambda: stall(0.05),
+            lambda: refreshed.append(watch.revision),
+        ]
         watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
         await node.confirmed(watch_id, 4)
@@ -65,7 +67,7 @@ async def test_one_slow_refresh_does_not_hide_the_next_drain() -> None:
     """The first instance with mutual TLS imports a library, which a busy machine does slowly."""
     async with client_and_node() as (registry, node):
         orders, stalls_s = registry.service("orders"), [0.0, 0.8]
-        registry._views.follow("orders").refreshes.append(lambda: stall(stalls_s.pop()))
+        registry._views.follow("orders").subscribers.refreshes.append(lambda: stall(stalls_s.pop()))
         watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
         await node.confirmed(watch_id, 4)
@@ -188,7 +190,7 @@ async def test_instances_are_retained_briefly_after_data_loss() -> None:
 async def test_slow_reader_gets_only_the_latest_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(live_views, "PENDING_MAX", 10)
+    monkeypatch.setattr("waypost._client.consumer.watch.PENDING_MAX", 10)
 
     async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
@@ -319,7 +321,7 @@ async def test_slow_refreshes_are_throttled() -> None:
             refreshed.append(orders.revision)
             stall(0.002)
 
-        registry._views.follow("orders").refreshes.append(refresh_slowly)
+        registry._views.follow("orders").subscribers.refreshes.append(refresh_slowly)
         began = time.monotonic()
         for revision in range(2, 202):
             updated = record("o1", port=revision, revision=revision)

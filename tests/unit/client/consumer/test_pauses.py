@@ -172,7 +172,7 @@ async def test_old_view_is_used_if_the_registry_is_silent(monkeypatch: pytest.Mo
         await (orders := machine.client.service("orders")).ready()
 
         assert orders.pick().port == 1
-        assert not core_of(machine.client).pauses._refresh.done()
+        assert not core_of(machine.client).pauses._round_trip.done()
 
 
 @pytest.mark.usefixtures("long_wait")
@@ -195,7 +195,7 @@ async def test_quiet_client_sends_no_request(monkeypatch: pytest.MonkeyPatch) ->
 
         await machine.client.service("orders").ready()
 
-        assert core_of(machine.client).pauses._refresh is None
+        assert core_of(machine.client).pauses._round_trip is None
 
 
 @pytest.mark.virtual_time
@@ -209,7 +209,7 @@ async def test_second_pause_of_an_outage_waits_less(monkeypatch: pytest.MonkeyPa
 
         await orders.ready()
 
-        assert not core_of(machine.client).pauses._refresh.done()
+        assert not core_of(machine.client).pauses._round_trip.done()
 
 
 async def test_pick_does_not_hang_while_the_client_loop_is_blocked(
@@ -287,7 +287,8 @@ async def test_first_use_after_a_pause_ends_the_throttling_of_all_views(
         orders, other = machine.client.service("orders"), machine.client.service("other")
         await other.ready()
         live_view = core_of(machine.client).views.find("orders")
-        live_view._rests_until = time.monotonic() + 600  # The throttling must not end by itself.
+        # The throttling must not end by itself.
+        live_view.scheduler._throttled_until = time.monotonic() + 600
         await machine.move(2)
         await wait_until(
             lambda: [each.instance.port for each in list(live_view.view.records.values())] == [2]

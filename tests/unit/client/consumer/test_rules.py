@@ -26,7 +26,7 @@ async def test_rule_changes_with_the_next_event_and_survives_a_reconnect() -> No
         watch = registry.watch("orders")
         view = watch._queue.live_view
         refreshed: list[RoutingRule | None] = []
-        view.refreshes.append(lambda: refreshed.append(view.rule))
+        view.subscribers.refreshes.append(lambda: refreshed.append(view.rule))
         watch_id, _ = await node.expect_watch()
         node.peer.send(wire.RULE, watch_id, RULE)
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
@@ -111,24 +111,24 @@ async def test_failing_canary_is_ejected_while_its_failures_cannot_be_reported(f
         else:
             node.traffic_ms = 0
         node.peer.close()
-        await wait_until(lambda: len(node.peers) == 2 and not views.can_report)
+        await wait_until(lambda: len(node.peers) == 2 and not views.context.can_report)
         if fault != "disconnect":
             await core_of(registry).channel.connected()
         assert await failures_in_100_calls() <= 10
 
         node.is_silent, node.stale_ms, node.traffic_ms = False, 0, 1_000
         node.peer.close()
-        await wait_until(lambda: views.can_report)
+        await wait_until(lambda: views.context.can_report)
         assert await failures_in_100_calls() >= 45
 
 
 async def test_resolved_entry_keeps_the_cached_rule(tmp_path: Path) -> None:
     watcher, resolver = ServiceCache(tmp_path, "r:1"), ServiceCache(tmp_path, "r:1")
-    watched = watcher.known("orders", "c1", 1_000, [], 4)
+    watched = watcher.new_entry("orders", "c1", 1_000, [], 4)
     watcher.remember(msgspec.structs.replace(watched, rule=RULE, is_rule_known=True))
     await watcher.close()
 
-    resolved = resolver.known("orders", "c1", 2_000, [record("o1")], 5)
+    resolved = resolver.new_entry("orders", "c1", 2_000, [record("o1")], 5)
     resolver.remember(resolved)
     assert resolver.routing_of(resolved) == (RULE, NO_CALL_SETTINGS)
     await resolver.close()

@@ -13,7 +13,8 @@ from tests.support.waiting import wait_until
 from tests.unit.client.records import record
 from waypost._client.connect import connect
 from waypost._client.consumer import service_cache
-from waypost._client.consumer.service_cache import CachedService, ServiceCache
+from waypost._client.consumer.cached_service import CachedService
+from waypost._client.consumer.service_cache import ServiceCache
 from waypost._os.cache_files import directory_default
 from waypost._protocol.native import wire
 from waypost.errors import Unavailable
@@ -22,7 +23,7 @@ from waypost.errors import Unavailable
 async def write_cache(directory: Path, *services: str, registry: str = "r:1") -> None:
     cache = ServiceCache(directory, registry)
     for service in services:
-        known = cache.known(service, "c1", 1000, [record("o1", service=service)])
+        known = cache.new_entry(service, "c1", 1000, [record("o1", service=service)])
         cache.remember(known)
     await cache.close()
 
@@ -66,7 +67,7 @@ async def test_entries_are_keyed_by_registry_and_service(tmp_path: Path) -> None
 
 async def test_cache_without_a_directory_uses_only_memory(tmp_path: Path) -> None:
     cache = ServiceCache(None, "r:1")
-    cache.remember(cache.known("orders", "c1", 1000, []))
+    cache.remember(cache.new_entry("orders", "c1", 1000, []))
     recalled = cache.recall("orders")
     assert recalled is not None
     assert recalled[1] == "cache"
@@ -135,7 +136,7 @@ def test_memory_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service_cache, "REMEMBERED_MAX", 2)
     cache = ServiceCache(None, "r:1")
     for service in "abc":
-        cache.remember(cache.known(service, "c1", 1, []))
+        cache.remember(cache.new_entry(service, "c1", 1, []))
 
     assert [cache.recall(service) is None for service in "abc"] == [True, False, False]
 
@@ -149,7 +150,7 @@ async def test_rapid_changes_cause_one_write(
     cache = ServiceCache(tmp_path, "r:1")
 
     def make() -> CachedService:
-        entries.append(cache.known("orders", "c1", len(entries), []))
+        entries.append(cache.new_entry("orders", "c1", len(entries), []))
         return entries[-1]
 
     for _ in range(100):
@@ -222,7 +223,7 @@ async def test_user_without_home_uses_only_a_private_directory(
         monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
 
     assert cache.recall("orders") is None
-    cache.remember(cache.known("billing", "c1", 1, []))
+    cache.remember(cache.new_entry("billing", "c1", 1, []))
     await cache.close()
     assert len(list(directory.iterdir())) == 1
 

@@ -100,7 +100,7 @@ async def test_view_from_a_node_without_a_quorum_reports_its_age() -> None:
 async def write(directory: Path, revision: int) -> None:
     cache = ServiceCache(directory, "r")
     now_ms = time.time_ns() // 1_000_000
-    cache.remember(cache.known("orders", "c1", now_ms, [record("o1", port=revision)], revision))
+    cache.remember(cache.new_entry("orders", "c1", now_ms, [record("o1", port=revision)], revision))
     await cache.close()
 
 

@@ -10,7 +10,7 @@ from tests.support.scripted_node import connect_here
 from tests.support.waiting import wait_until
 from tests.unit.server.api.test_splits import connect
 from tests.unit.server.catalog.feed import Feed
-from waypost._client.consumer.live_views import LiveView
+from waypost._client.consumer.live_view import LiveView
 from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import Apply
@@ -42,7 +42,7 @@ async def test_view_loads_with_the_settings_and_follows_a_prune(server: LocalSer
     async with connect_here(server.native_address) as client:
         view, refreshed = await loaded_view(client, "orders"), list[CallSettings]()
         assert view.calls == ONCE
-        view.refreshes.append(lambda: refreshed.append(view.calls))
+        view.subscribers.refreshes.append(lambda: refreshed.append(view.calls))
 
         await server.registry.write([Apply("git", prunes=True)])
 

@@ -13,7 +13,6 @@ from tests.support.scripted_node import connect_here
 from tests.support.steps import STALL_STEPS_MAX, count_steps
 from tests.unit.server.api.rest.harness import RestHarness
 from tests.unit.server.api.rest.test_streams import Event, take, watching
-from waypost._client.consumer import live_views
 from waypost._protocol.native.commands import Attach, Deregister, Register, SetRouting, Suspect
 from waypost._protocol.routing.offers import Offers
 from waypost._protocol.routing.roles import Roles
@@ -112,7 +111,7 @@ async def test_watches_agree_with_the_offers(
             return item
 
     if is_slow:
-        monkeypatch.setattr(live_views, "PENDING_MAX", 1)
+        monkeypatch.setattr("waypost._client.consumer.watch.PENDING_MAX", 1)
         monkeypatch.setattr(pull_watch, "_PENDING_CHANGES_MAX", 2)
         monkeypatch.setattr(pull_watch.Feed, "take", take_late)
     revision = await write_rule(server, "web", rejecting_rule("1"))

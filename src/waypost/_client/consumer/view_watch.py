@@ -1,0 +1,340 @@
+"""The watch on the registry that keeps one ``LiveView`` up to date.
+
+The watch resumes after a reconnect. When a drain is waiting, the node requests a confirmation,
+which the client sends once no subscriber of the view uses the drained instance any more.
+
+A view never goes back to an older state. If the connected node is behind the view or the cache, the
+view keeps its data, and the watch starts once the node has caught up. If the node proves to be
+current instead, the registry has lost writes, and the view starts again from a snapshot.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._balance.explanation import Choice
+from waypost._client.consumer.cached_service import is_older, site_ages_ms
+from waypost._client.consumer.consumer_name import own_name
+from waypost._client.consumer.live_view import LiveView
+from waypost._client.consumer.node_progress import NodeProgress
+from waypost._client.consumer.staged_routing import StagedRouting
+from waypost._client.consumer.view_context import ViewContext
+from waypost._client.link.connection import NodeConnection, error_of
+from waypost._os.safe_logging import SafeLogger
+from waypost._protocol.missing_sites import MissingSites
+from waypost._protocol.native import wire
+from waypost.errors import Denied, WaypostError
+from waypost.model import Record, Revision
+
+log = SafeLogger("waypost.client")
+
+REWATCH_S: Final = 0.5
+"""The delay before retrying a watch after a temporary error.
+
+The delay gives a leader election time to finish.
+"""
+DENIED_REWATCH_S: Final = 5.0
+"""The delay before retrying a denied watch, in case an admin has added the grant.
+
+The node records each denial, so the delay is longer than ``REWATCH_S``.
+"""
+REPORTED_CANDIDATES_MAX: Final = 30
+"""The maximum number of candidate instances in a load-balancing report to the web console.
+
+The limit keeps the report small.
+"""
+REPORTED_WHY_CHARS_MAX: Final = 200
+"""The maximum length of a candidate's explanation, which also keeps that report small."""
+
+
+class ViewWatch:
+    """Starts the watch of a view, and handles the frames that the node sends on it.
+
+    The watch is active while ``live_view.watch_id`` is not 0. ``begin`` is called again after every
+    reconnect, status response of the node and retry delay. It starts no watch in these cases:
+
+    - The view has static instances, or has been stopped.
+    - The registry has rejected the watch (``_is_rejected``).
+    - The node is behind the view (``_waiting_since``).
+    """
+
+    def __init__(
+        self,
+        live_view: LiveView,
+        context: ViewContext,
+        *,
+        active: dict[int, "ViewWatch"],
+        connections_to_drained: Callable[[LiveView], dict[str, int]],
+        on_unused: Callable[[], None],
+    ) -> None:
+        """Attach to a view, without starting the watch.
+
+        Args:
+            live_view: The view to keep up to date.
+            context: The client's connection and cache.
+            active: The client's active watches by id, in which this watch enters itself.
+            connections_to_drained: Counts the open streams and tunnels to each draining instance.
+            on_unused: Is called if the watch is active, but the view has no subscribers left.
+        """
+        self.live_view = live_view
+        self._context = context
+        self._active = active
+        self._connections_to_drained = connections_to_drained
+        self._on_unused = on_unused
+
+        self._is_rejected = False
+        """Whether the registry has rejected the watch. Only a denial is retried later."""
+        self._waiting_since: float | None = None
+        """The event loop time since which the watch has been waiting for a node to catch up."""
+
+        self._routing = StagedRouting()
+        self._snapshot_records: list[Record] = []
+        """The records of a multi-frame snapshot that have been received so far."""
+        self._revision_to_confirm: Revision = 0
+        """The revision whose confirmation the node has requested, or 0 if there is none."""
+        self._sampling_watch_id = 0
+        """The id of the watch on which the node last asked for a load-balancing decision."""
+
+        live_view.on_refreshed = self._after_refresh
+        live_view.on_guess_changed = self._restart_if_active
+        live_view.report_choice = self._report_choice
+
+    # Starting and stopping
+
+    def begin(self) -> None:
+        """Start the watch on the current connection, unless it is active or cannot start yet."""
+        live_view = self.live_view
+        live_view.note_whether_current()  # The node may have lost or regained its quorum.
+
+        if self._context.cache.is_static(live_view.service):
+            self._load_static_instances()
+            return
+
+        live_view.is_static = False
+        connection = self._context.connection
+        if connection is None or live_view.watch_id or self._is_rejected or live_view.is_stopped:
+            return
+
+        node = self._context.node
+        assert node is not None
+        if self._is_behind_view(node):
+            waiting_since = self._start_waiting()
+            has_been_current_since = node.current_at >= waiting_since
+            if not has_been_current_since:
+                live_view.watch_lost()
+                node.poll()  # The response leads to another call of this method.
+                return
+            # The node has every committed write, so the registry has lost the view's newer state.
+            live_view.view.roll_back()
+
+        self._start(connection)
+
+    def _load_static_instances(self) -> None:
+        # Static instances are stored under full names, so the default namespace must be final.
+        if not self.live_view.is_static and self._context.namespace.is_final:
+            self.live_view.unload()
+            self.live_view.load_from_cache()
+
+    def _is_behind_view(self, node: NodeProgress) -> bool:
+        """Return True if watching on this node would replace the data with an older state."""
+        # A node with a quorum resumes a watch correctly even if it lags behind the view. The
+        # revisions need comparing only if the node has no quorum, if the view comes from the cache
+        # and cannot resume, or if the watch is already waiting.
+        is_waiting = self._waiting_since is not None
+        if not (node.is_stale or self.live_view.cached_revision or is_waiting):
+            return False
+
+        entry = self.live_view.cached()
+        return entry is not None and is_older(node.cluster, node.revision, node.as_of_ms, entry)
+
+    def _start_waiting(self) -> float:
+        """Start to wait for the node unless that has begun, and return the time at which it did."""
+        if self._waiting_since is None:
+            self._waiting_since = asyncio.get_running_loop().time()
+            self.live_view.load_from_cache()
+        return self._waiting_since
+
+    def _start(self, connection: NodeConnection) -> None:
+        live_view = self.live_view
+        self._snapshot_records = []
+        self._waiting_since = None
+        self._revision_to_confirm = 0
+        live_view.watch_id = connection.next_id()
+        self._active[live_view.watch_id] = self
+
+        since = live_view.view.resume_at(connection.welcome.cluster)
+        if since:  # The watch resumes, so the routing stays until the node sends another.
+            self._routing = StagedRouting(live_view.rule, live_view.calls)
+        else:
+            self._routing = StagedRouting()
+
+        request = self._request(since, has_sites=bool(connection.welcome.sites))
+        connection.send_frame(wire.WATCH, live_view.watch_id, wire.encode(request))
+
+    def _request(self, since: Revision, *, has_sites: bool) -> wire.Watch:
+        """Build the request to resume after ``since``, or to start with a snapshot if it is 0."""
+        live_view = self.live_view
+        since_age_ms = 0
+        if since:
+            # The age is at least 1, because 0 means that it is unknown.
+            since_age_ms = max(1, time.time_ns() // 1_000_000 - live_view.as_of_ms)
+
+        # The node must learn of the client's instances from remote sites if it has such sites, or
+        # if the watch resumes, because ``since`` covers only the local site.
+        remote_ages_ms = None
+        if since or has_sites:
+            remote_ages_ms = site_ages_ms(live_view.cached())
+        has_remote_instances = remote_ages_ms is not None
+
+        return wire.Watch(
+            live_view.service,
+            since,
+            weights=True,
+            consumer="" if live_view.is_guess else own_name(self._context.namespace.name),
+            holds_other_sites=has_remote_instances,
+            site_ages_ms=remote_ages_ms,
+            since_age_ms=since_age_ms,
+            rule=True,
+        )
+
+    async def wait_until_loaded(self) -> None:
+        """Wait until an active watch has received its first event, and all parts of a snapshot."""
+        live_view = self.live_view
+        while live_view.watch_id and (self._snapshot_records or not live_view.is_live):
+            await live_view.subscribers.changed.wait()
+
+    def _restart_if_active(self) -> None:
+        if self.live_view.watch_id:
+            self._unwatch()
+            self.begin()
+
+    def end(self) -> None:
+        """Stop the watch permanently, and cache the instances for use during a later outage."""
+        self.live_view.stop()
+        self.live_view.save_before_removal()
+        self._unwatch()
+
+    def _unwatch(self) -> None:
+        watch_id = self.live_view.watch_id
+        self._active.pop(watch_id, None)
+        if watch_id and self._context.connection is not None:
+            self._context.connection.send_frame(wire.UNWATCH, watch_id)
+        self.live_view.watch_lost()
+
+    # Frames from the node
+
+    def take(self, cluster: str, kind: int, body: bytes) -> None:
+        """Process a frame of this watch."""
+        live_view = self.live_view
+        match kind:
+            case wire.SNAPSHOT:
+                self._take_snapshot(cluster, wire.decode_snapshot(body))
+            case wire.CHANGES:
+                changes = wire.decode_changes(body)
+                live_view.apply_changes(changes.revision, changes.changes, self._routing)
+            case wire.BOOKMARK:
+                live_view.apply_changes(wire.decode_number(body), (), self._routing)
+            case wire.CONFIRM:
+                self._revision_to_confirm = wire.decode_number(body)
+                self._confirm_if_applied()
+            case wire.WHICH:
+                live_view.is_choice_wanted = True
+                self._sampling_watch_id = live_view.watch_id
+            case wire.WEIGHTS:
+                live_view.subscribers.weigh_pools(wire.decode_weights(body))
+            case wire.RULE:
+                self._routing.rule = wire.decode_rule(body)
+            case wire.RULES:
+                self._routing.rule_changes |= wire.decode_rules(body)
+            case wire.CALLS:
+                self._routing.calls = wire.decode_calls(body)
+            case _:
+                self._take_error(error_of(wire.decode_fault(body)))
+
+    def _take_snapshot(self, cluster: str, snapshot: wire.Snapshot) -> None:
+        """Collect one part of a snapshot, and apply the snapshot after its last part."""
+        self._snapshot_records += snapshot.records
+        if snapshot.more:
+            return
+
+        records = self._snapshot_records
+        self._snapshot_records = []
+        self.live_view.cached_revision = 0
+
+        is_node_behind = snapshot.revision < self.live_view.view.resume_at(cluster)
+        if is_node_behind:
+            self._unwatch()
+            self._waiting_since = asyncio.get_running_loop().time()
+            self.begin()
+        else:
+            self.live_view.apply_snapshot(cluster, snapshot.revision, records, self._routing)
+
+    def _take_error(self, error: WaypostError) -> None:
+        """Handle an error that has ended the watch, and schedule a retry if one can succeed."""
+        live_view = self.live_view
+        del self._active[live_view.watch_id]
+        live_view.watch_id = 0
+
+        if isinstance(error, MissingSites):  # This error is retryable, and so is retried below.
+            live_view.watch_lost()
+            live_view.apply_missing_sites(error)
+
+        if error.retryable:
+            log.info("watching %r: %s", live_view.service, error)
+            asyncio.get_running_loop().call_later(REWATCH_S, self.begin)
+            return
+
+        live_view.error = error
+        self._is_rejected = True
+        if isinstance(error, Denied):
+            asyncio.get_running_loop().call_later(DENIED_REWATCH_S, self._retry_denied)
+        live_view.subscribers.wake()
+
+    def _retry_denied(self) -> None:
+        self._is_rejected = False
+        self.begin()
+
+    # Frames to the node
+
+    def _after_refresh(self) -> None:
+        if not self.live_view.subscribers.is_empty:
+            self._confirm_if_applied()
+        elif self.live_view.watch_id:
+            self._on_unused()
+
+    def _confirm_if_applied(self) -> None:
+        """Send the requested confirmation, unless a pool may still pick a drained instance."""
+        watch_id = self.live_view.watch_id
+        connection = self._context.connection
+        if not self._revision_to_confirm or not watch_id or connection is None:
+            return
+        # The confirmation must follow an urgent refresh. It need not wait for a postponed one,
+        # because a pool that postpones a change stops picking a leaving instance at once.
+        if self.live_view.scheduler.is_urgent:
+            return
+
+        open_connections = self._connections_to_drained(self.live_view)
+        if open_connections:
+            body = wire.encode((self._revision_to_confirm, open_connections))
+        else:
+            body = wire.encode(self._revision_to_confirm)
+        connection.send_frame(wire.SEEN, watch_id, body)
+        self._revision_to_confirm = 0
+
+    def _report_choice(self, choice: Choice) -> None:
+        """Send a load-balancing decision to the registry, unless the watch has restarted."""
+        connection = self._context.connection
+        if self.live_view.watch_id != self._sampling_watch_id or connection is None:
+            return
+
+        # The candidates that have an explanation come first.
+        ranked = sorted(choice.candidates, key=lambda candidate: not candidate.why)
+        reported = tuple(
+            replace(candidate, why=candidate.why[:REPORTED_WHY_CHARS_MAX])
+            for candidate in ranked[:REPORTED_CANDIDATES_MAX]
+        )
+        body = wire.encode(replace(choice, candidates=reported))
+        connection.send_frame(wire.CHOICE, self.live_view.watch_id, body)
