@@ -40,7 +40,7 @@ from waypost._compat.consul.names import (
     shown_name,
     without_extras,
 )
-from waypost._compat.facts import added_tags, equivalent_weight, to_consul, whole_weight
+from waypost._compat.facts import added_tags, equivalent_weight_meta, to_consul, whole_weight
 from waypost._net.host_port import split_host_port
 from waypost._net.name_caches import name_cache
 from waypost._protocol.health_checks import ALIVE, CheckState, NodeEntry, NodeName
@@ -353,7 +353,7 @@ class CatalogView:
         """Render an instance for the catalog endpoints.
 
         Unless ``weight`` is None, it replaces both of the instance's weights, and the metadata is
-        adjusted by ``equivalent_weight``. See ``_service`` for ``is_lookup``.
+        adjusted by ``equivalent_weight_meta``. See ``_service`` for ``is_lookup``.
         """
         shown = self._service(record, is_lookup=is_lookup)
         if weight is not None:
@@ -361,7 +361,7 @@ class CatalogView:
             passing = shown["Weights"]["Passing"]
             warning = shown["Weights"]["Warning"]
             own_weight = record.instance.weight or passing
-            shown["Meta"] = meta | equivalent_weight(meta, int(weight), own_weight, warning)
+            shown["Meta"] = meta | equivalent_weight_meta(meta, int(weight), own_weight, warning)
             shown["Weights"] = dict.fromkeys(shown["Weights"], int(weight))
         return _in_catalog(shown, _created_at(record), record.revision)
 
@@ -410,7 +410,7 @@ class CatalogView:
             for name, tagged_address in extras.tagged.items()
         }
         if is_lookup or not is_from_consul:
-            meta, tags, urls = to_consul(instance, tagged, is_own=is_from_consul)
+            meta, tags, urls = to_consul(instance, tagged, is_from_same_api=is_from_consul)
             if meta:
                 shown["Meta"] = shown["Meta"] | meta
                 shown["Tags"] = instance.tags + tags

@@ -17,7 +17,7 @@ from waypost._compat.consul.call import Call, encode_json
 from waypost._compat.consul.catalog_view import CatalogView, Render, is_passing
 from waypost._compat.consul.filters import Datum, Test
 from waypost._compat.consul.state import ConsulState
-from waypost._compat.facts import default_weight
+from waypost._compat.facts import default_weight_meta
 from waypost._protocol.routing.offers import Candidate, Offer, candidate_of
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.registry.reads.offers import offers_for
@@ -115,7 +115,7 @@ class Lookup(msgspec.Struct, frozen=True):
 
             entry = self.render(instance.view, unpack(instance.row), weight)
             if offer.must_state_weight and (service := entry.get("Service")):
-                service["Meta"] = service["Meta"] | default_weight(service["Meta"])
+                service["Meta"] = service["Meta"] | default_weight_meta(service["Meta"])
             return encoded(entry)
 
         return await json_array(map(listed, selected, offers.rounded(candidates)))

@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 import msgspec
 from msgspec.structs import replace
 
-from waypost._compat.facts import default_weight, equivalent_weight
+from waypost._compat.facts import default_weight_meta, equivalent_weight_meta
 from waypost._compat.nacos.instances import DEFAULT_CLUSTER, host_of, is_dubbo
 from waypost._compat.nacos.names import NacosName, name_of, read_name, read_part
 from waypost._compat.nacos.namespaces import namespace_for
@@ -394,13 +394,13 @@ class HostList:
         metadata = host.metadata or {}
         if offer.is_listed and not is_dubbo(metadata):
             if offer.weight is not None:
-                pairs = equivalent_weight(metadata, int(offer.weight), host.weight)
+                pairs = equivalent_weight_meta(metadata, int(offer.weight), host.weight)
                 host = replace(host, weight=float(offer.weight), metadata={**metadata, **pairs})
             elif offer.scaled_weight:
-                pairs = equivalent_weight(metadata, offer.scaled_weight, host.weight)
+                pairs = equivalent_weight_meta(metadata, offer.scaled_weight, host.weight)
                 host = replace(host, metadata={**metadata, **pairs})
             elif offer.must_state_weight:
-                host = replace(host, metadata={**metadata, **default_weight(metadata)})
+                host = replace(host, metadata={**metadata, **default_weight_meta(metadata)})
 
         meta = record.instance.meta
         cluster = host.cluster_name or DEFAULT_CLUSTER

@@ -208,7 +208,7 @@ def _metadata_of(instance: Instance, cluster: str) -> dict[str, str | None]:
         scheme = scheme_of(instance)
         if scheme in SCHEMES:
             facts["kind"] = scheme
-        meta = meta | additions(instance, facts, is_own=NACOS_NAME_KEY in meta)
+        meta = meta | additions(instance, facts, is_from_same_api=NACOS_NAME_KEY in meta)
 
     return {key: value for key, value in meta.items() if key not in NAME_KEYS and key != NOTES_KEY}
 

@@ -373,7 +373,7 @@ def _id_of(copy: BackendEntry) -> str:
 def _service_of(copy: BackendEntry) -> _Service:
     instance = copy.instance
     meta = flat_meta(replace(instance, tags=()))
-    added, tags, urls = to_consul(replace(instance, meta=meta), {}, is_own=False)
+    added, tags, urls = to_consul(replace(instance, meta=meta), {}, is_from_same_api=False)
     pairs = sorted((meta | added).items())
     tagged = {name: _Address(*address) for name, address in urls.items()}
 
