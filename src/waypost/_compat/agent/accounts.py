@@ -72,10 +72,13 @@ class Accounts:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self.slots.take(sender)
+                # Another request may have begun or finished the same lookup during that wait.
                 if self._is_new(token_hash) and token_hash not in self._lookups:
+                    # The task takes over the slot, and releases it when the lookup ends.
                     self._lookups[token_hash] = asyncio.create_task(self._learn(token_hash, sender))
                 else:
                     self.slots.release(sender)
+
                 if token_hash in self._lookups:
                     await asyncio.wait([self._lookups[token_hash]])
 

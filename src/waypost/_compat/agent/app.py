@@ -57,7 +57,8 @@ REFRESH_S: Final = 1.0
 LAG_S: Final = CUT_OFF_MS / 1000 + 2 * REPORT_S
 """How long a starting agent retries a refused token.
 
-A node that confirms a refusal may lag by ``CUT_OFF_MS``. The rest allows for the next attempt.
+A node can lag by ``CUT_OFF_MS`` and still consider itself up to date, so it may refuse a token that
+was just created. The rest of the time allows for the next attempt.
 """
 
 
@@ -157,7 +158,7 @@ class Agent:
 
         Raises:
             OSError: A port or the data directory is unavailable.
-            WaypostError: A current node rejects the agent's token, which has not merely expired.
+            WaypostError: An up-to-date node rejects the agent. An expired token does not count.
         """
         config = self._config
         session = self.session
@@ -166,7 +167,7 @@ class Agent:
         try:
             await self._journal.save()
         except OSError as error:
-            if not cache:
+            if len(cache) == 0:
                 raise
             log.error("The agent cannot save its registrations (%s). Repair its --data-dir.", error)
 
@@ -188,14 +189,15 @@ class Agent:
             await session.wait_for_change(HOLD_S - session.outage_s)
 
         self._lookups.honor_revocation()
-        if not cache:
+        if len(cache) == 0:
             await self._raise_final_refusal()
 
     async def _raise_final_refusal(self) -> None:
         """Raise the registry's refusal, unless it may come from a node that lags.
 
         A node that lags may not know a new token yet, so a rejected token gets ``LAG_S`` to be
-        accepted. Other refusals are final, because a node catches up before it handles a report.
+        accepted. Other refusals are final, because a node catches up with the cluster before it
+        opens a session.
         """
         session = self.session
         until_s = time.monotonic() + LAG_S

@@ -6,9 +6,12 @@ a checksum followed by MessagePack. The agent can work without it, so a damaged 
 An entry's key consists of its *owner*, which stands for the token, and its *subject*, which says
 what was read. A *lookup* is a read that finds services or their instances.
 
-Each report from the node includes *change counters*, which advance when services change. An entry's
-*stamp* holds the values that its counters had when it was requested. The entry is outdated once the
-current values differ from its stamp.
+The space is divided fairly. Each entry counts toward an *account*, which is an identity or a client
+address, and a *tenant* is a group of accounts (see ``tenants``).
+
+The node's response to each heartbeat includes *change counters*, which advance when services
+change. An entry's *stamp* holds the values that its counters had when it was requested. The entry
+is outdated once the current values differ from its stamp.
 """
 
 import asyncio
@@ -59,6 +62,7 @@ _DNS_LOOKUP: Final = 3
 _RANKS: Final = (_DISPOSABLE, _MINOR, _LOOKUP, _DNS_LOOKUP)
 """The values of ``Entry.rank``, in the order of eviction."""
 _WITHOUT_TOKEN: Final = tenant_of(account_at(""))
+"""The tenant to which all clients without a token belong."""
 
 Key = tuple[bytes, bytes]
 """The owner and the subject of an entry."""
@@ -99,6 +103,10 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
     @property
     def key(self) -> Key:
         return self.owner, self.subject
+
+    @property
+    def is_lookup(self) -> bool:
+        return not self.is_minor
 
     @property
     def rank(self) -> int:
@@ -259,10 +267,13 @@ class Cache:
             if entry.is_saved:
                 self._has_revoked = True
 
+    def revoke_all(self) -> None:
+        self.revoke(list(self._entries.values()))
+
     def set_origin(self, origin: Origin) -> None:
         """Record the origin of the entries from now on, and drop those of another namespace."""
         if self.origin is not None and self.origin.namespace != origin.namespace:
-            self.revoke(self)
+            self.revoke_all()
         if self._entries and self.origin != origin:
             self._has_changed = True
         self.origin = origin
@@ -354,12 +365,13 @@ def _load(file: Path) -> _Saved | None:
         )
         return None
 
-    now_s = time.monotonic()
-    shift_s = now_s - saved.monotonic_s
+    # Adding ``shift_s`` converts a time as if the file had been saved just now. The downtime makes
+    # the responses older. It is not applied to ``used_s``, because it comes from the wall clock,
+    # which may be wrong and must not make an entry look unused.
+    shift_s = time.monotonic() - saved.monotonic_s
+    downtime_s = max(0, time.time() - saved.wall_s)
     for entry in saved.entries:
-        entry.fetched_s += shift_s - max(0, time.time() - saved.wall_s)
-        # Only ``fetched_s`` counts the time since the save. That time comes from the wall clock,
-        # which may be wrong and must not make an entry look unused.
+        entry.fetched_s += shift_s - downtime_s
         entry.used_s += shift_s
         entry.stamp = b""
         entry.attempted_s = 0.0

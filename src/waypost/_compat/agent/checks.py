@@ -4,16 +4,14 @@ The registry lists the checks, so they survive a restart of the agent. The timin
 are those of a node (see ``features.checks``). Probes continue during an outage, and the agent
 reports each result until the catalog has the same status.
 
-Each tenant has a share of the probes and of each batch of results.
-
-A *listing* is the registry's list of this machine's checks, in which outputs are ``abbreviated``.
+Each check counts toward the *account* of its owner, and each account gets a fair share of the
+probes and of each batch of results (see ``tenants``).
 """
 
 import asyncio
 import logging
-import math
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import structs
 
@@ -56,13 +54,18 @@ BATCH_BYTES: Final = 64 << 10
 FAILED_MAX: Final = 16
 """The number of failed checks that a heartbeat can name, which keeps it within one packet."""
 _RESULT_BYTES: Final = 1_024
-"""The size that a result counts in addition to its text, so that a batch has at most 64."""
+"""The bytes that each result counts on top of its text. This caps a batch at 64 results."""
 _NO_SLOT: Final = ProbeResult(
     "critical",
     "This check's owner has too many probes on the agent. Use longer intervals.",
     is_busy=True,
 )
 _RUNS_ON_AGENT: Final = " This check runs on an agent, so only the agent's options apply."
+
+
+class _Outcome(NamedTuple):
+    status: CheckStatus
+    output: str
 
 
 class LocalChecks:
@@ -96,16 +99,18 @@ class LocalChecks:
 
     @property
     def has_unsent_failures(self) -> bool:
-        """Whether a check has failed, and the catalog has another status."""
+        """Whether a check is critical or has a warning, and the catalog may not know that."""
         return any(
             running.has_unsent_status and running.status != "passing"
             for running in self._running.values()
         )
 
-    def unsent_failures(self) -> list[bytes]:
-        """Return the hashes of some checks that have failed, and may be passing in the catalog.
+    def unsent_critical_hashes(self) -> list[bytes]:
+        """Return the hashes of some checks that are critical, but may be passing in the catalog.
 
-        The choice is random, so that repeated calls name all of them.
+        A heartbeat carries these hashes when the results cannot be sent. The registry then fails
+        those checks, so warnings are left out. The choice is random, so that repeated calls name
+        all critical checks.
         """
         failed = [
             running
@@ -116,20 +121,18 @@ class LocalChecks:
         chosen = in_turns(shuffled, lambda running: running.account)[:FAILED_MAX]
         return [check_hash(running.stored) for running in chosen]
 
-    def results(self) -> list[ReportCheck]:
+    def take_batch(self) -> list[ReportCheck]:
         """Return one batch of the results that the catalog may lack, for the caller to send.
 
-        The checks in the batch are marked as ``is_unsure`` until the caller calls ``confirm``.
+        The checks in the batch count as unconfirmed until the caller calls ``confirm``.
         """
         unsent = list[ReportCheck]()
         for key, running in self._running.items():
-            if running.result is None:
-                continue
-            is_listed = running.listed == (running.stored.status, running.stored.output)
-            if running.may_differ or not is_listed:
+            if running.result is not None and running.needs_report:
                 result = ReportCheck(
                     *key,
-                    *running.result,
+                    running.result.status,
+                    running.result.output,
                     has_timed_out=running.has_timed_out,
                     is_answered=running.is_answered,
                 )
@@ -139,7 +142,7 @@ class LocalChecks:
         size = 0
         for result in in_turns(unsent, self._account_of, _size_of):
             batch.append(result)
-            self._running[_key_of(result)].is_unsure = True
+            self._running[_key_of(result)].is_unconfirmed = True
             size += _size_of(result)
             if size >= BATCH_BYTES:
                 break
@@ -152,7 +155,7 @@ class LocalChecks:
         """Record that the registry has stored some results."""
         for result in results:
             if running := self._running.get(_key_of(result)):
-                running.is_unsure = False
+                running.is_unconfirmed = False
                 output = abbreviated(result.output)
                 running.stored = structs.replace(
                     running.stored,
@@ -178,8 +181,8 @@ def _size_of(result: ReportCheck) -> int:
 class _RunningCheck:
     """The task that probes one check.
 
-    ``stored`` is the state that the catalog is known to have, from a listing or a confirmed batch.
-    ``result`` is the state that the probes have produced. It is sent while the two may differ.
+    ``stored`` is the state that the catalog is known to have, and ``result`` is what the probes
+    have found. The result is sent for as long as the two may differ (see ``needs_report``).
     """
 
     def __init__(
@@ -192,18 +195,26 @@ class _RunningCheck:
     ) -> None:
         self.account = account
         self.stored = stored
-        self.result: tuple[CheckStatus, str] | None = None
+        self.result: _Outcome | None = None
         """The status and output to report, or None before the first result."""
-        self.listed: tuple[CheckStatus, str] | None = None
-        """The result as a listing would show it."""
+        self._abbreviated_output = ""
+        """The result's output in the form of ``stored``, in which a long output is a hash."""
         self.has_timed_out = stored.has_timed_out
         """Whether the check is critical only because its probes time out (see ``CheckState``).
 
         The agent tracks this itself, because the catalog may not receive every result.
         """
         self.is_answered = False
-        self.is_unsure = False
+        """True if the result's status is the target's own answer, such as an HTTP status."""
+        self.is_unconfirmed = False
         """True if a result was sent, and it is unknown whether the registry has stored it."""
+
+        self._must_publish = True
+        """True if the next regular result is published even if it has the current status."""
+        self._streak = 0
+        """The results in a row that were better (positive) or worse (negative) than the status."""
+        self._skipped_since_s: float | None = None
+        """The start of the current series of skipped probes, or None if the latest probe ran."""
 
         self._probes = probes
         self._slots = slots
@@ -212,63 +223,92 @@ class _RunningCheck:
 
     @property
     def status(self) -> CheckStatus:
-        if self.result is None:
-            return self.stored.status
-        status, _ = self.result
-        return status
+        return self.stored.status if self.result is None else self.result.status
 
     @property
     def has_unsent_status(self) -> bool:
-        """Whether a probe has produced a status that the catalog may lack."""
-        return self.result is not None and self.may_differ
+        """Whether the catalog may lack the status that the probes have found."""
+        if self.result is None:
+            return False
+        timeout_became_failure = self.stored.has_timed_out and not self.has_timed_out
+        is_different = self.result.status != self.stored.status or timeout_became_failure
+        return is_different or self.is_unconfirmed
 
     @property
-    def may_differ(self) -> bool:
-        """Whether the catalog may have another status, or a timeout that has become a failure."""
-        has_new_cause = self.stored.has_timed_out and not self.has_timed_out
-        return self.is_unsure or self.status != self.stored.status or has_new_cause
+    def needs_report(self) -> bool:
+        """Whether the catalog may lack the status or the output of ``result``."""
+        return self.has_unsent_status or self._abbreviated_output != self.stored.output
 
     async def _run(self) -> None:
         ACCOUNT.set(self.account)
         check = self.stored.check
         clock = asyncio.get_running_loop().time
-        # A program often registers shortly before it listens, so a new check gets a grace period.
-        appears_by_s = clock() + (0 if self.stored.output else check.interval_ms / 1000)
-        is_first = True  # True if the next result is published even if the status is the same.
-        streak = 0  # The results in a row that differ from the status, as counted by ``judge``.
-        skipped_since_s = math.inf  # This is infinite unless the latest probe was skipped.
 
-        await asyncio.sleep(random() * SOON_S)
+        # A program often registers shortly before it listens, so a new check gets a grace period.
+        is_new = not self.stored.output  # A check has no output before its first result.
+        grace_ends_s = clock() + (check.interval_ms / 1000 if is_new else 0)
+
+        await asyncio.sleep(random() * SOON_S)  # Spread the first probes of many checks.
         while True:
             began_s = clock()
-            delay_s = next_s(check, random())
+            regular_delay_s = next_s(check, random())
             result = await self._probe()
-            status = self.status
-            skipped_since_s = min(skipped_since_s, began_s) if result.is_busy else math.inf
 
-            if result.is_busy:
-                # The probe was skipped. Retry soon, and report it only if that goes on for long.
-                delay_s = min(delay_s, COUNTED_S + random())
-                if clock() - skipped_since_s >= SKIPPED_S:
-                    self._publish(result)
-                    is_first = True
-            elif is_first and result.status == "critical" and clock() < appears_by_s:
-                # A failure in the grace period only explains a status that is critical anyway.
-                if status == "critical" and self.result is None:
-                    self._publish(result)
-                delay_s = appears_in_s(check, appears_by_s - clock())
+            was_skipped = result.is_busy
+            if not was_skipped:
+                self._skipped_since_s = None
+
+            is_in_grace_period = self._must_publish and clock() < grace_ends_s
+            if was_skipped:
+                delay_s = self._handle_skipped(result, began_s, regular_delay_s)
+            elif is_in_grace_period and result.status == "critical":
+                delay_s = self._handle_failure_in_grace_period(result, grace_ends_s - clock())
             else:
-                has_changed, streak = judge(check, status, result.status, streak)
-                if has_changed or is_first or self._has_new_cause(result):
-                    is_first = False
-                    streak = 0
-                    self._publish(result)
-                elif abs(streak) == 1:  # The first deviating result is confirmed early.
-                    delay_s = second_s(check)
+                delay_s = self._handle_regular(result, regular_delay_s)
 
             await asyncio.sleep(began_s + delay_s - clock())
 
+    def _handle_skipped(self, result: ProbeResult, began_s: float, regular_delay_s: float) -> float:
+        """Handle a probe that a limit has prevented, and return the delay before the next one.
+
+        The check keeps its status, unless its probes have been skipped for ``SKIPPED_S``.
+        """
+        if self._skipped_since_s is None:
+            self._skipped_since_s = began_s
+        if asyncio.get_running_loop().time() - self._skipped_since_s >= SKIPPED_S:
+            self._publish(result)
+            self._must_publish = True
+
+        # Each probe counts toward the limits for at least ``COUNTED_S``, so retry just after that.
+        return min(regular_delay_s, COUNTED_S + random())
+
+    def _handle_failure_in_grace_period(self, result: ProbeResult, grace_left_s: float) -> float:
+        """Handle a new check's failure, and return the delay before the next probe.
+
+        The failure must not change the status. If the check was registered as critical, its first
+        failure is still published, so that users can see the cause in the output.
+        """
+        if self.status == "critical" and self.result is None:
+            self._publish(result)
+        return appears_in_s(self.stored.check, grace_left_s)
+
+    def _handle_regular(self, result: ProbeResult, regular_delay_s: float) -> float:
+        """Apply the check's thresholds to a result, and return the delay before the next probe."""
+        check = self.stored.check
+        has_changed, self._streak = judge(check, self.status, result.status, self._streak)
+        if has_changed or self._must_publish or self._fails_for_new_reason(result):
+            self._must_publish = False
+            self._streak = 0
+            self._publish(result)
+            return regular_delay_s
+
+        # The first result that differs from the status is verified early, by a second probe.
+        is_first_deviation = abs(self._streak) == 1
+        return second_s(check) if is_first_deviation else regular_delay_s
+
     async def _probe(self) -> ProbeResult:
+        # The catalog's ``registered_from`` names both this agent and the client that registered the
+        # check. The probe needs only the client, which decides where the probe may connect.
         _, origin = agent_of(self.stored.check)
         check = structs.replace(self.stored.check, registered_from=origin)
         try:
@@ -293,21 +333,21 @@ class _RunningCheck:
             # Keep the slot for at least ``COUNTED_S``, so that the slots also limit the rate.
             loop.call_at(until_s, self._slots.release, self.account)
 
-    def _has_new_cause(self, result: ProbeResult) -> bool:
+    def _fails_for_new_reason(self, result: ProbeResult) -> bool:
         """Return True if a critical check now fails for another reason."""
         is_still_critical = self.status == "critical" and result.status == "critical"
         if self.result is None or not is_still_critical:
             return False
-        _, last_output = self.result
-        return is_other_failure(self.stored.check, last_output, _output_of(result))
+        return is_other_failure(self.stored.check, self.result.output, _output_of(result))
 
     def _publish(self, result: ProbeResult) -> None:
         """Make a probe's result the one to report."""
-        had_other_failure = self.status == "critical" and not self.has_timed_out
-        self.has_timed_out = result.is_slow and not had_other_failure
+        # After a failure of another kind, a timeout is not the only reason for a critical status.
+        had_only_timeouts = self.status != "critical" or self.has_timed_out
+        self.has_timed_out = result.is_slow and had_only_timeouts
         self.is_answered = result.is_answered
 
         output = _output_of(result)
-        self.result = result.status, output
-        self.listed = result.status, abbreviated(output)
+        self.result = _Outcome(result.status, output)
+        self._abbreviated_output = abbreviated(output)
         self._on_change()

@@ -13,7 +13,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from waypost._compat.agent.tunnels import NO_TOKEN
+from waypost._compat.agent.tunnels import NO_TOKEN, USE_DEFAULT_TOKEN
 from waypost._net.ip import is_loopback, read_address
 from waypost._server.api.http_server.errors import UnknownHost
 from waypost._server.api.http_server.hosts import Hosts
@@ -45,7 +45,9 @@ class ClientPolicy:
         self._tokens_from = (*tokens_from, *default_token_from)
 
     def token_of(self, http: Request, path: str) -> str:
-        """Return the token for a canonical path: the client's, "" (the default) or ``NO_TOKEN``.
+        """Return the client's token, or else ``USE_DEFAULT_TOKEN`` or ``NO_TOKEN``.
+
+        ``path`` is the request's canonical path.
 
         Raises:
             Denied: The token is malformed, or it may have crossed a network in plaintext.
@@ -69,7 +71,7 @@ class ClientPolicy:
             return NO_TOKEN
 
         if self._hosts.is_fixed(http.headers):
-            return ""
+            return USE_DEFAULT_TOKEN
         if not self._has_default_token:
             return NO_TOKEN
         raise UnknownHost(
@@ -93,7 +95,7 @@ class ClientPolicy:
         # A call that Envoy forwards for someone else must not get the default token. By default,
         # this header is the only sign of such a call.
         is_lent = "x-forwarded-proto" not in metadata and self._may_borrow(address, metadata)
-        return token or ("" if is_lent else NO_TOKEN)
+        return token or (USE_DEFAULT_TOKEN if is_lent else NO_TOKEN)
 
     def _may_borrow(self, address: str, headers: Mapping[str, str]) -> bool:
         """Return True if the agent may use its default token for this request's sender."""
@@ -110,10 +112,13 @@ class ClientPolicy:
             )
 
 
-def check_origin_of(http: Request) -> str:
-    """Return the origin of a request's checks, which limits where the agent connects for them."""
+def origin_for_checks(http: Request) -> str:
+    """Return the origin that limits where the checks in a registration may connect."""
     sender = sender_of(http.client.address, http.headers)
-    return ANYWHERE if sender and not http.client.is_exposed else sender
+    if not sender:
+        return ""  # The request was relayed, for example by a proxy, so its origin is unknown.
+    is_on_this_machine = not http.client.is_exposed
+    return ANYWHERE if is_on_this_machine else sender
 
 
 def _validate(token: str) -> None:

@@ -1,44 +1,34 @@
 """Serve the Consul API and the routes for gateways by forwarding each request to a node.
 
-While no node can serve a request in time, the agent does the following:
+``consul_reads`` and ``consul_writes`` do the forwarding, and handle outages. This module decides
+first whether a request is admitted.
 
-- A read gets a cached response (see ``consul_reads``).
-- A change to this machine's services and checks is added to the journal, as in Consul. So is a
-  logout.
-- Any other request fails.
+Each request counts toward an *account*: the identity of its token, or the client's address while
+that identity is unknown. An account may have only its fair share of the requests in progress (see
+``SharedLimit``). The agent cannot verify tokens, so it asks the node for the identity of each new
+one. Admission has these steps:
 
-Requests that the cache cannot serve wait for ``HOLD_S`` first, so clients do not notice a failover
-or an election. Each account has a share of the requests in progress, whether they wait here or on
-the node. Blocking queries have their own limit, so they leave room for a client's other requests.
+1. Before reading the body, wait briefly for the identity, and count the connection toward it.
+2. If the account is already busy, wait longer for the identity. Many clients can have the same
+   address, and one of them should not be rejected because of the others.
+3. Count the request toward its account, or reject it if the account's share is used up.
+
+Blocking queries have their own limit, so they leave room for a client's other requests.
 """
 
 import asyncio
-import logging
-import time
-from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from waypost._compat.agent import forwarding
-from waypost._compat.agent.clients import ClientPolicy, check_origin_of
+from waypost._compat.agent.clients import ClientPolicy, origin_for_checks
 from waypost._compat.agent.consul_reads import ConsulReads, is_blocking_query
-from waypost._compat.agent.forwarding import (
-    is_ready_for,
-    may_hold,
-    path_of,
-    unreachable,
-    without_parameters,
-)
-from waypost._compat.agent.journal import Entry, Journal, entry_of, validate_checks
+from waypost._compat.agent.consul_writes import ConsulWrites
+from waypost._compat.agent.forwarding import path_of, unreachable, without_parameters
+from waypost._compat.agent.journal import Journal
 from waypost._compat.agent.session import AgentSession
-from waypost._compat.agent.tunnels import (
-    IDLE_MAX,
-    NO_TOKEN,
-    NotSent,
-    Request,
-    is_outage,
-)
+from waypost._compat.agent.tunnels import IDLE_MAX, NO_TOKEN, Request
 from waypost._compat.consul.acl import jwt_in
 from waypost._compat.consul.errors import PLAIN, ConsulError, error_response
 from waypost._compat.consul.query import ConsulQuery
@@ -53,9 +43,7 @@ from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import ACCOUNT, Priority
 from waypost._server.tenants import SharedLimit, account_at, describe, is_address
-from waypost.errors import Invalid, Overloaded, Rejected, Unavailable, WaypostError
-
-log = logging.getLogger("waypost.agent")
+from waypost.errors import Overloaded, WaypostError
 
 LEAVE_S: Final = 15.0
 """How long a request to leave waits, which is enough for a failover and an election."""
@@ -70,8 +58,8 @@ CROWDED: Final = IDLE_MAX
 
 That many requests can use up the idle tunnels, so the next one may have to wait for a handshake.
 """
-_FILES_SHARE: Final = 4
-"""The divisor of the open-file limit that caps the blocking queries. Each needs two files."""
+_FILES_PER_REQUEST: Final = 2
+"""A request in progress has one connection from its client and one to the node."""
 _FORWARDED_HEADERS: Final[tuple[str, ...]] = (
     "accept",
     "x-consul-namespace",
@@ -92,21 +80,26 @@ class ConsulProxy:
     ) -> None:
         self.connection_tracker = connection_tracker
         self._session = session
-        self._journal = journal
         self._clients = clients
         self._reads = reads
-        files = connection_tracker.files.max // _FILES_SHARE
-        self._blocking = SharedLimit(min(BLOCKING_MAX, files))
-        self._requests = SharedLimit(min(REQUESTS_MAX, files // 2))
+        self._writes = ConsulWrites(session, journal)
         self._read_tasks: set[asyncio.Task[BufferedResponse]] = set()
 
+        # Blocking queries may use half of the open-file limit, and other requests a quarter.
+        requests_that_fit = connection_tracker.files.max // _FILES_PER_REQUEST
+        self._blocking = SharedLimit(min(BLOCKING_MAX, requests_that_fit // 2))
+        self._requests = SharedLimit(min(REQUESTS_MAX, requests_that_fit // 4))
+
+    # Calls from the HTTP server
+
     def account_of(self, token: str, address: str) -> str:
-        """Return the account in whose turn a request is parsed and started."""
+        """Return a client's account, so that the server can divide its CPU time among accounts."""
         sender = account_at(self.connection_tracker.network_of(address))
+        # Only the token and the sender of a request determine its account.
         return self._session.accounts.of(Request("GET", b"", token or NO_TOKEN, sender=sender))
 
     def at_once(self, request: HttpRequest) -> None:
-        """Return None, because every request needs a task."""
+        """Decline to respond synchronously, so that the server calls ``serve`` in a task."""
 
     def close(self) -> None:
         """Cancel the reads in progress, which include the blocking queries."""
@@ -122,6 +115,8 @@ class ConsulProxy:
         except WaypostError as error:
             response = error_response(error)
         request.respond(response)
+
+    # Admission
 
     async def _respond(self, http: HttpRequest) -> BufferedResponse:
         check_head(http.head)
@@ -139,14 +134,14 @@ class ConsulProxy:
             )
 
         query = ConsulQuery(http.query_string, http.headers)
-        request = self._request_without_body(http, raw_path, path)
-        await self._count_connection(http, request)
-        request = msgspec.structs.replace(request, body=await read_body(http))
+        head = self._request_without_body(http, raw_path, path)
+        await self._count_connection(http, head)
+        request = msgspec.structs.replace(head, body=await read_body(http))
 
         is_blocking = request.method == "GET" and is_blocking_query(query)
         limit = self._blocking if is_blocking else self._requests
         with http.held_back():
-            request = await self._identified(path, request, limit)
+            request = await self._identify_if_crowded(path, request, limit)
 
         account = self._admit(request, limit)
         ACCOUNT.set(account)
@@ -167,7 +162,7 @@ class ConsulProxy:
         forwarded = {name: headers[name] for name in _FORWARDED_HEADERS if name in headers}
         if method != "GET":
             check_origin(headers)
-            forwarded[ORIGIN_HEADER] = check_origin_of(http)
+            forwarded[ORIGIN_HEADER] = origin_for_checks(http)
 
         return Request(
             method=method,
@@ -181,19 +176,19 @@ class ConsulProxy:
         """Count the client's connection toward the identity of its token, if that is known soon."""
         accounts = self._session.accounts
         if self._session.tunnels is not None:
-            with http.held_back():  # No share limits the requests whose account is still unknown.
+            # The request counts toward no limit during this wait. ``held_back`` therefore treats
+            # its connection as idle, so that the server can close it to make room for others.
+            with http.held_back():
                 await accounts.confirm(request, ACCOUNT_S)
 
         account = accounts.of(request)
         if not is_address(account):
             http.client.info.count_toward_account(account)
 
-    async def _identified(self, path: str, request: Request, limit: SharedLimit) -> Request:
-        """Return the request, after waiting for its identity if its account is crowded.
-
-        A request with a new token or a JWT counts toward its client's address, which other clients
-        may keep busy. Once a node has named its identity, it counts toward that identity instead.
-        """
+    async def _identify_if_crowded(
+        self, path: str, request: Request, limit: SharedLimit
+    ) -> Request:
+        """Wait for a request's identity if its current account is busy, and return the request."""
         session = self._session
         account = session.accounts.of(request)
         is_crowded = limit.held(account) >= CROWDED or not limit.room(account)
@@ -202,12 +197,23 @@ class ConsulProxy:
 
         await session.accounts.confirm(request, forwarding.HOLD_S)
         if path == "/v1/acl/login" and is_address(session.accounts.of(request)):
-            ACCOUNT.set(account)
-            await pause(Priority.INPUT)
-            if jwt := jwt_in(request.body):
-                sender = await session.account_of_login(jwt, account, forwarding.HOLD_S)
-                return msgspec.structs.replace(request, sender=sender)
+            return await self._identify_login(request, account)
         return request
+
+    async def _identify_login(self, request: Request, address_account: str) -> Request:
+        """Return a login request that counts toward the identity of its JWT, if the JWT is valid.
+
+        A client that logs in has no token yet, so only the JWT in the body can identify it.
+        """
+        # Decoding the body takes time, so wait until the scheduler gives the address its turn.
+        ACCOUNT.set(address_account)
+        await pause(Priority.INPUT)
+        jwt = jwt_in(request.body)
+        if not jwt:
+            return request
+
+        sender = await self._session.account_of_login(jwt, address_account, forwarding.HOLD_S)
+        return msgspec.structs.replace(request, sender=sender)
 
     def _admit(self, request: Request, limit: SharedLimit) -> str:
         """Count a request toward its account and return that, or raise ``Overloaded``."""
@@ -220,20 +226,30 @@ class ConsulProxy:
         limit.add(account)
         return account
 
+    # Forwarding
+
     async def _handle(
         self, http: HttpRequest, request: Request, query: ConsulQuery
     ) -> BufferedResponse:
         path = path_of(request.target)
-        if request.method != "GET":
-            response = await self._write(path, request)
-            if path == "/v1/acl/logout" and response.body.strip() == b"true":
-                self._reads.logged_out(request)
-            is_leave = request.method == "PUT" and path == "/v1/agent/leave"
-            if is_leave and response.status_code == 200:
-                await self._leave()
-            return response
+        if request.method == "GET":
+            return await self._read(http, path, request, query)
 
-        # A blocking query holds a connection to the node, so end it when the client leaves.
+        response = await self._writes.write(path, request)
+        if path == "/v1/acl/logout" and response.body.strip() == b"true":
+            self._reads.logged_out(request)
+        is_leave = request.method == "PUT" and path == "/v1/agent/leave"
+        if is_leave and response.status_code == 200:
+            await self._leave()
+        return response
+
+    async def _read(
+        self, http: HttpRequest, path: str, request: Request, query: ConsulQuery
+    ) -> BufferedResponse:
+        """Run a read until it ends or its client disconnects.
+
+        A blocking query holds a connection to the node, so it must not outlast its client.
+        """
         task = asyncio.ensure_future(self._reads.read(path, request, query))
         self._read_tasks.add(task)
         gone = http.disconnected()
@@ -249,76 +265,6 @@ class ConsulProxy:
             raise unreachable("The agent is stopping. Try again.")
         return task.result()
 
-    async def _write(self, path: str, request: Request) -> BufferedResponse:
-        """Send a write to a node, or add it to the journal if no node responds in time."""
-        await pause(Priority.INPUT)  # Many bodies can end together, and each takes time to decode.
-        session = self._session
-        began_s = time.monotonic()
-        entry = entry_of(path, request)  # This is None for a write that the journal does not keep.
-        if entry is not None:
-            entry.account = session.accounts.of(request)
-            # A full journal must not prevent a removal that can be sent now.
-            is_sendable_removal = entry.is_removal and session.is_current_for(request)
-            if not is_sendable_removal:
-                self._journal.require_room(entry)
-
-        # A change to the machine must not overtake an earlier one with the same token.
-        may_send = partial(is_ready_for, session) if entry is None else session.is_current_for
-        is_idempotent = entry is not None or path.startswith("/v1/session/renew/")
-        failure = ""
-
-        while True:
-            if may_send(request):
-                try:
-                    response = await session.send(request)
-                except Unavailable as error:
-                    may_repeat = is_idempotent or isinstance(error, NotSent)
-                    if not may_repeat:
-                        raise
-                    failure = error.message
-                else:
-                    if entry is not None and response.status_code == 200:
-                        await self._record(entry, is_applied=True)
-                    elif entry is not None and self._has_overtaken(entry, response):
-                        break  # The journal repeats the removal after the registration.
-
-                    must_repeat = is_idempotent and is_outage(response)
-                    if not must_repeat:
-                        return response
-                    failure = response.body.decode(errors="replace")
-
-            if not may_hold(session, "consul", began_s):
-                break
-            await session.wait_for_change(forwarding.RETRY_S)
-            await pause(Priority.INPUT)
-
-        # No node has accepted the write, so the journal repeats it later if it can.
-        if "consul" in session.missing_apis or not session.is_in_sync:
-            failure = session.problem
-        if entry is None or not self._may_defer(entry):
-            raise unreachable(failure)
-
-        validate_checks(entry)
-        self._journal.require_room(entry)
-        await self._record(entry, is_applied=False)
-        return BufferedResponse.of()
-
-    def _may_defer(self, entry: Entry) -> bool:
-        """Return True if the registry can be expected to accept an entry later."""
-        session = self._session
-        if "consul" in session.missing_apis or session.is_leaving:
-            return False
-        # Only these refusals are final. Any other one may come from a node that lags, or from a
-        # registry that was restored from an old backup.
-        if session.is_revoked or isinstance(session.refusal, Invalid | Rejected):
-            return False
-        return not session.replay.would_drop(entry)
-
-    def _has_overtaken(self, entry: Entry, response: BufferedResponse) -> bool:
-        """Return True if a removal failed because another token's registration is still pending."""
-        is_unknown = entry.is_removal and response.status_code == 404
-        return is_unknown and self._journal.awaits_subject_of(entry)
-
     async def _leave(self) -> None:
         """Remove the machine, after a node has confirmed the client's permission."""
         self._session.leave()
@@ -327,19 +273,3 @@ class ConsulProxy:
                 await self._session.has_left.wait()
         except TimeoutError:
             raise unreachable("The agent will leave as soon as the registry responds.") from None
-
-    async def _record(self, entry: Entry, *, is_applied: bool) -> None:
-        """Add a write to the journal, as confirmed if ``is_applied`` and otherwise as pending."""
-        self._journal.add(entry)
-        if is_applied:
-            self._journal.confirm(entry)
-        if entry.kind != "status":
-            self._session.report_soon()
-
-        try:
-            await self._journal.save()
-        except OSError as error:
-            message = f"The agent cannot save its registrations ({error}). Repair its --data-dir."
-            log.error("%s", message)
-            if not is_applied:
-                raise ConsulError(500, message) from None

@@ -1,22 +1,22 @@
-"""Forward the reads of the Consul API, cache the responses, and use them during an outage.
+"""Forward the reads of the Consul API to a node, and fall back on the cache during an outage.
 
-While no node can serve a read in time, it gets the latest response for the same token, marked as
-stale. Reads of keys, sessions and events must allow stale data, because a lock holder relies on
-errors to learn of an outage. A token that is refused, but not known to be revoked, still gets its
-cached responses.
+If no node serves a read in time, the client gets the latest response to the same read with the same
+token, marked as stale. ``consul_cache`` decides which reads qualify.
 
-The ``cache`` module defines an entry's owner, subject and stamp.
+The client also gets the cached response if a node refuses its token, unless the refusal proves that
+the token has lost its access. ``ConsulCache.honor_refusal`` drops the response in that case.
 """
 
 import asyncio
-import math
 import time
 from functools import partial
 from typing import Final
 
 import msgspec
 
-from waypost._compat.agent import cache, forwarding
+from waypost._compat.agent import forwarding
+from waypost._compat.agent.cache import Entry
+from waypost._compat.agent.consul_cache import ConsulCache, accepts_stale, index_of, is_cacheable
 from waypost._compat.agent.forwarding import (
     is_ready_for,
     may_hold,
@@ -24,18 +24,13 @@ from waypost._compat.agent.forwarding import (
     unreachable,
     without_parameters,
 )
-from waypost._compat.agent.lookups import STALE_AFTER_S, Lookups
+from waypost._compat.agent.lookups import STALE_AFTER_S, Lookups, NodeSnapshot
 from waypost._compat.agent.session import AgentSession
-from waypost._compat.agent.tunnels import (
-    BACKGROUND,
-    NotSent,
-    Request,
-    has_expired_token,
-)
+from waypost._compat.agent.tunnels import BACKGROUND, USE_DEFAULT_TOKEN, NotSent, Request
 from waypost._compat.consul.blocking_queries import JITTER
-from waypost._compat.consul.errors import DENY_HEADER, UNKNOWN_ACL
+from waypost._compat.consul.errors import DENY_HEADER
 from waypost._compat.consul.query import ConsulQuery
-from waypost._protocol.native.change_counters import counter_of, stamp_of
+from waypost._protocol.native.change_counters import stamp_of
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import Priority
@@ -43,36 +38,34 @@ from waypost.errors import Unavailable
 
 POLL_S: Final = 1.0
 """The delay between attempts of a blocking query that the cache can serve. It may last minutes."""
-_MODE_PARAMETERS: Final = ("cached", "consistent", "hash", "index", "max_stale", "stale", "wait")
-"""The parameters that choose when and where a read is served, but not its subject."""
-_SERVICE_LOOKUPS: Final = ("/v1/catalog/service/", "/v1/health/service/")
-_LOOKUPS: Final = ("/v1/catalog/", "/v1/health/", forwarding.TRAEFIK_PATH)
-_ALWAYS_CACHED: Final = (
-    *_LOOKUPS,
-    "/v1/agent/self",
-    "/v1/agent/service",
-    "/v1/agent/checks",
-)
-_CACHED_IF_STALE: Final = ("/v1/kv/", "/v1/session/", "/v1/event/")
-_CACHEABLE: Final = (*_ALWAYS_CACHED, *_CACHED_IF_STALE)
 _REFUSALS: Final = (401, 403)
 """The statuses of a refused token. The REST API uses 401 for a token that it does not know."""
 
 
-class _Check(msgspec.Struct, rename="pascal"):
-    status: str
+class _Fetched(msgspec.Struct, frozen=True, gc=False):
+    """A node's response to a read."""
+
+    response: BufferedResponse
+    is_usable: bool
+    """False if the client should rather get a cached response, provided that there is one."""
 
 
-class _Instance(msgspec.Struct, rename="pascal"):
-    checks: list[_Check] = []
+class _Failure(msgspec.Struct, frozen=True, gc=False):
+    """An attempt that has produced no usable response."""
+
+    reason: str
+    unusable_response: BufferedResponse | None = None
+    was_held_by_node: bool = False
+    """True if the node had the request for a while before it failed, as with a blocking query."""
 
 
 class ConsulReads:
-    """The reads of one agent, and their entries in its cache."""
+    """The reads of one agent."""
 
     def __init__(self, session: AgentSession, lookups: Lookups) -> None:
         self._session = session
         self._lookups = lookups
+        self._cache = ConsulCache(session, lookups)
 
     async def read(self, path: str, request: Request, query: ConsulQuery) -> BufferedResponse:
         """Return a node's response, or a cached one if no node responds in time.
@@ -80,214 +73,135 @@ class ConsulReads:
         Each round tries the node, and then the cache. The read waits for another round if the
         outage may be short, or if it is a blocking query and the cache has nothing new for it.
         """
-        session = self._session
         failing_since_s = time.monotonic()
         is_blocking = is_blocking_query(query)
-        deadline_s = failing_since_s + (query.wait_s if is_blocking else 0)
+        blocks_until_s = failing_since_s + (query.wait_s if is_blocking else 0)
 
         while True:
             await pause(Priority.INPUT)  # A failover wakes all reads together.
+            outcome = await self._try_node(path, request, query, blocks_until_s)
+            if not isinstance(outcome, _Failure):
+                return outcome
+            if outcome.was_held_by_node:
+                failing_since_s = time.monotonic()  # The outage has only just begun.
 
-            # Try the node.
-            sent_s = time.monotonic()
-            response = None
-            failure = session.problem
-            try:
-                response, is_usable = await self._ask_node(
-                    path, request, query, deadline_s - sent_s
-                )
-                if is_usable:
-                    return response
-            except TimeoutError:
-                pass
-            except Unavailable as error:
-                failure = error.message
-                was_sent = not isinstance(error, NotSent)
-                if was_sent and time.monotonic() - sent_s > forwarding.RETRY_S:
-                    # The node held this query until now, so the outage has only just begun.
-                    failing_since_s = time.monotonic()
-
-            # Fall back on the cache.
-            left_s = deadline_s - time.monotonic()
-            cached = self._find(path, self._key_of(request), query)
+            left_s = blocks_until_s - time.monotonic()
+            cached = self._cache.find(path, self._cache.key_of(request), query)
             if cached is not None:
-                if _is_due(cached, query, left_s):
+                if _can_answer_now(cached, query, left_s):
                     return cached
                 delay_s = min(left_s, POLL_S)
-            elif response is not None:
-                return response
-            elif may_hold(session, "consul", failing_since_s):
+            elif outcome.unusable_response is not None:
+                return outcome.unusable_response  # The cache has nothing better.
+            elif may_hold(self._session, "consul", failing_since_s):
                 delay_s = forwarding.RETRY_S
             else:
-                raise unreachable(failure)
+                raise unreachable(outcome.reason)
 
-            await session.wait_for_change(delay_s)
+            await self._session.wait_for_change(delay_s)
             if is_blocking:
-                request = _with_wait(request, deadline_s - time.monotonic())
+                request = _with_wait(request, blocks_until_s - time.monotonic())
 
-    async def _ask_node(
+    async def _try_node(
+        self, path: str, request: Request, query: ConsulQuery, blocks_until_s: float
+    ) -> BufferedResponse | _Failure:
+        """Send a read once, and return the node's response if it is usable."""
+        sent_s = time.monotonic()
+        problem = self._session.problem
+        try:
+            fetched = await self._fetch_in_time(path, request, query, blocks_until_s - sent_s)
+        except TimeoutError:
+            return _Failure(problem)
+        except Unavailable as error:
+            was_sent = not isinstance(error, NotSent)
+            was_held = was_sent and time.monotonic() - sent_s > forwarding.RETRY_S
+            return _Failure(error.message, was_held_by_node=was_held)
+
+        if fetched.is_usable:
+            return fetched.response
+        return _Failure(problem, unusable_response=fetched.response)
+
+    async def _fetch_in_time(
         self, path: str, request: Request, query: ConsulQuery, left_s: float
-    ) -> tuple[BufferedResponse, bool]:
+    ) -> _Fetched:
         """Call ``_fetch``, with a timeout if the cache could serve the read instead.
 
         ``left_s`` is the time for which the read may still block.
         """
-        key = self._key_of(request)
-        fetch = partial(self._fetch, path, request, allows_stale=_allows_stale(query))
+        key = self._cache.key_of(request)
+        fetch = partial(self._fetch, path, request, allows_stale=accepts_stale(query))
 
-        cached = self._find(path, key, query)
+        cached = self._cache.find(path, key, query)
         if cached is None:
             return await fetch()
-        if _is_due(cached, query, left_s):
-            return await self._lookups.promptly(key, fetch)
+        if _can_answer_now(cached, query, left_s):
+            return await self._lookups.fetch_with_short_timeout(key, fetch)
 
         longest_wait_s = left_s * (1 + 1 / JITTER)  # The node adds jitter to the wait.
         async with asyncio.timeout(longest_wait_s + STALE_AFTER_S):
             return await fetch()
 
-    async def refresh(self, entry: cache.Entry) -> None:
-        """Replace a cached response with the current one."""
-        stored = self._lookups.cache
-        token = "" if entry.uses_default_token else stored.tokens.get(entry.owner)
-        if token is None:
-            return
+    async def _fetch(
+        self, path: str, request: Request, account: str | None = None, *, allows_stale: bool
+    ) -> _Fetched:
+        """Send a read to the node, and update the cache from the response.
 
-        request = Request("GET", entry.request, token, sender=entry.account)
-        key = self._key_of(request)
-        stamp = stamp_of(self._session.changes, entry.counters)
-        path = path_of(entry.subject)
-        response, is_usable = await self._fetch(path, request, BACKGROUND, allows_stale=True)
+        ``account`` overrides whose share of the connections the request uses (see ``tenants``).
+        """
+        session = self._session
+        key = self._cache.key_of(request)
+        node = NodeSnapshot(session.cluster, session.changes, session.has_current_node)
+
+        if self._must_wait_for_registrations(path, request):
+            raise NotSent(session.problem)
+        response = await session.send(request, account)
+
         if _is_refusal(response):
-            entry.stamp = stamp  # Mark the entry as current, as another attempt would fail too.
-        elif is_usable and key != entry.key:
-            stored.drop(entry.key)  # The default token was added or removed.
+            self._cache.honor_refusal(key, response, node)
+            return _Fetched(response, is_usable=False)
+        if not is_cacheable(path, response):
+            is_temporary_error = response.status_code >= 500 or response.status_code == 429
+            return _Fetched(response, is_usable=not is_temporary_error)
+
+        is_usable = self._cache.store(path, key, request, response, node, allows_stale=allows_stale)
+        return _Fetched(response, is_usable)
+
+    def _must_wait_for_registrations(self, path: str, request: Request) -> bool:
+        """Return True if a read of this machine's services should not be sent to the node yet.
+
+        The node's list is incomplete until the agent has sent its pending registrations. If that
+        takes longer than ``HOLD_S``, the read is sent anyway, unless the agent has been refused.
+        """
+        session = self._session
+        if not path.startswith("/v1/agent/") or is_ready_for(session, request):
+            return False
+        return session.refusal is not None or session.outage_s < forwarding.HOLD_S
+
+    async def refresh(self, entry: Entry) -> None:
+        """Replace a cached response with the current one."""
+        cache = self._lookups.cache
+        token = USE_DEFAULT_TOKEN if entry.uses_default_token else cache.tokens.get(entry.owner)
+        if token is None:
+            return  # The token has expired, or no client has sent it since the agent started.
+
+        request = Request("GET", target=entry.request, token=token, sender=entry.account)
+        key = self._cache.key_of(request)
+        stamp_before = stamp_of(self._session.changes, entry.counters)
+        fetched = await self._fetch(path_of(entry.subject), request, BACKGROUND, allows_stale=True)
+
+        if _is_refusal(fetched.response):
+            # Another attempt would fail too, so mark the entry as current until the next change.
+            entry.stamp = stamp_before
+        elif fetched.is_usable and key != entry.key:
+            # The key of a read without a token depends on whether the agent has a default token.
+            # That has changed, so the new response is under another key than the old one.
+            cache.drop(entry.key)
 
     def logged_out(self, request: Request) -> None:
         """Drop the entries of a request's token."""
-        stored = self._lookups.cache
-        owner, _ = self._key_of(request)
-        stored.revoke(stored.owned_by(owner))
-
-    def _key_of(self, request: Request) -> cache.Key:
-        """Return the cache key of a read, which ignores the spelling and the mode of its query."""
-        path, _, query_string = request.target.partition(b"?")
-        parameters = ConsulQuery(query_string, {}).normalized(without=_MODE_PARAMETERS)
-        subject = path + b"?" + parameters if parameters else path
-        return self._lookups.owner_of(request.token), subject
-
-    async def _fetch(
-        self, path: str, request: Request, account: str | None = None, *, allows_stale: bool
-    ) -> tuple[BufferedResponse, bool]:
-        """Send a read to the node, and cache the response.
-
-        ``account`` is the account that the request counts toward, or None for that of its token.
-        Return the response and whether it is usable. It is unusable if the client should rather
-        get a cached response.
-        """
-        session = self._session
-        lookups = self._lookups
-        key = self._key_of(request)
-        owner, subject = key
-
-        # Read the session's state first, because it may change while the request is in flight.
-        changes = session.changes
-        cluster = session.cluster
-        is_node_current = session.has_current_node
-
-        response = await self._forward(path, request, account)
-        status = response.status_code
-
-        if _is_refusal(response):
-            if has_expired_token(response):
-                lookups.cache.tokens.pop(owner, None)  # Keep the entries, but end their refreshes.
-            elif is_node_current:  # A node that lags may lack a new token or grant.
-                self._honor_refusal(key, response, cluster)
-            return response, False
-
-        is_cacheable = status in (200, 404) and path.startswith(_CACHEABLE)
-        if not is_cacheable:
-            is_temporary_error = status >= 500 or status == 429
-            return response, not is_temporary_error
-
-        # Keys can hold secrets, so they reach the disk only if their reader can use the cache.
-        is_saved = allows_stale or path.startswith(_ALWAYS_CACHED)
-        counters = tuple(counter_of(service) for service in _services_in(path, subject))
-        entry = cache.Entry(
-            owner=owner,
-            account=session.accounts.of(request),
-            subject=subject,
-            body=response.body,
-            status=status,
-            headers=response.headers,
-            cluster=cluster,
-            revision=_index_of(response),
-            request=subject if is_saved else b"",
-            uses_default_token=not request.token,
-            is_minor=not path.startswith(_LOOKUPS),
-            is_disposable=status == 404 or response.body.strip() == b"[]",
-            is_saved=is_saved,
-            counters=counters,
-            stamp=stamp_of(changes, counters),
-        )
-
-        # With ``is_empty``, an empty lookup cannot replace a cached one just after an outage.
-        is_stored = lookups.store(entry, is_empty=None if entry.is_minor else _has_no_instance)
-        if request.token and lookups.cache.get(key) is not None:
-            lookups.cache.tokens[owner] = request.token
-        return response, is_stored
-
-    def _honor_refusal(self, key: cache.Key, response: BufferedResponse, cluster: str) -> None:
-        """Drop the entries that a token may no longer read."""
-        stored = self._lookups.cache
-        owner, _ = key
-        entries = stored.owned_by(owner)
-
-        # An unknown token loses all of its entries. A known one only lacks the grant for this read.
-        is_token_unknown = response.status_code == 401 or response.body.startswith(
-            UNKNOWN_ACL.encode()
-        )
-        if not is_token_unknown:
-            entries = [entry for entry in entries if entry.key == key]
-
-        is_same_registry = any(entry.cluster == cluster for entry in entries)
-        if not is_same_registry:
-            # A restored backup can predate the token or its grant, so keep the lookups.
-            entries = [entry for entry in entries if entry.is_minor]
-
-        stored.revoke(entries)
-
-    async def _forward(self, path: str, request: Request, account: str | None) -> BufferedResponse:
-        """Send a read to the node, or raise ``NotSent`` if the node cannot serve it now."""
-        session = self._session
-        # A node lists this machine's services completely only after it has received the journal.
-        needs_journal = path.startswith("/v1/agent/") and not is_ready_for(session, request)
-        if needs_journal and (session.refusal or session.outage_s < forwarding.HOLD_S):
-            raise NotSent(session.problem)
-        return await session.send(request, account)
-
-    def _find(self, path: str, key: cache.Key, query: ConsulQuery) -> BufferedResponse | None:
-        """Return the cached response with the headers of a stale read, if the query allows it."""
-        entry = self._lookups.find(key)
-        if entry is None or query.consistency == "consistent":
-            return None
-
-        headers = dict(entry.headers)
-        age_at_node_s = int(headers.get(b"x-consul-lastcontact", 0)) / 1000
-        age_s = time.monotonic() - entry.fetched_s + age_at_node_s
-        has_age_limit = query.max_stale_ms >= 0
-        if has_age_limit and age_s * 1000 > query.max_stale_ms:
-            return None
-        if not _allows_stale(query) and not path.startswith(_ALWAYS_CACHED):
-            return None
-
-        headers |= {
-            b"x-consul-knownleader": b"false",
-            b"x-consul-lastcontact": b"%d" % math.ceil(age_s * 1000),
-            b"x-consul-effective-consistency": b"stale",
-            b"x-cache": b"HIT",
-            b"age": b"%d" % age_s,
-        }
-        return BufferedResponse(entry.status, list(headers.items()), entry.body)
+        cache = self._lookups.cache
+        owner, _ = self._cache.key_of(request)
+        cache.revoke(cache.owned_by(owner))
 
 
 def is_blocking_query(query: ConsulQuery) -> bool:
@@ -295,44 +209,15 @@ def is_blocking_query(query: ConsulQuery) -> bool:
     return bool(query.index or query.one("hash"))
 
 
-def _is_due(cached: BufferedResponse, query: ConsulQuery, left_s: float) -> bool:
+def _can_answer_now(cached: BufferedResponse, query: ConsulQuery, left_s: float) -> bool:
     """Return True if a read need not block: its wait is over, or the cache has newer data."""
     if left_s <= 0:
         return True
-    return 0 < query.index < _index_of(cached)
+    return 0 < query.index < index_of(cached)
 
 
 def _is_refusal(response: BufferedResponse) -> bool:
     return response.status_code in _REFUSALS or DENY_HEADER in response.headers
-
-
-def _allows_stale(query: ConsulQuery) -> bool:
-    return "stale" in query or "max_stale" in query or query.is_cached
-
-
-def _services_in(path: str, target: bytes) -> list[str]:
-    """Return the services whose changes outdate the response to a read."""
-    if path == forwarding.TRAEFIK_PATH:
-        _, _, query_string = target.partition(b"?")
-        return ConsulQuery(query_string, {}).all("service")
-    prefixes = (*_SERVICE_LOOKUPS, "/v1/health/checks/")
-    return [path.removeprefix(prefix) for prefix in prefixes if path.startswith(prefix)]
-
-
-def _has_no_instance(entry: cache.Entry) -> bool:
-    """Return True if an entry is the lookup of a service, and all its instances are critical."""
-    path = path_of(entry.subject)
-    if path == forwarding.TRAEFIK_PATH:
-        return b'"servers":[]' in entry.body
-    if entry.status != 200 or not path.startswith(_SERVICE_LOOKUPS):
-        return False
-
-    instances = msgspec.json.decode(entry.body, type=list[_Instance])
-    return all(_is_critical(instance) for instance in instances)
-
-
-def _is_critical(instance: _Instance) -> bool:
-    return any(check.status == "critical" for check in instance.checks)
 
 
 def _with_wait(request: Request, wait_s: float) -> Request:
@@ -341,7 +226,3 @@ def _with_wait(request: Request, wait_s: float) -> Request:
     return msgspec.structs.replace(
         request, target=without_parameters(request.target, (b"wait",)) + wait
     )
-
-
-def _index_of(response: BufferedResponse) -> int:
-    return int(dict(response.headers).get(b"x-consul-index", 0))

@@ -19,14 +19,23 @@ GATEWAY_PATHS: Final = (TRAEFIK_PATH, "/api/v1/reports")
 
 
 def is_ready_for(session: AgentSession, request: Request) -> bool:
-    """Return True unless a request should wait for the registrations with its token."""
+    """Return True if a request may be sent now.
+
+    After an outage, it waits until the registrations made with its token have reached the registry,
+    or until the agent is in sync.
+    """
     return session.is_in_sync or session.is_current_for(request)
 
 
 def may_hold(session: AgentSession, api: str, failed_s: float) -> bool:
-    """Return True if a request that has been failing since ``failed_s`` should keep waiting."""
-    if api in session.missing_apis:
+    """Return True if a request that has been failing since ``failed_s`` should keep waiting.
+
+    During an outage, ``HOLD_S`` counts from the start of the outage instead. Requests that arrive
+    later in a long outage therefore do not wait at all.
+    """
+    if api in session.apis.missing:
         return False  # Waiting cannot help, and a client that timed out would not learn the fix.
+
     waited_s = time.monotonic() - failed_s if session.is_in_sync else session.outage_s
     return waited_s < HOLD_S and session.refusal is None and not session.is_leaving
 

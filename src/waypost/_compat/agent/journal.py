@@ -1,45 +1,35 @@
-"""Remember the requests that describe this machine, so that they can be sent again.
+"""Remember the registrations that were made through an agent, so that they can be sent again.
 
-The journal holds the latest request about each service, check and maintenance flag. A request is
-*pending* if the registry has not confirmed it: it arrived during an outage, or the registry has
-since lost the agent's session. A confirmed request is forgotten once the catalog no longer lists
-its subject, so the agent does not undo a removal by an operator or by a failing check. The latest
-removals are kept, because a restored backup brings back what they removed.
+The journal holds the latest request about each service, check and maintenance flag of this machine
+(the request's *subject*). A request is *pending* while the registry may lack it, either because it
+arrived during an outage or because the registry has since lost the agent's session. Once the
+registry has applied it, it is *confirmed*.
 
-Each request is repeated with the token that it arrived with, so the agent's token needs no grant
-for any service. The accounts share the space, and take turns when requests are repeated. A request
-can therefore overtake an earlier one with another token, and is then repeated once more after it.
+The agent regularly compares the journal with a *listing* of what the catalog has on this machine:
 
-The *subject* of a request is the service, check or flag that it changes. A *listing* is the
-catalog's list of the instances and checks on this machine. A counter orders the journal's events:
-each arrival and each confirmation takes the next *position*. A *mark* is a position that is taken
-before a listing is requested, so the listing may lack whatever was confirmed after the mark.
+- A confirmed registration that is no longer listed is forgotten, so that the agent does not undo
+  a removal by an operator or by a failing check.
+- The latest removals are kept, because restoring a backup brings back what they removed.
+
+A listing is already slightly old when it arrives. The journal therefore numbers its events: each
+arrival and each confirmation gets the next *position*. The agent takes a position, the *mark*,
+before it requests a listing. A request that was confirmed after the mark may be missing from it.
+
+Each request is repeated with the *token* that it arrived with, or with the agent's *default token*
+if it had none. An *account* is the identity behind a token, and a *tenant* is a group of accounts
+(see ``tenants``). Each tenant and account may fill only a share of the journal.
 """
 
 import asyncio
 import itertools
-import time
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterator
 from pathlib import Path
-from typing import Final, Literal, get_args
+from typing import Final
 
 import msgspec
 
-from waypost._compat.agent.tunnels import NO_TOKEN, Request
-from waypost._compat.consul.agent import NODE_MAINTENANCE
-from waypost._compat.consul.bodies import (
-    CheckForm,
-    ServiceForm,
-    decode,
-    inline_checks,
-    read_check,
-    wanted,
-)
-from waypost._compat.consul.catalog_view import MAINTENANCE
-from waypost._compat.consul.names import qualified_id
-from waypost._compat.consul.query import ConsulQuery
-from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.health_checks import abbreviated
+from waypost._compat.agent.journal_entries import KIND_ORDER, Entry, Kind, ListedSubjects, checks_of
+from waypost._compat.agent.tunnels import Request
 from waypost._protocol.native.agent_wire import AgentEntries
 from waypost._server.indexes import discard_from
 from waypost._server.pki.private_files import replace_private
@@ -51,131 +41,12 @@ BYTES_MAX: Final = 16 << 20
 """The maximum size of the journal. One tenant may use half, or about 10,000 registrations."""
 REMOVALS_BYTES_MAX: Final = 256 << 10
 """The space for confirmed removals, which fits about 400. Containers rarely reuse their ids."""
-_ENTRY_BYTES: Final = 512
-"""The approximate memory that an entry uses in addition to its request."""
-
-Kind = Literal["service", "check", "maintenance", "status", "logout"]
-"""The kinds of requests, in the order in which they are repeated. Each needs the ones before it.
-
-A logout is last, because it ends the token of the others.
-"""
-_ORDER: Final = {kind: at for at, kind in enumerate(get_args(Kind))}
-_KINDS_BY_PATH: Final[dict[str, Kind]] = {
-    "service/deregister": "service",
-    "service/maintenance": "maintenance",
-    "check/deregister": "check",
-    "check/pass": "status",
-    "check/warn": "status",
-    "check/fail": "status",
-    "check/update": "status",
-}
-
-
-class Entry(msgspec.Struct):
-    """A request that changes one service, check or maintenance flag, or ends a token."""
-
-    kind: Kind
-    id: str
-    """The id of the service or check, "" for the machine's maintenance flag, or a token's hash."""
-    request: Request
-    is_removal: bool = False
-    """True if the request deregisters its subject, or ends its maintenance."""
-    is_inline: bool = False
-    """True if the request removes a check that was registered together with its service."""
-    account: str = ""
-    is_pending: bool = True
-    attempts: int = 0
-    """The number of times that the request has failed with an error that may be temporary."""
-    expired_hash: bytes = b""
-    """The hash of a default token that had expired when the request was repeated."""
-    arrived_s: float = msgspec.field(default_factory=time.monotonic)
-    position: int = 0
-    """The position of the request's arrival in the journal's sequence of events."""
-    confirmed: int = 0
-    """The position of the registry's confirmation, or 0 if this process has received none."""
-
-    @property
-    def key(self) -> tuple[Kind, str, str]:
-        """The subject. It includes the token, so that no client can replace another's entry."""
-        return self.kind, self.id, self.request.token
-
-    @property
-    def size(self) -> int:
-        request = self.request
-        head = len(request.token) + sum(len(value) for _, value in request.headers)
-        return _ENTRY_BYTES + len(self.id) + head + len(request.body) + 2 * len(request.target)
-
-    def has_expired(self, listed: AgentEntries) -> bool:
-        """Return True if this status is older than its check's TTL, or the check is not listed."""
-        ttl_ms = listed.ttls_ms.get(abbreviated(self.id), 0)
-        return time.monotonic() - self.arrived_s >= ttl_ms / 1000
 
 
 class _Saved(msgspec.Struct):
     session: str
     entries: list[Entry]
     namespace: str | None = None
-
-
-def entry_of(path: str, request: Request) -> Entry | None:
-    """Return the entry for a request, or None if it is not about this machine.
-
-    Raises:
-        ConsulError: The body is invalid.
-    """
-    is_logout = request.method == "POST" and path == "/v1/acl/logout"
-    if is_logout and request.token not in ("", NO_TOKEN):
-        # Nomad never repeats a logout. The id keeps the logouts of different tokens apart.
-        subject = sha256_of(request.token).hex()[:16]
-        return Entry("logout", subject, _without_body(request), is_removal=True)
-
-    if request.method != "PUT" or not path.startswith("/v1/agent/"):
-        return None
-
-    path = path.removeprefix("/v1/agent/")
-    if path == "service/register":
-        return Entry("service", wanted(decode(request.body, ServiceForm)).service_id, request)
-    if path == "check/register":
-        form = decode(request.body, CheckForm)
-        return Entry("check", form.check_id, request)
-    if path == "maintenance":
-        return _maintenance("", request)
-
-    noun, _, rest = path.partition("/")
-    verb, _, subject = rest.partition("/")
-    kind = _KINDS_BY_PATH.get(f"{noun}/{verb}")
-    if not (kind and subject):
-        return None
-    if kind == "maintenance":
-        return _maintenance(subject, request)
-    if kind == "status":
-        return Entry(kind, subject, request)
-    return Entry(kind, subject, _without_body(request), is_removal=True)
-
-
-def _maintenance(service_id: str, request: Request) -> Entry:
-    is_on = ConsulQuery(request.target.partition(b"?")[2], {}).is_set("enable")
-    return Entry("maintenance", service_id, _without_body(request), is_removal=not is_on)
-
-
-def _without_body(request: Request) -> Request:
-    """Drop a body that the registry ignores, so that it takes no space from other removals."""
-    return msgspec.structs.replace(request, body=b"")
-
-
-def validate_checks(entry: Entry) -> None:
-    """Raise ``ConsulError`` if the registry would reject a check in a registration."""
-    for _, form in _checks_of(entry):
-        read_check(form, "check", "", "service/instance")
-
-
-def _checks_of(entry: Entry) -> list[tuple[str, CheckForm]]:
-    """Return the id and the definition of each check that an entry registers."""
-    if entry.is_removal or entry.kind not in ("service", "check"):
-        return []
-    if entry.kind == "check":
-        return [(entry.id, decode(entry.request.body, CheckForm))]
-    return inline_checks(entry.id, decode(entry.request.body, ServiceForm))
 
 
 class Journal:
@@ -189,8 +60,8 @@ class Journal:
         """The id of the session at the latest ``reconcile``. It begins with the registry's id."""
         self._namespace: str | None = None
         """The agent's namespace when the entries arrived, or None if it is not known yet."""
-        self._loaded = 0
-        """A position after the entries from the file, and before all others."""
+        self._load_mark = 0
+        """The position at which loading ended. Entries before it are from an earlier process."""
         self._entries: dict[tuple[Kind, str, str], Entry] = {}
         self._by_subject: dict[tuple[Kind, str], dict[str, Entry]] = {}
         """The entries about each subject by token, in order of arrival."""
@@ -198,7 +69,7 @@ class Journal:
         """The pending entries of each token."""
         self._sizes = SharedLimit(BYTES_MAX)
         self._events = itertools.count(1)
-        self._changed: dict[str, int] = {}
+        self._last_confirmed_by_tenant: dict[str, int] = {}
         """The position of each tenant's latest confirmation that may have added a check."""
         self._is_saved = False
         self._saving = asyncio.Lock()
@@ -220,7 +91,7 @@ class Journal:
         for entry in saved.entries:
             entry.confirmed = 0
             self._insert(entry)
-        self._loaded = self.mark()
+        self._load_mark = self.mark()
 
     def __iter__(self) -> Iterator[Entry]:
         return iter(self._entries.values())
@@ -239,7 +110,7 @@ class Journal:
 
     def has_changed_since(self, mark: int, account: str) -> bool:
         """Return True if a listing from position ``mark`` may lack a check of an account."""
-        return self._changed.get(tenant_of(account), 0) > mark
+        return self._last_confirmed_by_tenant.get(tenant_of(account), 0) > mark
 
     def has_pending_registration(self) -> bool:
         for entries in self._pending.values():
@@ -262,9 +133,11 @@ class Journal:
             )
 
     def add(self, entry: Entry) -> None:
-        """Add a pending entry. If it exceeds its account's share, only drop the one it replaces.
+        """Add a pending entry, and drop the previous entry with the same subject and token.
 
-        That applies to removals, and to concurrent requests that have all passed ``require_room``.
+        Callers normally call ``require_room`` first, but the account's share can still be full: a
+        removal that can be sent at once skips that call, and concurrent requests can all pass it.
+        The registry has usually applied such a request already, so the entry is just not stored.
         """
         has_room = self._has_room(entry)
         if (before := self._entries.get(entry.key)) is not None:
@@ -298,15 +171,8 @@ class Journal:
         else:
             discard_from(self._pending, token, entry.key)
 
-    def _assign(self, entry: Entry, account: str) -> None:
-        """Count an entry toward the account of its confirmed token, if that account has room."""
-        self._sizes.add(entry.account, -entry.size)
-        if entry.size <= self._sizes.room(account):
-            entry.account = account
-        self._sizes.add(entry.account, entry.size)
-
     def confirm(self, entry: Entry, *, has_effect: bool = True) -> None:
-        """Record that the registry has applied an entry, and drop the entries that it replaces.
+        """Record that the registry has applied an entry, and update the related entries.
 
         ``has_effect`` is false for a removal whose subject was already gone.
         """
@@ -316,28 +182,46 @@ class Journal:
             return
 
         entry.confirmed = self.mark()
-        tenant = tenant_of(entry.account)
         if entry.kind != "status":
-            self._changed[tenant] = entry.confirmed
+            self._last_confirmed_by_tenant[tenant_of(entry.account)] = entry.confirmed
             self._is_saved = False
 
-        content = entry.request.target, entry.request.body
-        for other in self._about(entry.kind, entry.id):
-            if other.position > entry.position:
-                # ``other`` arrived later, but may have been applied first. This entry has then
-                # overwritten it, so ``other`` must be sent again.
-                self._set_pending(other, other.is_pending or has_effect)
+        if has_effect:
+            self._resend_later_entries(entry)
+        self._drop_earlier_duplicates(entry)
+        self._drop_undone_check_removals(entry)
+
+    def _resend_later_entries(self, confirmed: Entry) -> None:
+        """Make the entries pending that have the same subject and arrived later.
+
+        Requests with different tokens can reach the registry out of order. If a later request was
+        applied first, the confirmed entry has just overwritten it.
+        """
+        for other in self._about(confirmed.kind, confirmed.id):
+            if other.position > confirmed.position:
+                self._set_pending(other, True)
+
+    def _drop_earlier_duplicates(self, confirmed: Entry) -> None:
+        """Drop the tenant's earlier confirmed copies of a request.
+
+        A client whose token is rotated sends the same request with each token, and each token would
+        otherwise leave an entry behind.
+        """
+        tenant = tenant_of(confirmed.account)
+        content = confirmed.request.target, confirmed.request.body
+        for other in self._about(confirmed.kind, confirmed.id):
+            if other.position >= confirmed.position or other.is_pending:
                 continue
-            # A client whose token is rotated sends the same request with each token.
-            is_repeated = (other.request.target, other.request.body) == content
-            is_earlier = other is not entry and not other.is_pending
-            if is_repeated and is_earlier and tenant_of(other.account) == tenant:
+            is_duplicate = (other.request.target, other.request.body) == content
+            if is_duplicate and tenant_of(other.account) == tenant:
                 self.drop(other)
 
-        # Registering a check makes the tenant's earlier removals of that check obsolete.
-        for check_id, _ in _checks_of(entry):
+    def _drop_undone_check_removals(self, confirmed: Entry) -> None:
+        """Drop the tenant's earlier removals of the checks that an entry has registered again."""
+        tenant = tenant_of(confirmed.account)
+        for check_id, _ in checks_of(confirmed):
             for other in self._about("check", check_id):
-                is_undone = other.is_removal and other.position < entry.position
+                is_undone = other.is_removal and other.position < confirmed.position
                 if is_undone and tenant_of(other.account) == tenant:
                     self.drop(other)
 
@@ -365,139 +249,152 @@ class Journal:
             self.drop(entry)
 
     def use_namespace(self, namespace: str) -> None:
-        """Forget the requests from another namespace, because a replay would move them to this one.
+        """Record the agent's namespace, and forget the requests that belong to a previous one.
 
-        The pending requests of this run remain, as no namespace has been applied to them.
+        Repeating those requests would register their services in the new namespace.
         """
         if self._namespace not in (None, namespace):
             for entry in list(self._entries.values()):
-                is_from_earlier_run = entry.position < self._loaded
-                if entry.kind != "logout" and (entry.confirmed or is_from_earlier_run):
+                if self._belongs_to_old_namespace(entry):
                     self.drop(entry)
 
         if self._namespace != namespace:
             self._is_saved = False
         self._namespace = namespace
 
-    def has_pending(self, default_hash: bytes, token: str | None = None) -> bool:
-        """Return True if ``pending`` has an entry with a token, or by default with any token."""
-        tokens = self._pending if token is None else (token,)
-        return any(any(self._sendable(pending_token, default_hash)) for pending_token in tokens)
+    def _belongs_to_old_namespace(self, entry: Entry) -> bool:
+        if entry.kind == "logout":
+            return False  # A logout names a token, and no service.
+        was_confirmed = entry.confirmed > 0
+        is_from_earlier_process = entry.position < self._load_mark
+        return was_confirmed or is_from_earlier_process
 
-    def _sendable(self, token: str, default_hash: bytes) -> Iterable[Entry]:
-        """Return a token's pending entries, except those that wait for a new default token."""
-        entries = self._pending.get(token, {}).values()
-        return (entry for entry in entries if entry.expired_hash != default_hash)
+    # Choosing the requests to send. ``default_hash`` is the hash of the current default token, and
+    # ``held`` has the tokens whose requests must wait before their next attempt.
+
+    def has_pending(self, default_hash: bytes, token: str | None = None) -> bool:
+        """Return True if there is a request to send with this token (None: with any token)."""
+        tokens = self._pending if token is None else (token,)
+        for pending_token in tokens:
+            for entry in self._pending.get(pending_token, {}).values():
+                if not entry.waits_for_new_token(default_hash):
+                    return True
+        return False
 
     def pending(
         self, default_hash: bytes, account_of: Callable[[Request], str], held: Container[str]
     ) -> list[Entry]:
-        """Return the pending entries in the order in which they should be sent.
-
-        Skip the ``held`` tokens, and the entries that wait for a successor of the default token
-        with this hash. If a node has confirmed a token meanwhile, also move the token's entries to
-        the confirmed account.
-        """
+        """Return the requests to send, ordered by kind and arrival. The accounts take turns."""
         entries = list[Entry]()
-        accounts = dict[str, str]()
-        for token in self._pending:
-            if token in held:
-                continue
-            sendable = list(self._sendable(token, default_hash))
-            if not sendable:
-                continue
+        accounts_by_token = dict[str, str]()
+        for token, sendable in self._sendable_by_token(default_hash, held):
             entries += sendable
-
             first = sendable[0]
             account = account_of(first.request)
-            if is_address(account):  # No node has confirmed the token.
-                accounts[token] = first.account
-                continue
-            accounts[token] = account
+            is_identity_known = not is_address(account)
+            accounts_by_token[token] = account if is_identity_known else first.account
+
+        entries.sort(key=lambda entry: (KIND_ORDER[entry.kind], entry.position))
+        return in_turns(entries, lambda entry: accounts_by_token[entry.request.token])
+
+    def update_accounts(
+        self, default_hash: bytes, account_of: Callable[[Request], str], held: Container[str]
+    ) -> None:
+        """Count the requests to send toward the identities of their tokens, where these are known.
+
+        A request that arrives with a new token during an outage first counts toward its client's
+        address, because only a node can name the token's identity.
+        """
+        for _, sendable in self._sendable_by_token(default_hash, held):
+            account = account_of(sendable[0].request)
+            if is_address(account):
+                continue  # The identity is still unknown.
             for entry in sendable:
                 if entry.account != account:
-                    self._assign(entry, account)
+                    self._move_if_room(entry, account)
 
-        entries.sort(key=lambda entry: (_ORDER[entry.kind], entry.position))
-        return in_turns(entries, lambda entry: accounts[entry.request.token])
+    def _sendable_by_token(
+        self, default_hash: bytes, held: Container[str]
+    ) -> Iterator[tuple[str, list[Entry]]]:
+        """Yield each token that has requests to send now, with those requests."""
+        for token, pending in self._pending.items():
+            if token in held:
+                continue
+            entries = pending.values()
+            sendable = [entry for entry in entries if not entry.waits_for_new_token(default_hash)]
+            if sendable:
+                yield token, sendable
 
-    def reconcile(self, session: str, listed: AgentEntries, mark: int) -> bool:
-        """Compare the journal with the catalog, which was read after position ``mark``.
+    def _move_if_room(self, entry: Entry, account: str) -> None:
+        self._sizes.add(entry.account, -entry.size)
+        if entry.size <= self._sizes.room(account):
+            entry.account = account
+        self._sizes.add(entry.account, entry.size)
 
-        Return True if the session is new, so that the registry may have lost registrations.
+    # Comparing the journal with a listing
+
+    def reconcile(self, session: str, listing: AgentEntries, mark: int) -> bool:
+        """Compare the journal with a listing that was requested after position ``mark``.
+
+        Return True if the session is new, which means that the registry may have lost requests.
         """
-        entries = list(self._entries.values())
-        instances = set(listed.instances)
-
-        def is_listed(entry: Entry) -> bool:
-            if entry.kind == "check":
-                return abbreviated(entry.id) in listed.ttls_ms
-            if entry.kind == "maintenance":
-                # An operator's maintenance has no check. It is stored as an override instead.
-                check_id = MAINTENANCE + entry.id if entry.id else NODE_MAINTENANCE
-                return abbreviated(check_id) in listed.ttls_ms
-            ids = entry.id, qualified_id(entry.id, self._name)
-            return not instances.isdisjoint(map(abbreviated, ids))
-
         # The listing includes the confirmations up to ``mark``, so keep only the later ones.
-        self._changed = {
-            tenant: position for tenant, position in self._changed.items() if position > mark
+        self._last_confirmed_by_tenant = {
+            tenant: position
+            for tenant, position in self._last_confirmed_by_tenant.items()
+            if position > mark
         }
 
         if session != self._session:
             self._session = session
             self._is_saved = False
-            self._repeat_all(entries, is_listed)
+            self._repeat_all(listing)
             return True
 
-        self._drop_obsolete(entries, listed, mark, is_listed)
+        self._drop_obsolete(listing, mark)
         return False
 
-    def _drop_obsolete(
-        self,
-        entries: list[Entry],
-        listed: AgentEntries,
-        mark: int,
-        is_listed: Callable[[Entry], bool],
-    ) -> None:
-        """Drop the confirmed entries that no longer agree with the listing."""
+    def _repeat_all(self, listing: AgentEntries) -> None:
+        """Make all entries pending, except for the removals that have nothing left to remove."""
+        listed = ListedSubjects(listing, self._name)
+        registered = {(entry.kind, entry.id) for entry in self if not entry.is_removal}
+        for entry in self:
+            # Repeating a registration brings back its subject, and a service's inline checks.
+            may_return = entry.is_inline or (entry.kind, entry.id) in registered
+            is_gone_for_good = (
+                entry.is_removal and not may_return and not listed.has_subject_of(entry)
+            )
+            if not is_gone_for_good:
+                self._set_pending(entry, True)
+
+    def _drop_obsolete(self, listing: AgentEntries, mark: int) -> None:
+        """Drop the confirmed entries that the listing contradicts, and the oldest removals."""
+        listed = ListedSubjects(listing, self._name)
         tokens_with_services = {
             entry.request.token
-            for entry in entries
+            for entry in self
             if entry.kind == "service" and not entry.is_removal
         }
-        removals: list[Entry] = []
-        for entry in reversed(entries):
+
+        droppable_removals: list[Entry] = []
+        newest_first = list(reversed(self._entries.values()))
+        for entry in newest_first:
             if entry.is_pending or entry.confirmed > mark:
                 continue  # The listing may not show this entry's effect yet.
 
-            if entry.kind == "status":
-                is_needed = not entry.has_expired(listed)
-            elif not entry.is_removal:
-                is_needed = is_listed(entry)
-            else:
-                is_needed = not is_listed(entry)
-                # Repeating a service's registration would bring back its inline checks. The removal
-                # of such a check is therefore exempt from the limit while its token has a service.
-                must_stay = entry.is_inline and entry.request.token in tokens_with_services
-                if is_needed and not must_stay:
-                    removals.append(entry)
-
-            if not is_needed:
+            if _is_obsolete(entry, listing, listed):
                 self.drop(entry)
+            elif entry.is_removal:
+                # Repeating a service's registration would bring back its inline checks, so the
+                # removal of such a check must stay for as long as its token has a service.
+                must_stay = entry.is_inline and entry.request.token in tokens_with_services
+                if not must_stay:
+                    droppable_removals.append(entry)
 
-        self._limit_removals(removals)
-
-    def _repeat_all(self, entries: list[Entry], is_listed: Callable[[Entry], bool]) -> None:
-        """Make the entries pending, except for removals whose subject is gone for good."""
-        added = {(entry.kind, entry.id) for entry in entries if not entry.is_removal}
-        for entry in entries:
-            may_return = entry.is_inline or (entry.kind, entry.id) in added
-            if not entry.is_removal or may_return or is_listed(entry):
-                self._set_pending(entry, True)
+        self._limit_removals(droppable_removals)
 
     def _limit_removals(self, removals: list[Entry]) -> None:
-        """Drop the confirmed removals that exceed their space. The list has the newest first."""
+        """Drop the removals beyond ``REMOVALS_BYTES_MAX``. The list has the newest first."""
         size = 0
         for entry in in_turns(removals, lambda entry: entry.account, lambda entry: entry.size):
             size += entry.size
@@ -522,3 +419,12 @@ class Journal:
             except OSError:
                 self._is_saved = False
                 raise
+
+
+def _is_obsolete(entry: Entry, listing: AgentEntries, listed: ListedSubjects) -> bool:
+    """Return True if a confirmed entry no longer describes the state of the catalog."""
+    if entry.kind == "status":
+        return entry.has_expired(listing)
+    if entry.is_removal:
+        return listed.has_subject_of(entry)  # The subject has been registered again.
+    return not listed.has_subject_of(entry)  # The subject has been removed.

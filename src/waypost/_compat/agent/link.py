@@ -40,6 +40,10 @@ class Link:
         raise Unavailable(f"The agent cannot open another connection to the node ({why}).")
 
     async def _open(self) -> NodeConnection | WaypostError:
+        """Connect, and return an error instead of raising it.
+
+        All waiting requests may have been canceled, and asyncio would log an unretrieved error.
+        """
         try:
             return await self._connect()
         except WaypostError as error:
@@ -60,5 +64,6 @@ class Link:
 
 
 def _connection_of(opening: "asyncio.Task[NodeConnection | WaypostError]") -> NodeConnection | None:
+    """Return a finished task's connection, or None if it was canceled, failed or has closed."""
     result = None if opening.cancelled() else opening.result()
     return result if isinstance(result, NodeConnection) and result.is_open else None

@@ -16,18 +16,23 @@ class AgentNamespace:
     """The namespace of the clients whose own token has none."""
 
     def __init__(self, configured: str, token_hash: bytes, cache: Cache, journal: Journal) -> None:
-        """``token_hash`` is that of the agent's token, whose identity has the fallback."""
+        """Start with the ``configured`` namespace.
+
+        If that is "", the agent uses the namespace of its own identity, which a node reports later.
+        ``token_hash`` is the hash of the agent's token.
+        """
         self.name = self._configured = configured
         """The namespace, or "" if the agent has none or no node has reported it yet."""
         self._token_hash = token_hash
         self._cache = cache
         self._journal = journal
         self._has_warned = False
+
         if configured:
-            self.learn("")
+            self.learn(of_identity="")  # The configured namespace wins, so apply it at once.
         elif cache.origin and cache.origin.namespace and cache.origin.token_hash != token_hash:
             # Another token may have another namespace, and an outage would hide that.
-            cache.revoke(cache)
+            cache.revoke_all()
 
     def learn(self, of_identity: str) -> None:
         """Apply the namespace that a node has reported for the agent's identity."""

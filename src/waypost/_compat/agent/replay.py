@@ -1,7 +1,13 @@
-"""Send the pending requests of the journal to the registry.
+"""Send the registrations that the registry has missed or lost.
 
-The accounts take turns. A request that must be retried holds back only the later ones with the same
-token, so a tenant that is refused or throttled delays nobody else.
+The agent's *journal* stores its clients' registrations, and knows which of them are still pending.
+Each is sent with the token that it arrived with. An *account* is the identity behind a token, and
+can have several tokens. The accounts take turns. If a request must be retried, only the later
+requests with the same token wait for it, so a refused or throttled client delays no other.
+
+The session calls ``resume`` after each heartbeat, with the current *listing* of what the catalog
+has on this machine. The journal numbers its events, and a *mark* is such a number. The mark of a
+listing says which confirmed requests the listing is sure to include.
 """
 
 import asyncio
@@ -10,8 +16,11 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+import msgspec
+
 from waypost._compat.agent.accounts import Accounts
-from waypost._compat.agent.journal import Entry, Journal
+from waypost._compat.agent.journal import Journal
+from waypost._compat.agent.journal_entries import Entry
 from waypost._compat.agent.tunnels import BACKGROUND, Request, has_expired_token, is_outage
 from waypost._os.log_limit import LogLimit
 from waypost._protocol.access.identities import sha256_of
@@ -28,13 +37,29 @@ ATTEMPTS_MAX: Final = 5
 That status covers temporary and permanent errors, and the token's later requests wait meanwhile.
 """
 RETRY_S: Final = 0.9
-"""The minimum delay before another attempt, which then follows the next regular report."""
+"""The minimum delay before another attempt.
+
+Attempts follow heartbeats, which are 1 s apart, so this delay is over in time for the next one.
+"""
+_NO_DELAY_S: Final = 0.0
+"""The delay of a request that only has to wait for the next listing."""
 ROUND_MAX: Final = 64
 """The number of requests after which the turns are assigned again, to include new requests."""
 LOGGED_MAX: Final = 10
 """The number of rejections that are logged per minute, enough to show their causes."""
 _LOOKUP_S: Final = 0.1
-"""How long a request waits for the account of its token. It is several round trips."""
+"""How long to wait for the node to name a token's account. This allows several round trips."""
+
+
+class _Hold(msgspec.Struct, frozen=True):
+    """The wait of a token's requests after an attempt that must be repeated."""
+
+    until_s: float
+    mark: int
+    """The journal's mark after the attempt. The next attempt needs a listing from after it."""
+
+    def is_over(self, now_s: float, listed_mark: int) -> bool:
+        return now_s >= self.until_s and listed_mark >= self.mark
 
 
 class Replay:
@@ -57,37 +82,37 @@ class Replay:
         self._listed = AgentEntries(instances=[], ttls_ms={}, probed={})
         """The latest listing of this machine's instances and checks in the catalog."""
         self._listed_mark = 0
-        """The journal's position before that listing was read, or 0 before the first listing."""
-        self._held: dict[str, tuple[float, int]] = {}
-        """The tokens whose requests wait for a retry, each with a time and a journal position.
-
-        ``resume`` releases a token once the time has passed and the listing is from after the
-        position.
-        """
+        """The mark of that listing, or 0 before the first listing."""
+        self._held: dict[str, _Hold] = {}
+        """The tokens whose requests wait for a retry."""
         self._rejections = LogLimit(LOGGED_MAX, 60)
 
     def resume(self, listed: AgentEntries, mark: int) -> None:
-        """Continue, now that the journal was compared with a listing from position ``mark``."""
+        """Send the pending requests, now that the journal has been compared with a listing."""
         self._listed = listed
         self._listed_mark = mark
 
         now_s = time.monotonic()
         self._held = {
-            token: (until_s, until_mark)
-            for token, (until_s, until_mark) in self._held.items()
-            if until_s > now_s or until_mark > mark
+            token: hold for token, hold in self._held.items() if not hold.is_over(now_s, mark)
         }
         self._is_due.set()
 
     def would_drop(self, entry: Entry) -> bool:
-        """Return True if an entry renews a check that is neither listed nor about to be."""
-        return (
-            entry.kind == "status"
-            and self._listed_mark > 0
-            and not self._listed.ttls_ms.get(abbreviated(entry.id))
-            and not self._journal.has_changed_since(self._listed_mark, entry.account)
-            and not self._journal.has_pending_registration()
+        """Return True if an entry updates the status of a TTL check that is known not to exist."""
+        has_listing = self._listed_mark > 0
+        if entry.kind != "status" or not has_listing:
+            return False
+
+        is_ttl_check_listed = bool(self._listed.ttls_ms.get(abbreviated(entry.id)))
+        if is_ttl_check_listed:
+            return False
+
+        may_be_listed_soon = (
+            self._journal.has_changed_since(self._listed_mark, entry.account)
+            or self._journal.has_pending_registration()
         )
+        return not may_be_listed_soon
 
     async def run(self) -> None:
         """Send the pending requests after each call of ``resume``, until the task is canceled."""
@@ -105,37 +130,45 @@ class Replay:
 
     def _next_round(self) -> list[Entry]:
         default_hash = sha256_of(self._default_token())
+        self._journal.update_accounts(default_hash, self._accounts.of, self._held)
         return self._journal.pending(default_hash, self._accounts.of, self._held)[:ROUND_MAX]
 
     async def _send_round(self, entries: list[Entry]) -> None:
-        skipped = set[str]()
+        skipped_tokens = set[str]()
         for entry in entries:
             token = entry.request.token
-            if token in skipped:
+            if token in skipped_tokens:
                 continue
 
-            account = self._accounts.of(entry.request)
-            await self._accounts.confirm(entry.request, _LOOKUP_S)
-            if account != self._accounts.of(entry.request):
-                skipped.add(token)  # Its account may have earlier requests with another token.
+            if await self._learns_new_account(entry.request):
+                # This round was ordered by the token's previous account. The new account may have
+                # earlier requests with another token, so leave this one to the next round.
+                skipped_tokens.add(token)
                 continue
 
-            wait_s = await self._repeat(entry) if entry.is_pending else None
-            if wait_s is None:
+            if not entry.is_pending:  # The entry was replaced or dropped during this round.
+                self._on_progress()
+                continue
+
+            retry_delay_s = await self._repeat(entry)
+            if retry_delay_s is None:
                 self._on_progress()
             else:
-                skipped.add(token)
-                self._held[token] = time.monotonic() + wait_s, self._journal.mark()
+                skipped_tokens.add(token)
+                self._held[token] = _Hold(time.monotonic() + retry_delay_s, self._journal.mark())
+
+    async def _learns_new_account(self, request: Request) -> bool:
+        """Look up the account of a request's token, and return True if it has changed."""
+        before = self._accounts.of(request)
+        await self._accounts.confirm(request, _LOOKUP_S)
+        return self._accounts.of(request) != before
 
     async def _repeat(self, entry: Entry) -> float | None:
-        """Send a request. Return the delay before the next attempt, or None if it has ended.
-
-        Every further attempt also waits for the next call of ``resume``, even with a delay of 0.
-        """
+        """Send a request. Return the delay before a retry, or None if no retry is to be planned."""
         journal = self._journal
         if entry.kind == "status" and entry.has_expired(self._listed):
             if journal.has_changed_since(self._listed_mark, entry.account):
-                return 0  # The next listing has a check that was just registered.
+                return _NO_DELAY_S  # The check may be too new for the listing.
             journal.drop(entry)
             return None
 
@@ -143,7 +176,7 @@ class Replay:
         try:
             response = await self._send(entry.request, BACKGROUND)
         except Unavailable:
-            return 0
+            return _NO_DELAY_S
 
         status = response.status_code
         if status == 200 or (status == 404 and entry.is_removal):
@@ -151,8 +184,11 @@ class Replay:
             return None
         if is_outage(response) or status == 429:
             return RETRY_S
-        if has_expired_token(response) and not entry.request.token:
-            entry.expired_hash = default_hash  # The journal skips it until the token is replaced.
+
+        uses_default_token = not entry.request.token
+        if uses_default_token and has_expired_token(response):
+            # The entry stays pending, but the journal skips it until the token is replaced.
+            entry.expired_hash = default_hash
             return None
 
         entry.attempts += 1

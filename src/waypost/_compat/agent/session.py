@@ -1,24 +1,16 @@
-"""Connect an agent to the cluster, renew its session, and repeat its pending registrations.
+"""Connect an agent to the cluster, renew its session, and keep the registry in sync with it.
 
-The client library's ``Channel`` chooses the node and fails over. The agent is in one of these
-states:
+The client library's ``Channel`` chooses the node and fails over. On the channel's connection, the
+agent sends a heartbeat every second, which is called a *report*. The first report opens the agent's
+session, and the later ones renew it.
 
-- *Disconnected*: no node responds or the login fails, so reads come from the cache.
-- *Connected*: a node responds and serves reads, but it may have no quorum.
-- *In sync*: the session is open, and the registry has all registrations or ``CATCH_UP_S`` has
-  passed. A client's writes wait only for the pending registrations with its own token.
+After each report, the agent *reconciles*: it compares the registrations that its clients have made
+(the *journal*) with the instances and checks that the catalog has on this machine (the *listing*).
+It sends again what the registry lacks, and is then *in sync*.
 
-This module uses the following terms:
-
-- A *report* opens or renews the session. Its response has a version of the machine's listing.
-- A *listing* is the catalog's list of the instances and checks on this machine.
-- A *result* is the outcome of a check that the agent runs. It is *unsent* until a node confirms it.
-- The *journal* holds the clients' registrations. To *reconcile* is to compare it with a listing.
-- A *mark* is a position in the journal's sequence of events (see ``journal``).
-- *Tunnels* are HTTP connections to the current node, and a *link* is a further native connection.
-
-The channel's connection carries only the reports, which are always small. All work for clients has
-other tasks and other connections to the same node, so no client can make the session expire.
+The channel's connection carries only the reports, which are always small, so no client can delay
+them and make the session expire. All other work uses further connections to the same node:
+*tunnels* for HTTP requests, and *links* for native requests.
 """
 
 import asyncio
@@ -37,11 +29,13 @@ from waypost._client.link.connection import NodeConnection, open_connection
 from waypost._client.link.login import UnreadableJwt
 from waypost._client.settings.options import CONNECT_TIMEOUT_S, ConnectOptions
 from waypost._compat.agent.accounts import Accounts
-from waypost._compat.agent.checks import LocalChecks
+from waypost._compat.agent.check_exchange import CheckExchange
 from waypost._compat.agent.journal import Journal
 from waypost._compat.agent.link import Link
 from waypost._compat.agent.namespace import AgentNamespace
+from waypost._compat.agent.needed_apis import NeededApis
 from waypost._compat.agent.replay import Replay
+from waypost._compat.agent.sync_state import Phase, SyncState
 from waypost._compat.agent.tunnels import NotSent, Request, Tunnels
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.connection_string import ConnectionString
@@ -68,18 +62,16 @@ REPORT_TIMEOUT_S: Final = 2.0
 """The timeout for a report, after which the session's TTL leaves time for another one."""
 BATCH_S: Final = 0.02
 """The minimum time between reports or batches of results, so that changes can share one."""
-RETURN_S: Final = 2.0
-"""How long an expired session may stay expired while the agent sends its unsent failures.
+REOPENING_DELAY_S: Final = 2.0
+"""How long the reopening of an expired session may wait for the results of failed checks.
 
-Reopening the session at once would make instances look healthy whose checks failed during the
-outage. Sending a few batches of results takes less than this time.
+If a check has failed during an outage, the catalog still has its old status. Reopening the session
+at once would make the instance look healthy. Sending the results takes less than this time.
 """
 LISTED_BYTES_PER_S: Final = 4 << 20
 """The maximum rate of listings, which bounds a node's work if checks change constantly."""
-API_SEARCH_S: Final = 5.0
-"""The time between two moves away from nodes that lack an API. Each costs a TLS handshake."""
 LOST_CHECKS_S: Final = 30.0
-"""How long results or listings may fail before the reports name the failed checks."""
+"""How long results or listings may fail before the reports themselves name the failed checks."""
 _OTHER_NODE_S: Final = LOST_CHECKS_S / 3
 """How long results or listings may fail before the agent tries another node."""
 CATCH_UP_S: Final = 2.0
@@ -92,23 +84,17 @@ _CATCHING_UP: Final = "The agent is sending its registrations to the registry."
 _LEAVING: Final = "The agent is leaving."
 
 
-def _unless_expired(error: WaypostError | None) -> WaypostError | None:
-    """Return None for a login that only needs a new token or JWT, and otherwise the error."""
-    return None if isinstance(error, TokenExpired | UnreadableJwt) else error
-
-
 class AgentSession:
     """The connection and session of one agent.
 
-    After each new connection, the agent takes these steps:
+    When the agent starts or returns from an outage, it takes these steps:
 
-    1. ``connected`` opens ``tunnels``, so that requests can be forwarded.
-    2. ``_report`` receives a response, stores it in ``_state`` and sets ``_is_open``.
-    3. ``_keep_reconciling`` compares the journal with a listing, sets ``_reconciled_s``, and lets
-       ``replay`` send the pending registrations.
-    4. ``_update_sync`` sets ``is_in_sync`` when none is pending, or after ``CATCH_UP_S``.
+    1. ``connected`` opens the ``tunnels``, so that requests can be forwarded.
+    2. ``_report`` receives the node's response to a report, which means that the session is open.
+    3. ``_reconcile`` finds the registrations that the registry lacks, and ``replay`` sends them.
+    4. ``_finish_catching_up`` declares the agent in sync when they are sent, or after a timeout.
 
-    A failed report or a lost connection resets ``_is_open``, ``_reconciled_s`` and ``is_in_sync``.
+    A failed report or a lost connection takes the agent out of sync again (see ``SyncState``).
     """
 
     def __init__(
@@ -123,77 +109,61 @@ class AgentSession:
         namespace: AgentNamespace,
         needed_apis: tuple[str, ...],
     ) -> None:
-        self._needed_apis = needed_apis
-        self.missing_apis: tuple[str, ...] = ()
-        """The ``needed_apis`` that the current node lacks."""
-        self._why_missing = ""
-        self._logged_missing = set[str]()
-        self._next_search_s = 0.0
-        """The earliest time at which the agent may again leave a node that lacks an API."""
-
-        self.namespace = namespace
+        # The agent's identity.
         self.name = name
+        self.namespace = namespace
+        self.default_token = default_token
+        self.address = advertise
         self._advertise = advertise
         """The configured address of this machine, or "" to derive it from each connection."""
-        self.address = advertise
-        self.tunnels: Tunnels | None = None
-        """The HTTP connections to the current node, or None while disconnected."""
-        self.is_in_sync = False
-        self.refusal: WaypostError | None = None
-        """The reason why the registry rejects this agent, unless it is an expired login."""
-        self.synced_s = -math.inf
-        """The time at which the latest outage ended."""
-        self.changes = b""
-        """The node's latest summary of changes (see ``change_counters``)."""
-        self.default_token = default_token
-        self.is_leaving = False
-        self.has_left = asyncio.Event()
-
         self._key = key
         """The secret from which the registry derives the agent's id."""
         self._run = secrets.token_hex(8)
         """A random value by which the registry tells the agent's processes apart."""
+
+        # The connections to the current node.
+        self._registry = registry
+        self._channel = Channel(ConnectOptions(addresses=registry.addresses, registry=registry))
+        self.tunnels: Tunnels | None = None
+        """The HTTP connections to the current node, or None while disconnected."""
+        self._links: list[Link] = []
+        self._link = self.new_link()
+        """The connection for results and accounts, whose requests and responses are small."""
+        self.apis = NeededApis(needed_apis, self._channel.leave)
+
+        # The reports and their outcome.
+        self._is_report_due = asyncio.Event()
+        self._is_open = False
+        """Whether the latest report has succeeded."""
+        self.refusal: WaypostError | None = None
+        """The reason why the registry rejects this agent, unless it is an expired login."""
         self._accepted_by = ""
         """The id of the latest registry that has accepted a report from this process."""
-        self._leaves_s = math.inf
-        """The time at which a leaving agent stops waiting for its writes in progress."""
-        self._writes = 0
-        """The number of forwarded writes in progress."""
-        self._why = "The agent has not reached the registry yet."
-        """The latest reason why the agent is not in sync."""
-        self._lost_s = time.monotonic()
-        """The time at which the agent started or was last in sync."""
-
-        self._registry = registry
-        self._journal = journal
-        self._channel = Channel(ConnectOptions(addresses=registry.addresses, registry=registry))
-        self._links: list[Link] = []
-        self._are_results_due = asyncio.Event()
-        self._checks = LocalChecks(dialer, self._are_results_due.set)
-
+        self._delay_reopening_until_s = 0.0
         self._state: agent_wire.AgentState | None = None
         """The response to the latest report on this connection."""
         self._state_mark = 0
-        """The journal's position when that report was sent."""
+        """The journal's position when that report was sent (see ``Journal.mark``)."""
         self._is_state_new = asyncio.Event()
-        self._is_open = False
-        """Whether the latest report has succeeded."""
-        self._returns_s = 0.0
-        """The time until which reports ask to keep the session expired. See ``RETURN_S``."""
-        self._failing_s: dict[int, float] = {}
-        """The time since which each kind of request, for results or listings, has been failing."""
-        self._has_listing = False
-        """Whether this process has ever received a listing, which names the checks to run."""
+        self.changes = b""
+        """The node's latest summary of changes (see ``change_counters``)."""
 
-        self._is_report_due = asyncio.Event()
+        # The registrations and checks of the clients.
+        self.sync = SyncState()
         self._changed = asyncio.Event()
-        self._reconciled_s: float | None = None
-        """The time of the first comparison of the journal since the session was last lost."""
-
-        self._link = self.new_link()
-        """The connection for results and accounts, whose requests and responses are small."""
+        self._journal = journal
+        self._listing = agent_wire.AgentEntries(instances=[], ttls_ms={}, probed={})
+        self._listing_version = b""
+        self._checks = CheckExchange(dialer, self._log_check_failure)
         self.accounts = Accounts(self._account_of, default_token)
         self.replay = Replay(journal, self.accounts, self.send, default_token, self._replayed)
+
+        # The removal of this machine from the registry.
+        self.is_leaving = False
+        self.has_left = asyncio.Event()
+        self._writes = 0
+        """The number of forwarded writes in progress."""
+        self._wait_for_writes_until_s = math.inf
 
     @property
     def connection(self) -> NodeConnection | None:
@@ -207,10 +177,12 @@ class AgentSession:
 
     @property
     def is_revoked(self) -> bool:
-        """Whether the registry that has accepted the agent confirms that it no longer does.
+        """Whether the agent has lost its access: the registry that once accepted it now refuses it.
 
-        A refusal by another registry proves nothing, because a backup can predate the agent.
+        A refusal by another registry proves nothing, because that registry may have been restored
+        from a backup that predates the agent.
         """
+        # The registry can refuse the login of the connection, or a report after the login.
         login_refusal = self._channel.refusal
         if isinstance(login_refusal, Unauthenticated):
             refused_by = login_refusal.cluster
@@ -219,7 +191,8 @@ class AgentSession:
         else:
             return False
 
-        # If no registry has accepted the agent yet, a refusal by any registry counts.
+        # Unlike ``_accepted_by``, the journal remembers the registry across restarts. If none has
+        # accepted the agent yet, a refusal by any registry counts.
         return bool(refused_by) and self._journal.cluster in ("", refused_by)
 
     @property
@@ -231,14 +204,18 @@ class AgentSession:
         return bool(self._state or self.refusal)
 
     @property
+    def is_in_sync(self) -> bool:
+        return self.sync.phase is Phase.IN_SYNC
+
+    @property
     def outage_s(self) -> float:
         """The time since the agent was last in sync, in seconds."""
-        return 0 if self.is_in_sync else time.monotonic() - self._lost_s
+        return 0 if self.is_in_sync else time.monotonic() - self.sync.lost_at_s
 
     @property
     def problem(self) -> str:
         """The reason why the agent is not in sync or cannot use its node, or else ""."""
-        return self._why_missing if self.is_in_sync else self._why
+        return self.apis.problem if self.is_in_sync else self.sync.reason
 
     async def wait_for_change(self, timeout_s: float) -> None:
         """Wait until the state may have changed, or until the timeout."""
@@ -255,7 +232,7 @@ class AgentSession:
         See ``Tunnels.send`` for the errors.
         """
         if self.tunnels is None:
-            raise NotSent(self._why)
+            raise NotSent(self.sync.reason)
         is_write = request.method != "GET"
         if is_write and self.is_leaving:
             raise NotSent(_LEAVING)
@@ -275,8 +252,10 @@ class AgentSession:
         """Refuse further writes, and remove the machine as soon as the registry responds."""
         self.is_leaving = True
         self._is_open = False
-        self._leaves_s = min(self._leaves_s, time.monotonic() + LAST_WRITES_S)
-        self._lose_sync(_LEAVING)
+        self._wait_for_writes_until_s = min(
+            self._wait_for_writes_until_s, time.monotonic() + LAST_WRITES_S
+        )
+        self.sync.lose(_LEAVING)
         self.report_soon()
 
     async def report_stop(self) -> None:
@@ -288,12 +267,12 @@ class AgentSession:
                     await connection.request(wire.AGENT_REPORT, wire.encode(report))
 
     def is_current_for(self, request: Request) -> bool:
-        """Return True if the session is open and no earlier request with this token is pending."""
-        is_open = self._reconciled_s is not None and self.tunnels is not None
-        return is_open and not self._has_pending(request.token)
+        """Return True if the registry is known to have all registrations with a request's token."""
+        has_reconciled = self.sync.phase is not Phase.OUT_OF_SYNC
+        return has_reconciled and self.tunnels is not None and not self._has_pending(request.token)
 
     def _has_pending(self, token: str | None = None) -> bool:
-        """Return True if a request with this token, or by default with any token, is pending."""
+        """Return True if the journal has a request to send with this token (None: any token)."""
         return self._journal.has_pending(sha256_of(self.default_token()), token)
 
     async def _account_of(self, token_hash: bytes, jwt: str = "") -> str:
@@ -314,25 +293,17 @@ class AgentSession:
 
     async def _connect_again(self) -> NodeConnection:
         if (connection := self.connection) is None:
-            raise NotSent(self._why)
+            raise NotSent(self.sync.reason)
         return await open_connection(connection.address, CONNECT_TIMEOUT_S, self._channel.identity)
 
-    def _lose_sync(self, why: str) -> None:
-        """Record that the registry may miss some changes, until the next report succeeds."""
-        if self.is_in_sync:
-            self._lost_s = time.monotonic()
-        self.is_in_sync = False
-        self._why = why
-        self._reconciled_s = None
-
-    # ChannelListener
+    # Calls from the channel
 
     def connected(self, connection: NodeConnection) -> None:
         self._close_tunnels()
         self._state = None
         self._is_open = False
         self.refusal = None
-        self._returns_s = time.monotonic() + RETURN_S
+        self._delay_reopening_until_s = time.monotonic() + REOPENING_DELAY_S
 
         connection.lease_ms = SESSION_TTL_MS
         self.address = self._advertise or connection.local_host
@@ -346,15 +317,15 @@ class AgentSession:
 
     def disconnected(self) -> None:
         self._is_open = False
-        self.missing_apis = ()
+        self.apis.missing = ()
         self._close_tunnels()
-        self._lose_sync("The agent has lost its connection to the registry.")
+        self.sync.lose("The agent has lost its connection to the registry.")
 
     def _open_tunnels(self, connection: NodeConnection) -> None:
         with contextlib.suppress(Unavailable):  # Keep the old token while its file is replaced.
             self._registry = self._registry.present()
         self.tunnels = Tunnels(connection.address, self._registry.fingerprint, self._hello)
-        self._are_results_due.set()
+        self._checks.are_results_due.set()
         self._notify()
 
     def _hello(self) -> agent_wire.AgentTunnel:
@@ -401,7 +372,7 @@ class AgentSession:
         finally:
             for task in tasks:
                 task.cancel()
-            self._checks.update({})  # Stop all probes.
+            self._checks.local.update({})  # Stop all probes.
             self._close_tunnels()
             await self._channel.close()
             await asyncio.wait(tasks)
@@ -410,14 +381,14 @@ class AgentSession:
     async def _keep_reporting(self) -> None:
         # Each problem is logged when it first appears. The initial one counts as logged, because it
         # is normal that the first connection takes a moment.
-        logged = self._why
+        logged = self.sync.reason
         while not self.has_left.is_set():
             self._is_report_due.clear()
             next_s = time.monotonic() + REPORT_S
             if why := await self._try_report():
                 self._is_open = False
-                self._failing_s.clear()
-                self._lose_sync(why)
+                self._checks.reset_failing_time()
+                self.sync.lose(why)
                 self._notify()
                 if why != logged:
                     log.warning("%s", why)
@@ -437,7 +408,7 @@ class AgentSession:
             self.refusal = _unless_expired(self._channel.refusal)
             if self._channel.refusal is not None:
                 return self._channel.refusal.message
-            return self._channel.why_unreachable or self._why
+            return self._channel.why_unreachable or self.sync.reason
 
         why = ""
         try:
@@ -445,7 +416,8 @@ class AgentSession:
                 await self._report(connection)
         except TimeoutError:
             why = f"The node at {connection.address} did not confirm the agent's session in time."
-            self._returns_s = time.monotonic() + RETURN_S
+            # The session may expire while the node hangs, as it may during a lost connection.
+            self._delay_reopening_until_s = time.monotonic() + REOPENING_DELAY_S
         except (Denied, Invalid, Rejected, Unauthenticated) as error:
             self.refusal = _unless_expired(error)
             why = error.message
@@ -453,13 +425,18 @@ class AgentSession:
             why = error.message
 
         if connection is self._channel.connection:
-            # The channel may stay with a node that hangs for a while. Close the tunnels now, so
-            # that no request waits for that node, and open them again if the node recovers.
-            if why and connection.is_silent:
-                self._close_tunnels()
-            elif self.tunnels is None:
-                self._open_tunnels(connection)
+            self._adjust_tunnels(connection, is_node_hanging=bool(why) and connection.is_silent)
         return why
+
+    def _adjust_tunnels(self, connection: NodeConnection, *, is_node_hanging: bool) -> None:
+        """Close the tunnels to a node that hangs, and open them again when it has recovered.
+
+        The channel may stay with such a node for a while, and requests should not wait for it.
+        """
+        if is_node_hanging:
+            self._close_tunnels()
+        elif self.tunnels is None:
+            self._open_tunnels(connection)
 
     def _base_report(self) -> agent_wire.AgentReport:
         """Build a report that only identifies the agent."""
@@ -468,30 +445,28 @@ class AgentSession:
         )
 
     def _next_report(self) -> agent_wire.AgentReport:
-        """Build a report. If requests about checks keep failing, also move to another node."""
         now_s = time.monotonic()
-        failing_s = now_s - min(self._failing_s.values(), default=now_s)
-        if failing_s > _OTHER_NODE_S:
-            self._channel.leave()
-
+        may_delay_reopening = now_s < self._delay_reopening_until_s
         # A leaving agent first waits for its writes in progress. A registration that arrived after
         # the machine's removal would stay in the catalog, because no session could expire.
-        may_leave = not self._writes or now_s >= self._leaves_s
+        may_leave = not self._writes or now_s >= self._wait_for_writes_until_s
         report = structs.replace(
             self._base_report(),
             is_first=self._state is None,
-            has_unsent_failures=now_s < self._returns_s and self._checks.has_unsent_failures,
+            has_unsent_failures=may_delay_reopening and self._checks.local.has_unsent_failures,
             is_leaving=self.is_leaving and may_leave,
         )
-        if failing_s > LOST_CHECKS_S:
-            # An agent that has never received a listing probes nothing. It sends None, which
-            # reports all of its checks as failed.
-            failed = self._checks.unsent_failures() if self._has_listing else None
-            report = structs.replace(report, has_lost_checks=True, failed_checks=failed)
 
+        if self._checks.failing_for_s > LOST_CHECKS_S:
+            failed = self._checks.failed_checks()
+            report = structs.replace(report, has_lost_checks=True, failed_checks=failed)
         return report
 
     async def _report(self, connection: NodeConnection) -> None:
+        """Send a report, and apply the node's response."""
+        if self._checks.failing_for_s > _OTHER_NODE_S:
+            self._channel.leave()  # Fail over, as another node may handle the checks.
+
         mark = self._journal.mark()
         report = self._next_report()
         body = await connection.request(wire.AGENT_REPORT, wire.encode(report))
@@ -513,123 +488,103 @@ class AgentSession:
 
         self.namespace.learn(self._state.namespace)
         registry = connection.registry
-        if registry and (registry.token or registry.jwt_file):
+        has_identity = registry and (registry.token or registry.jwt_file)
+        if has_identity:
             self.namespace.warn_if_foreign(self._state.namespace)
-        self._check_apis(connection, self._state.apis)
+
+        self.apis.compare(connection.address, self._state.apis)
         self._is_state_new.set()
 
-    def _check_apis(self, connection: NodeConnection, apis: tuple[str, ...]) -> None:
-        """Record which needed APIs the node lacks. If it lacks any, try another node."""
-        message = ""
-        missing = tuple(api for api in self._needed_apis if api not in apis)
-        if missing:
-            message = (
-                f"The node at {connection.address} does not serve {' and '.join(missing)}, which "
-                f"the agent needs. Start the nodes with '--with {','.join((*apis, *missing))}'."
-            )
-            if message not in self._logged_missing:
-                self._logged_missing.add(message)
-                log.error("%s", message)
-            if time.monotonic() >= self._next_search_s:
-                self._next_search_s = time.monotonic() + API_SEARCH_S
-                self._channel.leave()
-        else:
-            self._logged_missing.clear()
-
-        self.missing_apis = missing
-        self._why_missing = message
-
-    # Checks
-
-    async def _request_about_checks(self, link: Link, kind: int, request: object) -> bytes | None:
-        """Send a request about the checks. Return the response, or None after a failure."""
-        began_s = time.monotonic()
-        was_failing = kind in self._failing_s
-        # The request counts as failing until it succeeds, so that one that hangs counts too.
-        self._failing_s.setdefault(kind, began_s)
-
-        try:
-            body = await link.request(kind, wire.encode(request))
-        except WaypostError as error:
-            if self._is_open and not was_failing:
-                self._why = f"The agent cannot update its checks. {error.message}"
-                log.warning("%s", self._why)
-            return None
-
-        self._failing_s.pop(kind, None)
-        return body
+    # The results of checks
 
     async def _keep_sending_results(self) -> None:
+        checks = self._checks
         while True:
-            await self._are_results_due.wait()
-            self._are_results_due.clear()
-            while self.tunnels is not None and (results := self._checks.results()):
+            await checks.are_results_due.wait()
+            checks.are_results_due.clear()
+            while self.tunnels is not None and (results := checks.local.take_batch()):
                 batch = agent_wire.AgentResults(self._base_report(), results)
-                if await self._request_about_checks(self._link, wire.AGENT_RESULTS, batch) is None:
+                if not await checks.send_results(self._link, batch):
                     await asyncio.sleep(REPORT_S)
                     continue
-                self._checks.confirm(results)
                 if not self._is_open:
-                    self.report_soon()
+                    self.report_soon()  # The session may have waited for these results to reopen.
                 await asyncio.sleep(BATCH_S)
-            self._failing_s.pop(wire.AGENT_RESULTS, None)
+            checks.stop_sending_results()
+
+    def _log_check_failure(self, error: WaypostError) -> None:
+        if self._is_open:  # Otherwise the reports fail too, and their error is logged.
+            self.sync.reason = f"The agent cannot update its checks. {error.message}"
+            log.warning("%s", self.sync.reason)
+
+    # Reconciliation
 
     async def _keep_reconciling(self) -> None:
-        """After each report, list the machine's entries if they have changed, and compare them."""
+        """After each report, fetch the listing if it has changed, and reconcile the journal."""
         link = self.new_link()
-        listed = agent_wire.AgentEntries(instances=[], ttls_ms={}, probed={})
-        listed_version = b""
         while True:
             await self._is_state_new.wait()
             self._is_state_new.clear()
-
             state = self._state
             mark = self._state_mark
-            connection = self.connection
-            body = None
             if state is None:
                 continue
 
-            if state.version != listed_version:
-                body = await self._request_about_checks(link, wire.AGENT_ENTRIES, self.name)
-                if body is None or connection is not self.connection:
+            fetching_pause_s = 0.0
+            if state.version != self._listing_version:
+                size = await self._update_listing(link, state)
+                if size is None:
                     continue
-                latest = agent_wire.decode_agent_entries(body)
-                if latest.session != state.session:
-                    # The machine was removed after the report. The listing lacks its services, so
-                    # a comparison under the old session would drop them from the journal.
-                    continue
-                listed = latest
-                listed_version = state.version
-                self._checks.update(listed.probed)
-                self._has_listing = True
-                self._are_results_due.set()  # A restored registry can have outdated results.
+                fetching_pause_s = size / LISTED_BYTES_PER_S
 
-            is_new_session = self._journal.reconcile(state.session, listed, mark)
-            if is_new_session and self._has_pending():
-                self._lose_sync(_CATCHING_UP)
-            if self._is_open and self._reconciled_s is None:
-                self._reconciled_s = time.monotonic()
-                self._why = _CATCHING_UP
+            self._reconcile(state.session, mark)
+            comparing_pause_s = len(self._journal) / RECONCILED_PER_S
+            await asyncio.sleep(fetching_pause_s + comparing_pause_s)
 
-            self.replay.resume(listed, mark)
-            self._update_sync()
+    async def _update_listing(self, link: Link, state: agent_wire.AgentState) -> int | None:
+        """Fetch the listing and return its size in bytes, or None if no usable one has arrived."""
+        connection = self.connection
+        body = await self._checks.fetch_listing(link, self.name)
+        if body is None or connection is not self.connection:
+            return None
 
-            # Pause in proportion to this round's work, to stay within both rate limits.
-            listing_s = len(body or b"") / LISTED_BYTES_PER_S
-            comparing_s = len(self._journal) / RECONCILED_PER_S
-            await asyncio.sleep(listing_s + comparing_s)
+        listing = agent_wire.decode_agent_entries(body)
+        if listing.session != state.session:
+            # The machine was removed after the report. The listing lacks its services, so a
+            # comparison under the old session would drop them from the journal.
+            return None
+
+        self._listing = listing
+        self._listing_version = state.version
+        self._checks.use_listing(listing)
+        return len(body)
+
+    def _reconcile(self, session_id: str, mark: int) -> None:
+        """Compare the journal with the listing, and start to send what the registry lacks."""
+        is_new_session = self._journal.reconcile(session_id, self._listing, mark)
+        if is_new_session and self._has_pending():
+            self.sync.lose(_CATCHING_UP)  # The registry may have lost the registrations.
+
+        if self._is_open and self.sync.phase is Phase.OUT_OF_SYNC:
+            self.sync.start_catching_up(_CATCHING_UP)
+        self.replay.resume(self._listing, mark)
+        self._finish_catching_up()
 
     def _replayed(self) -> None:
         self.report_soon()
-        self._update_sync()
+        self._finish_catching_up()
 
-    def _update_sync(self) -> None:
-        """Enter the in-sync state if the journal was reconciled and catching up has ended."""
-        if self.is_in_sync or self._reconciled_s is None or self.tunnels is None:
+    def _finish_catching_up(self) -> None:
+        """Declare the agent in sync if no registration is pending, or ``CATCH_UP_S`` has passed."""
+        if self.sync.phase is not Phase.CATCHING_UP or self.tunnels is None:
             return
-        now_s = time.monotonic()
-        if now_s - self._reconciled_s >= CATCH_UP_S or not self._has_pending():
-            self.is_in_sync = True
-            self.synced_s = now_s
+
+        has_timed_out = time.monotonic() - self.sync.catching_up_since_s >= CATCH_UP_S
+        if has_timed_out or not self._has_pending():
+            self.sync.finish_catching_up()
             self._notify()
+
+
+def _unless_expired(error: WaypostError | None) -> WaypostError | None:
+    """Return None for a login that only needs a new token or JWT, and otherwise the error."""
+    return None if isinstance(error, TokenExpired | UnreadableJwt) else error

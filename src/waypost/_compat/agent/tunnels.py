@@ -4,6 +4,9 @@ The native port is the only one that a connection string names, and its fingerpr
 node without a certificate authority. No HTTP library can open such a connection, so this module
 uses the HTTP/1.1 codec itself. Each request in progress and each stream has its own connection,
 which is called a *tunnel*.
+
+Handshakes and the memory for responses are divided fairly. Each request counts toward an *account*,
+which is an identity or a client address, and a *tenant* is a group of accounts (see ``tenants``).
 """
 
 import asyncio
@@ -51,9 +54,17 @@ OPENING_MAX: Final = 16
 FINISH_S: Final = 2.0
 """How long a write may continue after a switch to another node. A commit takes milliseconds."""
 RECEIVED_BYTES_MAX: Final = UNREAD_BYTES_MAX
-"""The total size of the responses in transit for one tenant, which equals its unread limit."""
+"""The total size of the responses that are arriving for one tenant.
+
+It equals the limit on the responses that the tenant's clients have not read yet.
+"""
 BACKGROUND: Final = ""
-"""The account of replays and refreshes, whose loops must not wait in the queue of one tenant."""
+"""The account of the agent's own requests, which repeat registrations and refresh the cache.
+
+One loop sends these requests for all tenants, so it must not wait in the queue of a busy tenant.
+"""
+USE_DEFAULT_TOKEN: Final = ""
+"""The value of ``Request.token`` that makes the agent send its default token."""
 NO_TOKEN: Final = "anonymous"
 """A token that stands for no token, and not for the default token. The value is Consul's."""
 _Api = Literal["consul", "xds"]
@@ -71,8 +82,8 @@ class Request(msgspec.Struct, frozen=True):
     method: str
     target: bytes
     """The percent-encoded path and query."""
-    token: str = ""
-    """The client's token, or "" for the agent's default token."""
+    token: str = USE_DEFAULT_TOKEN
+    """The client's token, ``USE_DEFAULT_TOKEN`` or ``NO_TOKEN``."""
     body: bytes = b""
     headers: Headers = []
     sender: str = ""
@@ -163,11 +174,13 @@ class Tunnels:
     def close(self) -> None:
         """Close all connections, so that their reads are repeated on another node."""
         self._is_closed = True
-        idle = dict.fromkeys(self._idle, False)
-        for tunnel, is_writing in (idle | self._busy).items():
-            delay_s = FINISH_S if is_writing else 0
-            asyncio.get_running_loop().call_later(delay_s, tunnel.abort)
+        loop = asyncio.get_running_loop()
+        for tunnel in self._idle:
+            loop.call_later(0, tunnel.abort)
         self._idle.clear()
+
+        for tunnel, is_writing in self._busy.items():
+            loop.call_later(FINISH_S if is_writing else 0, tunnel.abort)
 
     def _take_idle(self) -> "_Tunnel | None":
         while self._idle:
@@ -327,9 +340,10 @@ class _Tunnel(asyncio.Protocol):
         if self._response is None or self._response.done():
             return
 
-        # The limit does not apply to a tenant's only response, which may have any size on a node.
-        is_alone = received.held_by_tenant(tenant_of(account)) == self._counted
-        if is_alone or len(body) <= received.room(account):
+        # A node sends responses of any size, and they must also work through an agent. The limit
+        # therefore applies only while the tenant is receiving other responses too.
+        other_responses_bytes = received.held_by_tenant(tenant_of(account)) - self._counted
+        if other_responses_bytes == 0 or len(body) <= received.room(account):
             self._body.append(body)
             self._counted += len(body)
             received.add(account, len(body))
@@ -345,6 +359,7 @@ class _Tunnel(asyncio.Protocol):
 
     def _end_response(self, head: Http1Response) -> None:
         if head.status == HTTPStatus.MISDIRECTED_REQUEST:
+            # A node sends this status when it closes a tunnel without having read the request.
             self._finish(NotSent("The node closed the connection."))
         else:
             headers = [(name.lower(), value) for name, value in without(head.headers, _OWN_HEADERS)]

@@ -423,4 +423,7 @@ async def test_response_at_the_deadline_is_used(monkeypatch: pytest.MonkeyPatch)
 
     monkeypatch.setattr(lookups, "STALE_AFTER_S", 0)
 
-    assert await lookups.Lookups(Mock(), Mock()).promptly((b"", b"web"), fetch) == "fresh"
+    assert (
+        await lookups.Lookups(Mock(), Mock()).fetch_with_short_timeout((b"", b"web"), fetch)
+        == "fresh"
+    )

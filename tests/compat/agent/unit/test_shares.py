@@ -25,9 +25,13 @@ from waypost._compat.agent import (
     checks,
     consul,
     consul_reads,
+    consul_writes,
     dns,
+    dns_cache,
+    dns_queues,
     forwarding,
     journal,
+    journal_entries,
     link,
     session,
 )
@@ -234,13 +238,13 @@ async def test_result_does_not_wait_for_the_results_of_another_tenant(
     async with start() as agent:
         await add_checks(agent, "other", other, 64)
         await add_checks(agent, "web", web)
-        local = agent.agent.session._checks
+        local = agent.agent.session._checks.local
         await wait_until(lambda: len(local._running) == 65, "the checks run")
         await cut(relay, agent)
         probes.update(other=ProbeResult("passing", "x" * 5_000), web=ProbeResult("passing", "ok"))
         await wait_until(lambda: all(c.result for c in local._running.values()), "all have results")
 
-        batch = local.results()
+        batch = local.take_batch()
         assert batch[0].service == "web"
         assert len(wire.encode(batch)) < 2 * checks.BATCH_BYTES
 
@@ -358,7 +362,9 @@ async def test_returning_machine_does_not_show_its_old_results(
         await cut(relay, agent)
         await server.features.checks.report("", "", "serfHealth", "critical", node="m1")
         probes["web"] = ProbeResult("critical", "refused")
-        await wait_until(lambda: agent.agent.session._checks.has_unsent_failures, "a probe fails")
+        await wait_until(
+            lambda: agent.agent.session._checks.local.has_unsent_failures, "a probe fails"
+        )
         seen = set[str]()
         server.node.observers.on_applied.append(lambda *_: seen.add(health()))
 
@@ -375,12 +381,12 @@ async def test_work_takes_the_turns_of_its_account(
         seen.append(ACCOUNT.get())
 
     seen = list[str]()
-    for module in checks, consul, dns:
+    for module in checks, consul, consul_writes, dns, dns_queues:
         monkeypatch.setattr(module, "pause", pause)
     async with start() as agent:
         await agent.lookup("m1.node.consul")
         assert seen[0] == account_at("127.0.0.1")
-        agent.agent._lookups.cache.revoke(agent.agent._lookups.cache)  # Prevent a refresh.
+        agent.agent._lookups.cache.revoke_all()  # Prevent a refresh.
         seen.clear()
 
         await add_checks(agent, "web", web)
@@ -517,8 +523,8 @@ async def test_slow_external_names_delay_neither_heartbeats_nor_services(
 
     monkeypatch.setattr(ListenerContext, "answer_dns", hang)
     monkeypatch.setattr("waypost._server.api.native.handler.TASKS_MAX", 2)
-    monkeypatch.setattr(dns, "SENT_MAX", 4)
-    monkeypatch.setattr(dns, "AT_ONCE_MAX", 4)
+    monkeypatch.setattr(dns_queues, "SENT_MAX", 4)
+    monkeypatch.setattr(dns_queues, "AT_ONCE_MAX", 4)
     monkeypatch.setattr(dns, "TIMEOUT_S", 60)
     async with start() as agent:
         await agent.wait_for_sync()
@@ -550,7 +556,7 @@ async def test_slow_upstream_names_do_not_fail_the_services_of_other_tenants(
 
     waiting = list[bytes]()
     monkeypatch.setattr(forwarder.Forwarder, "forward", forward)
-    monkeypatch.setattr(dns, "AT_ONCE_MAX", 4)
+    monkeypatch.setattr(dns_queues, "AT_ONCE_MAX", 4)
     monkeypatch.setattr(dns, "TIMEOUT_S", 60)
     settings = DnsSettings(domains=(domain,), forward=(("127.0.0.1", 1),))
     async with running_server(secured_config(tmp_path), dns_port=0, dns=settings) as server:
@@ -601,7 +607,7 @@ async def test_queries_do_not_wait_in_the_socket(
         assert await steps.most_at_once(20) > 2
 
 
-@pytest.mark.parametrize("step", ["_find", "_cached_reply"])
+@pytest.mark.parametrize("step", ["find", "reply_to"])
 async def test_queries_that_start_or_fail_together_leave_time_for_the_heartbeat(
     start: Start, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
@@ -610,10 +616,10 @@ async def test_queries_that_start_or_fail_together_leave_time_for_the_heartbeat(
         await has_failed.wait()
 
     steps, waiting, has_failed = Steps(), list[object](), asyncio.Event()
-    function = getattr(dns.DnsProxy, step)
+    function = getattr(dns_cache.DnsCache, step)
     monkeypatch.setattr(dns, "READING_S", 60)
     monkeypatch.setattr(dns.DnsProxy, "_fetch", fetch)
-    monkeypatch.setattr(dns.DnsProxy, step, lambda *more: steps.take() or function(*more))
+    monkeypatch.setattr(dns_cache.DnsCache, step, lambda *more: steps.take() or function(*more))
     async with start() as agent:
         send_queries(agent, 20)
         await wait_until(lambda: len(waiting) == 20, "the queries wait")
@@ -769,7 +775,7 @@ async def test_bodies_that_end_together_leave_time_for_the_heartbeat(
 
     steps, waiting, has_ended = Steps(), list[object](), asyncio.Event()
     monkeypatch.setattr(consul, "read_body", read_body)
-    monkeypatch.setattr(consul, "entry_of", lambda *_: steps.take())
+    monkeypatch.setattr(consul_writes, "entry_of", lambda *_: steps.take())
     async with start() as agent:
         writes = asyncio.gather(*(agent.put("kv/web", status=403) for _ in range(12)))
         await wait_until(lambda: len(waiting) == 12, "the requests have begun")
@@ -817,7 +823,11 @@ def test_confirmed_token_does_not_move_entries_beyond_its_share(
     monkeypatch.setattr(journal, "BYTES_MAX", 10_000)
     saved = journal.Journal("m1", None)
     for number, account in enumerate(["other"] * 9 + [account_at("127.0.0.1")]):
-        saved.add(journal.Entry("service", str(number), Request("PUT", b"/"), account=account))
+        saved.add(
+            journal_entries.Entry("service", str(number), Request("PUT", b"/"), account=account)
+        )
+
+    saved.update_accounts(b"default", lambda _: "other", ())
 
     assert len(saved.pending(b"default", lambda _: "other", ())) == 10
     assert saved._sizes.held("other") <= 5_000

@@ -32,9 +32,9 @@ async def test_timeout_on_an_agent_is_a_silence_unless_the_check_failed(
             server.handler = hangs if step == "hang" else ok(status=step)
             await machines.run(30)
             if is_connected:
-                await machines.agents.store(AgentResults(sender, results := local.results()))
+                await machines.agents.store(AgentResults(sender, results := local.take_batch()))
                 local.confirm(results)
-        await machines.agents.store(AgentResults(sender, local.results()))
+        await machines.agents.store(AgentResults(sender, local.take_batch()))
         local.update({})
         await machines.run(1)
 

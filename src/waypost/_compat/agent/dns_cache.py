@@ -1,0 +1,219 @@
+"""Store DNS answers in the agent's cache, and build replies from them during an outage.
+
+There are two kinds of entries:
+
+- A *copy* is the node's complete answer to a question, from which the agent can build a reply of
+  any size. It is refreshed in the background. The agent sends the *digest* of its copy with each
+  query, so that the node can omit a copy that the agent already has.
+- A *reply* is stored as it arrived, if the node provides no copy, as for an external name. It
+  serves only the same query again, and is never refreshed.
+
+``cache.Entry`` describes the fields that control refreshes and eviction.
+"""
+
+from typing import Final, NamedTuple
+
+import msgspec
+
+from waypost._compat.agent.cache import DNS_OWNER, Entry, Key
+from waypost._compat.agent.lookups import Lookups, NodeSnapshot
+from waypost._os.rng import random
+from waypost._protocol.native import wire
+from waypost._protocol.native.agent_wire import AgentReply
+from waypost._protocol.native.change_counters import counter_of, stamp_of
+from waypost._server.api.dns.answer_copy import decode_copy
+from waypost._server.api.dns.message import (
+    AAAA,
+    IN,
+    NOERROR,
+    NXDOMAIN,
+    QUESTION_AT,
+    REFUSED,
+    SERVFAIL,
+    SRV,
+    A,
+    Bad,
+    Question,
+    write_bad,
+)
+
+_DIGEST: Final = b"digest"
+"""The name of the header that has the digest of a copy. A reply has no such header."""
+
+
+class Query(msgspec.Struct, frozen=True, gc=False):
+    """A DNS query that the agent forwards."""
+
+    data: bytes
+    """The message as it is sent to the node."""
+    question: Question
+    over_tcp: bool
+    account: str
+    """The account of the client's address (see ``tenants``)."""
+
+
+class Exchange(msgspec.Struct, frozen=True, gc=False):
+    """A query, the node's response, and what the agent knew before it sent the query."""
+
+    query: Query
+    response: AgentReply
+    cached: Entry | None
+    """The entry that the cache had for the query."""
+    node: NodeSnapshot
+
+
+class _Keys(NamedTuple):
+    """The cache keys under which the answer to a query can be stored."""
+
+    copy: Key
+    reply: Key
+
+
+class DnsCache:
+    """The DNS entries in an agent's cache."""
+
+    def __init__(self, lookups: Lookups) -> None:
+        self._lookups = lookups
+
+    def find(self, query: Query) -> Entry | None:
+        keys = _keys_of(query)
+        return self._lookups.find(keys.copy) or self._lookups.find(keys.reply)
+
+    def reply_to(self, query: Query) -> bytes:
+        """Build a reply from the cache, or SERVFAIL if it has no answer."""
+        data = query.data
+        question = query.question
+        entry = self.find(query)
+        if entry is None:
+            return write_bad(data, Bad(SERVFAIL, question.end, question.has_edns))
+        if _DIGEST in dict(entry.headers):
+            return decode_copy(entry.body).reply_to(data, question, random, over_tcp=query.over_tcp)
+        return _as_reply_to(data, question, entry.body)
+
+    def update(self, exchange: Exchange) -> bool:
+        """Cache a node's response. Return False if the client should get a cached reply instead."""
+        response = exchange.response
+        node = exchange.node
+        code = _code_of(response.reply)
+        if code == SERVFAIL:
+            return False
+
+        cache = self._lookups.cache
+        keys = _keys_of(exchange.query)
+        if code == REFUSED and (old_copy := cache.get(keys.copy)) is not None:
+            # A node that lags, or a restored backup, may just lack the grant for the service. Keep
+            # the copy in that case, and mark it as current so that it is not refreshed at once.
+            is_refusal_reliable = node.is_current and old_copy.cluster == node.cluster
+            if not is_refusal_reliable:
+                old_copy.stamp = stamp_of(node.changes, old_copy.counters)
+                return False
+            cache.revoke([old_copy])
+        if not response.digest:  # The reply is an error, or comes from an upstream server.
+            cache.drop(keys.copy)
+
+        cached = exchange.cached
+        if response.copy:
+            copy = _new_copy(keys.copy, exchange)
+        elif cached is not None and response.digest and response.digest == digest_of(cached):
+            copy = _unchanged_copy(keys.copy, exchange, cached)
+        else:
+            self._store_reply(keys.reply, exchange)
+            return True
+
+        copy.headers = [(_DIGEST, response.digest)]
+        copy.request = exchange.query.data
+        copy.stamp = stamp_of(node.changes, copy.counters)
+        return self._lookups.store(copy, is_empty=_has_no_records)
+
+    def _store_reply(self, key: Key, exchange: Exchange) -> None:
+        """Cache a reply for which the node has no copy. If it is an error, drop the old reply."""
+        reply = exchange.response.reply
+        if _code_of(reply) not in (NOERROR, NXDOMAIN):
+            self._lookups.cache.drop(key)
+            return
+
+        entry = _entry_for(key, reply, exchange)
+        entry.is_minor = True  # A full cache evicts replies before the copies that have records.
+        self._lookups.store(entry)
+
+
+def _new_copy(key: Key, exchange: Exchange) -> Entry:
+    """Build the entry for the copy in a node's response."""
+    response = exchange.response
+    entry = _entry_for(key, response.copy, exchange)
+    answer = decode_copy(response.copy).answer
+    entry.is_minor = not answer.items
+    entry.counters = tuple({counter_of(service) for service in answer.services})
+
+    # All tenants send their queries from one address, so that address says nothing about who fills
+    # the cache. Count the entry toward the identity that has registered the service instead.
+    if response.owner and answer.items and not entry.is_disposable:
+        entry.account = response.owner
+    return entry
+
+
+def _unchanged_copy(key: Key, exchange: Exchange, cached: Entry) -> Entry:
+    """Build the entry for a cached copy whose digest the node has confirmed."""
+    entry = _entry_for(key, cached.body, exchange)
+    entry.is_minor = cached.is_minor
+    entry.counters = cached.counters
+
+    # The digest omits the addresses of CNAME targets, so those may have changed. Keep the time of
+    # the last refresh, so that the copy is still refreshed when it gets old.
+    entry.attempted_s = cached.checked_s
+    return entry
+
+
+def _entry_for(key: Key, body: bytes, exchange: Exchange) -> Entry:
+    """Build an entry with the fields that copies and replies have in common."""
+    owner, subject = key
+    cached = exchange.cached
+    return Entry(
+        owner=owner,
+        account=exchange.query.account if cached is None else cached.account,
+        subject=subject,
+        body=body,
+        cluster=exchange.node.cluster,
+        revision=exchange.response.revision,
+        is_disposable=_is_disposable(exchange.query.question, exchange.response.reply),
+    )
+
+
+def _has_no_records(copy: Entry) -> bool:
+    return copy.is_minor  # ``_new_copy`` sets this flag for an answer without records.
+
+
+def digest_of(entry: Entry | None) -> bytes:
+    """Return the digest of a cached copy, or b"" if the entry is a reply or None."""
+    return b"" if entry is None else dict(entry.headers).get(_DIGEST, b"")
+
+
+def _keys_of(query: Query) -> _Keys:
+    """Return the keys for a query. Only a reply depends on the transport and on EDNS."""
+    question = query.question
+    subject = question.labels, question.kind, question.rr_class, question.wants_recursion
+    return _Keys(
+        copy=(DNS_OWNER, wire.encode(subject)),
+        reply=(DNS_OWNER, wire.encode((question, query.over_tcp))),
+    )
+
+
+def _code_of(reply: bytes) -> int:
+    """Return the response code, which is the last four bits of the header's flags."""
+    return reply[3] & 0xF
+
+
+def _is_disposable(question: Question, reply: bytes) -> bool:
+    """Return True if a client could get any number of such replies by making up questions."""
+    is_usual = question.kind in (A, AAAA, SRV) and question.rr_class == IN
+    # A name whose second label is "addr" has an IP address as its first label.
+    is_encoded_address = b"addr" in question.labels[1:2]
+    return _code_of(reply) == NXDOMAIN or not is_usual or is_encoded_address
+
+
+def _as_reply_to(data: bytes, question: Question, reply: bytes) -> bytes:
+    """Give a cached reply the id and the letter case of a new query."""
+    query_id = data[:2]
+    rest_of_header = reply[2:QUESTION_AT]
+    question_section = data[QUESTION_AT : question.end]
+    return query_id + rest_of_header + question_section + reply[question.end :]

@@ -1,0 +1,49 @@
+"""Track whether the registry has all the registrations that were made through an agent."""
+
+import enum
+import math
+import time
+
+
+class Phase(enum.Enum):
+    """How far the agent has come in bringing the registry up to date."""
+
+    OUT_OF_SYNC = enum.auto()
+    """The registry may lack registrations, and the agent does not know which ones."""
+    CATCHING_UP = enum.auto()
+    """The agent has found out which registrations the registry lacks, and is sending them."""
+    IN_SYNC = enum.auto()
+    """The agent has sent those registrations, or has stopped waiting for the slow ones."""
+
+
+class SyncState:
+    """The current phase, and the times at which it has changed.
+
+    The agent starts out of sync. ``start_catching_up`` and then ``finish_catching_up`` bring it in
+    sync, and ``lose`` takes it back from any phase. Times are values of ``time.monotonic``.
+    """
+
+    def __init__(self) -> None:
+        self.phase = Phase.OUT_OF_SYNC
+        self.reason = "The agent has not reached the registry yet."
+        """The explanation that users get while the agent is not in sync."""
+        self.lost_at_s = time.monotonic()
+        """The time at which the agent started or was last in sync."""
+        self.catching_up_since_s = -math.inf
+        self.synced_at_s = -math.inf
+        """The time at which the latest outage ended."""
+
+    def lose(self, reason: str) -> None:
+        if self.phase is Phase.IN_SYNC:
+            self.lost_at_s = time.monotonic()
+        self.phase = Phase.OUT_OF_SYNC
+        self.reason = reason
+
+    def start_catching_up(self, reason: str) -> None:
+        self.phase = Phase.CATCHING_UP
+        self.catching_up_since_s = time.monotonic()
+        self.reason = reason
+
+    def finish_catching_up(self) -> None:
+        self.phase = Phase.IN_SYNC
+        self.synced_at_s = time.monotonic()
