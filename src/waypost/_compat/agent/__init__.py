@@ -9,7 +9,8 @@ adds the parts that need a process on the machine:
 - ``consul`` and ``dns`` forward requests, and respond from a ``cache`` during an outage.
   ``consul_cache`` and ``dns_cache`` build their entries, and ``dns_queues`` limits DNS queries.
 - ``consul_reads`` and ``consul_writes`` retry requests, by the common rules in ``forwarding``.
-- ``xds`` relays gRPC streams, and ``xds_cache`` has the resources for an outage.
+- ``xds`` relays gRPC streams, whose requests ``xds_client`` reads. During an outage,
+  ``xds_fallback`` serves a stream with the resources in ``xds_cache``.
 - ``clients`` decides which clients may send tokens or use the default token.
 - ``lookups`` decides when the cache responds, and keeps it current.
 - ``tunnels`` carries HTTP requests and xDS streams over the native port.

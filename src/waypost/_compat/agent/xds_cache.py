@@ -5,21 +5,25 @@ the client has selected, if any. A running client keeps the entry current, and o
 refreshes it like any other lookup. Envoy's wildcard subscription is not cached, because it would
 fill the cache with every service.
 
-A stream *follows* an entry if it has received the entry's resources and is still open. The
-``cache`` module defines an entry's owner, subject and stamp.
+A stream *follows* an entry if it has received the entry's resources and is still open.
+
+An entry's key consists of its *owner*, which stands for the token, and its *subject*, which has the
+namespace and the service. The node sends the agent a *change counter* for the service about once
+per second. The entry's *stamp* is the counter's value when the entry was fetched, so the entry is
+refreshed when the two differ. See the ``cache`` module.
 """
 
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from waypost._compat.agent.cache import XDS_SUBJECT, Entry, Key
 from waypost._compat.agent.lookups import Lookups
 from waypost._compat.agent.session import AgentSession
-from waypost._compat.agent.tunnels import BACKGROUND, NO_TOKEN, Request
+from waypost._compat.agent.tunnels import BACKGROUND, NO_TOKEN, Request, Tunnels
 from waypost._compat.xds import tunnel as frames
 from waypost._compat.xds.messages import DELTA_REQUEST, DELTA_RESPONSE, SOTW_RESPONSE
 from waypost._compat.xds.names import service_of
@@ -34,15 +38,28 @@ from waypost._server.indexes import add_count
 from waypost._server.runtime.chunking import cooperatively
 
 RESOURCES_MAX: Final = 64
-"""The number of resources in an entry. A service has four, and more for other spellings."""
+"""The most resources in an entry. A service has four, and more for other spellings of its name."""
 FOLLOWED_MAX: Final = 256
-"""The number of entries that one stream can follow. Few programs call more services."""
+"""The most entries that one stream can follow. Few programs call more services."""
 PUSHED_S: Final = 3.0
-"""How long after a response its change may reach the agent's counters, which takes one report."""
+"""How long after a response on a stream the agent assumes that the followed entry is current.
+
+The node pushes a change on the stream at once, but the service's change counter arrives only with
+the node's next periodic report. A counter that advances this soon after a response is therefore
+taken to be about that response.
+"""
 
 Resources = dict[tuple[Kind, str], bytes]
 """Serialized ``Any`` messages by type and name, least recently received first."""
 _decode = msgspec.msgpack.Decoder(Resources).decode
+
+
+class _Contents(NamedTuple):
+    """The resources of an entry, with the node's version of them."""
+
+    resources: Resources
+    version: str
+    """The registry's cluster id and its revision, as in ``CLUSTER.REVISION``."""
 
 
 class XdsCache:
@@ -51,24 +68,27 @@ class XdsCache:
     def __init__(self, session: AgentSession, lookups: Lookups) -> None:
         self._session = session
         self._lookups = lookups
-        self._followed = Counter[Key]()
-        """The number of open streams that have received the resources of each entry."""
+        self._cache = lookups.cache
+        self._followers = Counter[Key]()
+        """The number of streams that follow each entry."""
 
     async def record(
         self, response: bytes, namespace: str, request: Request, followed: set[Key]
     ) -> None:
-        """Store a state-of-the-world response, and add the keys to a stream's ``followed``."""
+        """Store the resources in a state-of-the-world response that a stream has received.
+
+        ``request`` has the stream's token. ``followed`` has the keys of the entries that the stream
+        follows, and this method adds to it.
+        """
         message = parse(SOTW_RESPONSE, response)
         owner = self._lookups.owner_of(request.token)
         kind = message.type_url
-        version = message.version_info
         bodies: Iterable[bytes] = message.resources
         account = self._session.accounts.of(request)
-        is_default = not request.token
+        uses_default_token = not request.token
 
         async for body in cooperatively(bodies):
-            resource = _unpack(body)
-            name = resource.cluster_name if kind == EDS else resource.name
+            name = _name_of(kind, body)
             key = _key_of(owner, namespace, name)
             resources = self._resources_of(key)
             if not resources and kind != LDS:
@@ -76,23 +96,25 @@ class XdsCache:
                 # this skips the resources of other kinds of clients.
                 continue
 
-            # Move the resource to the end, because ``_store`` keeps the most recent ones.
-            resources.pop((kind, name), None)
-            resources[kind, name] = body
-            self._store(key, resources, version, account, is_default=is_default)
+            _put_last(resources, kind, name, body)
+            contents = _Contents(resources, message.version_info)
+            self._store(key, contents, account, uses_default_token=uses_default_token)
 
-            if self._lookups.cache.use(key) is None:
-                continue
-            if not is_default:
-                self._lookups.cache.tokens[owner] = request.token
-            if key not in followed and len(followed) < FOLLOWED_MAX:
-                followed.add(key)
-                self._followed[key] += 1
+            if self._cache.use(key) is None:
+                continue  # The entry was not stored, for example because it is too large.
+            if not uses_default_token:
+                self._cache.tokens[owner] = request.token  # ``refresh`` needs the token.
+            self._follow(key, followed)
+
+    def _follow(self, key: Key, followed: set[Key]) -> None:
+        if key not in followed and len(followed) < FOLLOWED_MAX:
+            followed.add(key)
+            self._followers[key] += 1
 
     def unfollow(self, followed: set[Key]) -> None:
-        """Record that a stream has ended."""
+        """Record that the stream that followed these entries has ended."""
         for key in followed:
-            add_count(self._followed, key, -1)
+            add_count(self._followers, key, -1)
 
     async def find(
         self, token: str, namespace: str, kind: Kind, names: Iterable[str]
@@ -104,7 +126,7 @@ class XdsCache:
 
         self._lookups.honor_revocation()
         async for name in cooperatively(names):
-            entry = self._lookups.cache.use(_key_of(owner, namespace, name))
+            entry = self._cache.use(_key_of(owner, namespace, name))
             if entry is None:
                 continue
             if body := _decode(entry.body).get((kind, name)):
@@ -113,70 +135,97 @@ class XdsCache:
         return Response(kind, "cached", resources), version
 
     def honor_refusal(self, token: str, status: Status) -> None:
-        """Drop the entries of a token if the node's status shows that it was revoked."""
+        """Update the cache after a node has ended or refused a stream with ``status``.
+
+        If the token has expired, keep its entries, but stop refreshing them with that token. If the
+        token was revoked, drop its entries. Any other status changes nothing.
+        """
         session = self._session
-        stored = self._lookups.cache
         owner = self._lookups.owner_of(token)
         if status.has_expired_token:
-            stored.tokens.pop(owner, None)
+            self._cache.tokens.pop(owner, None)
         elif status.code == "UNAUTHENTICATED" and session.has_current_node:
-            # A restored backup can predate the token, so keep the entries of another registry.
-            entries = stored.owned_by(owner)
-            if any(entry.cluster == session.cluster for entry in entries):
-                stored.revoke(entries)
+            # A registry that was restored from a backup has a new cluster id, and refuses all
+            # tokens that are newer than the backup. A refusal therefore proves a revocation only if
+            # the same cluster has accepted the token before, which an entry from it shows.
+            entries = self._cache.owned_by(owner)
+            was_accepted_here = any(entry.cluster == session.cluster for entry in entries)
+            if was_accepted_here:
+                self._cache.revoke(entries)
 
     async def refresh(self, entry: Entry) -> None:
         """Replace the resources of an entry with the current ones."""
         session = self._session
-        stored = self._lookups.cache
-        stamp = stamp_of(session.changes, entry.counters)
-        is_default = entry.uses_default_token
-        token = "" if is_default else stored.tokens.get(entry.owner)
+        current_stamp = stamp_of(session.changes, entry.counters)
 
-        if entry.key in self._followed and time.monotonic() - entry.fetched_s < PUSHED_S:
+        if entry.key in self._followers and time.monotonic() - entry.fetched_s < PUSHED_S:
             # An open stream has just delivered the change, so only mark the entry as current. A
             # refresh would cost every agent a handshake for each change.
-            entry.stamp = stamp
-            return
-        if token is None or session.tunnels is None:
+            entry.stamp = current_stamp
             return
 
-        async with session.tunnels.xds_stream(BACKGROUND) as stream:
+        is_token_known = entry.uses_default_token or entry.owner in self._cache.tokens
+        if not is_token_known or session.tunnels is None:
+            return
+        client_token = "" if entry.uses_default_token else self._cache.tokens[entry.owner]
+
+        result = await self._fetch_entry(session.tunnels, entry, client_token)
+        if isinstance(result, _Contents):
+            self._replace(entry, result, client_token, current_stamp)
+            return
+
+        self.honor_refusal(client_token, result)
+        if result.code == "UNAUTHENTICATED":
+            # Mark the entry as current, because another attempt would fail too.
+            entry.stamp = current_stamp
+
+    async def _fetch_entry(
+        self, tunnels: Tunnels, entry: Entry, client_token: str
+    ) -> _Contents | Status:
+        """Return an entry's current contents, or the status with which the node has refused."""
+        session = self._session
+        async with tunnels.xds_stream(BACKGROUND) as stream:
             tunnel = Tunnel(stream)
             method = f"{SERVICE}/DeltaAggregatedResources"
-            status = await tunnel.open(Opening(method, sent_token(session, token)))
+            refusal = await tunnel.open(Opening(method, token_for_node(session, client_token)))
+            if refusal is not None:
+                return refusal
+
             namespace, _ = _parts_of(entry.subject)
             node = _node_of(session.name, namespace)
-            # ``status`` is None unless the node has refused the stream.
-            result = status or await _fetch(tunnel, _decode(entry.body), node)
+            return await _fetch(tunnel, _decode(entry.body), node)
 
-        if isinstance(result, Status):
-            self.honor_refusal(token, result)
-            if result.code == "UNAUTHENTICATED":
-                entry.stamp = stamp  # Mark the entry as current, as another attempt would fail too.
-        elif stored.get(entry.key) is entry:
-            key = self._lookups.owner_of(token), entry.subject
-            resources, version = result
-            self._store(key, resources, version, entry.account, is_default=is_default, stamp=stamp)
-            if key != entry.key:
-                stored.drop(entry.key)  # The default token was added or removed.
+    def _replace(self, old: Entry, contents: _Contents, client_token: str, stamp: bytes) -> None:
+        """Store the result of a refresh in place of the entry that was refreshed."""
+        if self._cache.get(old.key) is not old:
+            return  # The entry was dropped or replaced while the refresh was running.
+
+        # The owner for clients without a token changes if the agent gains or loses its default
+        # token. The entry then moves to a new key.
+        key = self._lookups.owner_of(client_token), old.subject
+        self._store(
+            key, contents, old.account, uses_default_token=old.uses_default_token, stamp=stamp
+        )
+        if key != old.key:
+            self._cache.drop(old.key)
 
     def _resources_of(self, key: Key) -> Resources:
-        entry = self._lookups.cache.get(key)
+        entry = self._cache.get(key)
         return {} if entry is None else _decode(entry.body)
 
     def _store(
         self,
         key: Key,
-        resources: Resources,
-        version: str,
+        contents: _Contents,
         account: str,
         *,
-        is_default: bool,
+        uses_default_token: bool,
         stamp: bytes = b"",
     ) -> None:
+        """Store an entry with the most recently received resources, or drop it if it has none."""
+        resources, version = contents
         if not resources:
-            self._lookups.cache.drop(key)
+            self._cache.drop(key)
             return
 
         owner, subject = key
@@ -195,19 +244,37 @@ class XdsCache:
             cluster=cluster,
             revision=int(revision),
             request=XDS_SUBJECT,
-            uses_default_token=is_default,
+            uses_default_token=uses_default_token,
+            # Any made-up name yields a service without endpoints, so evict such entries first.
             is_disposable=not has_endpoints,
             counters=(counter_of(service),),
             stamp=stamp,
         )
-        self._lookups.store(entry, is_empty=lambda stored: stored.is_disposable)
+        # Around an outage, ``store`` does not let an entry without endpoints replace one that has
+        # some. ``is_empty`` tells it which entries have none.
+        self._lookups.store(entry, is_empty=lambda candidate: candidate.is_disposable)
 
 
-def sent_token(session: AgentSession, own: str) -> str:
-    """Return the token that a node receives for a stream with the token ``own``."""
-    if own == NO_TOKEN:
-        return ""
-    return own or session.default_token()
+def token_for_node(session: AgentSession, client_token: str) -> str:
+    """Return the token that the agent sends to a node on behalf of a client."""
+    if client_token == NO_TOKEN:
+        return ""  # The client has asked to be anonymous, so it does not get the default token.
+    if not client_token:
+        return session.default_token()
+    return client_token
+
+
+def _name_of(kind: Kind, body: bytes) -> str:
+    """Return the name of a serialized resource."""
+    resource = _unpack(body)
+    name: str = resource.cluster_name if kind == EDS else resource.name
+    return name
+
+
+def _put_last(resources: Resources, kind: Kind, name: str, body: bytes) -> None:
+    """Add or replace a resource, and move it to the end as the most recently received."""
+    resources.pop((kind, name), None)
+    resources[kind, name] = body
 
 
 def _key_of(owner: bytes, namespace: str, name: str) -> Key:
@@ -230,10 +297,11 @@ def _unpack(body: bytes) -> Any:
     return parse(packed.type_url, packed.value)
 
 
-async def _fetch(
-    tunnel: Tunnel, cached: Resources, node: Message
-) -> tuple[Resources, str] | Status:
-    """Request resources again, and return those that still exist with the node's version."""
+async def _fetch(tunnel: Tunnel, cached: Resources, node: Message) -> _Contents | Status:
+    """Request the cached resources on an open delta stream, and return those that still exist.
+
+    If the node ends the stream before it has responded for all resources, return its status.
+    """
     names = defaultdict[Kind, list[str]](list)
     for kind, name in cached:
         names[kind].append(name)
@@ -253,7 +321,7 @@ async def _fetch(
         frame, size = await tunnel.read_header()
         if frame == frames.STATUS:
             status = await tunnel.read_status(size)
-            return status if pending else (resources, version)
+            return status if pending else _Contents(resources, version)
 
         response = parse(DELTA_RESPONSE, await tunnel.read_body(size))
         kind = response.type_url
