@@ -12,18 +12,13 @@ from typing import Final, Literal, get_args
 import msgspec
 
 from waypost._compat.agent.tunnels import NO_TOKEN, Request
-from waypost._compat.consul.agent import NODE_MAINTENANCE
-from waypost._compat.consul.bodies import (
-    CheckForm,
-    ServiceForm,
-    decode,
-    inline_checks,
-    read_check,
-    wanted,
-)
+from waypost._compat.consul.agent_services import NODE_MAINTENANCE
+from waypost._compat.consul.bodies import decode
 from waypost._compat.consul.catalog_view import MAINTENANCE
+from waypost._compat.consul.check_forms import CheckForm, read_check
 from waypost._compat.consul.names import qualified_id
 from waypost._compat.consul.query import ConsulQuery
+from waypost._compat.consul.service_forms import ServiceForm, inline_checks, validate_service_form
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.health_checks import abbreviated
 from waypost._protocol.native.agent_wire import AgentEntries
@@ -112,7 +107,9 @@ def entry_of(path: str, request: Request) -> Entry | None:
 
     path = path.removeprefix("/v1/agent/")
     if path == "service/register":
-        return Entry("service", wanted(decode(request.body, ServiceForm)).service_id, request)
+        return Entry(
+            "service", validate_service_form(decode(request.body, ServiceForm)).service_id, request
+        )
     if path == "check/register":
         form = decode(request.body, CheckForm)
         return Entry("check", form.check_id, request)

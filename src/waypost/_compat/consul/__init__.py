@@ -2,9 +2,14 @@
 
 Start with ``routes``, which lists the endpoints, and with ``app`` and ``call``, which dispatch a
 request to its handler. The handlers are grouped like the chapters of Consul's documentation:
-``agent``, ``catalog``, ``health``, ``kv``, ``sessions``, ``txn`` and ``events``. ``bodies`` and
-``names`` parse requests, ``catalog_view`` renders responses, and ``blocking_queries`` implements
-long polling. ``state`` holds the caches and topics that the handlers share.
+``agent_reads``, ``agent_services``, ``agent_checks``, ``catalog``, ``health``, ``kv``,
+``sessions``, ``txn`` and ``events``. They share these modules:
+
+- ``bodies``, ``service_forms``, ``check_forms`` and ``names`` parse requests.
+- ``agent`` finds the machine that a request refers to, and ``registration`` has the rules for ids.
+- ``catalog_view`` renders responses, and ``service_reads`` runs the queries for one service.
+- ``blocking_queries`` implements long polling on the topics in ``topics`` and ``table_topics``.
+- ``state`` holds the caches and the topics.
 
 The behavior follows Consul 1.16, as defined by its HTTP API documentation and its source code (MPL
 2.0). Error messages that Consul also sends are copied verbatim, because clients match on them.

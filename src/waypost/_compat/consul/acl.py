@@ -39,12 +39,20 @@ def jwt_in(body: bytes) -> str:
 
 
 async def log_in(call: Call) -> BufferedResponse:
-    """Log in a client that is already authenticated, or that needs no token."""
+    """Handle a login whose request has a valid token, or needs none.
+
+    A login that fails authentication never reaches this handler. ``ConsulApi.public_response``
+    serves it with the same ``login_response``.
+    """
     return await login_response(call.features, call.request)
 
 
 async def login_response(features: Features, request: Request) -> BufferedResponse:
-    """Exchange the JWT in a request for a token of its own, or for a shared one at a limit."""
+    """Exchange the JWT in a request for a token.
+
+    Each login asks for a token of its own, so that a logout can end it. If the identity has reached
+    a limit, such as the number of its tokens, the login gets a token that is shared with others.
+    """
     if features.logins.mode == "open":
         raise why_absent("acl/login")
 

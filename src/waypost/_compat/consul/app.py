@@ -10,9 +10,6 @@ from typing import Final
 from urllib.parse import unquote
 
 from waypost._compat.consul.acl import login_response
-from waypost._compat.consul.blocking_queries import (
-    service_index,
-)
 from waypost._compat.consul.call import JSON, Call, Handler, encode_json, read_headers
 from waypost._compat.consul.errors import (
     DENY_HEADER,
@@ -27,6 +24,7 @@ from waypost._compat.consul.names import service_of
 from waypost._compat.consul.query import ConsulQuery
 from waypost._compat.consul.routes import ROUTES, canonical_path
 from waypost._compat.consul.state import ConsulState
+from waypost._compat.consul.topics import service_index
 from waypost._compat.consul.unsupported import why_absent
 from waypost._server.api.http_server.app import HttpApi, Response
 from waypost._server.api.http_server.request import Request
@@ -98,10 +96,14 @@ class ConsulApi(HttpApi[Route[Handler]]):
         name = path[len(_HEALTH_PREFIX) :]
         if request.namespace:
             name = service_of(name, request.namespace)
-        # Leave the name to the regular handler if other sites may affect its response.
+        # A service that has or recently had instances at other sites uses a time-based index
+        # instead of a revision. Only the regular handler can compute that index.
         if self.state.sites and (name in self.state.timed_indexes or not reads.is_local(name)):
             return None
-        if reads.catalog.service(name) is None or reads.restore.is_recent:
+        if reads.catalog.service(name) is None:
+            return None
+        # Just after a restore from a backup, the regular handler may have to refuse the query.
+        if reads.restore.is_recent:
             return None
 
         body = cached_entries(self.state, name, request.namespace, is_passing=is_passing)
@@ -130,10 +132,11 @@ class ConsulApi(HttpApi[Route[Handler]]):
         return unquote(clean).removeprefix(PREFIX)
 
     def token_of(self, request: Request, *, is_enforced: bool) -> str:
-        """Also accept a token in the URL, but only over TLS and with ``--allow-query-token``.
+        """Return the request's token, from its headers or from its URL.
 
-        Proxies and logs record URLs. Any other token there raises ``Unauthenticated``, or is
-        ignored until authentication is enforced.
+        Proxies and logs record URLs, so a token in the URL is accepted only over TLS and with
+        ``--allow-query-token``. If those conditions are not met, the token in the URL raises
+        ``Unauthenticated`` while authentication is enforced, and is ignored otherwise.
         """
         token = query_token(request.query_string)
         if token and self._allows_query_token and request.client.scheme == "https":
@@ -179,6 +182,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
         # error instead, because a watcher would delete its routes after an empty list.
         if request.path != f"{PREFIX}catalog/services" or _BLOCKS.search(request.query_string):
             return None
+        # The dict lets ``DENY_HEADER`` replace the usual header, which reports the policy "allow".
         headers = dict([*read_headers(self.reads, index=1), DENY_HEADER])
         return BufferedResponse.of(b"{}", 200, JSON, list(headers.items()))
 

@@ -10,13 +10,14 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from waypost._compat.consul.blocking_queries import DigestTable, Topic
+from waypost._compat.consul.blocking_queries import Topic
 from waypost._compat.consul.bodies import decode
 from waypost._compat.consul.catalog_view import CatalogView
 from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.filters import Test, match_all, parse
 from waypost._compat.consul.query import ConsulQuery
 from waypost._compat.consul.state import ConsulState
+from waypost._compat.consul.table_topics import DigestTable
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.key_names import full_key
 from waypost._protocol.health_checks import NodeName
@@ -30,12 +31,9 @@ from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.features.checks.operations import validate_check_command
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_name
-from waypost._server.registry.consumers import Consumer
 from waypost._server.registry.namespaces import is_listed
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.shared import Version
-from waypost._server.registry.restores import RECENT
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import json_array, sorted_cooperatively
@@ -60,7 +58,7 @@ AGE_S_MAX: Final = 365 * 24 * 3600
 
 Clients convert the age to nanoseconds in a 64-bit integer, which a larger value could overflow.
 """
-_GONE: Final = (UnknownService, UnknownInstance, UnknownCheck, UnknownNode)
+_MISSING: Final = (UnknownService, UnknownInstance, UnknownCheck, UnknownNode)
 
 Build = Callable[[], Awaitable[list[bytes]]]
 """A function that builds the JSON body of a response, in parts."""
@@ -68,20 +66,16 @@ _T = TypeVar("_T")
 encode_json: Final = msgspec.json.Encoder().encode
 
 
-class _ListQueue(NamedTuple):
-    """The queue in which a list is built for the requests with the same path and access."""
+class _ListLane(NamedTuple):
+    """Identifies the lists that are built one at a time, which limits their memory.
+
+    A client that sends many different queries to one path therefore delays only its own requests.
+    """
 
     audience: Hashable
+    """An object that stands for the principal and its current permissions."""
     namespace: str
     path: Hashable
-
-
-class _ServiceQueue(NamedTuple):
-    """The queue in which the entries of a service are built."""
-
-    service: str
-    audience: Hashable
-    """Who has sent a filtered query, or None for the unfiltered queries of all principals."""
 
 
 class Call(msgspec.Struct):
@@ -103,8 +97,6 @@ class Call(msgspec.Struct):
     """The agent that forwarded the request, or None if the client connected directly."""
     is_local: bool
     """True if the client is on this machine, whichever of its addresses the client used."""
-    _age_ms: int = 0
-    """The age, in milliseconds, of the response data that was replicated from other sites."""
 
     @staticmethod
     def of(
@@ -114,9 +106,18 @@ class Call(msgspec.Struct):
         address = client.address
         is_local = address == client.own_host or not address or is_loopback(address)
         return Call(
-            features, features.registry, state, state.reads, rest, query, request,
-            request.namespace, address, client.agent, is_local,
-        )  # fmt: skip
+            features=features,
+            registry=features.registry,
+            state=state,
+            reads=state.reads,
+            rest=rest,
+            query=query,
+            request=request,
+            namespace=request.namespace,
+            client_address=address,
+            agent=client.agent,
+            is_local=is_local,
+        )
 
     def require_rest(self, what: str) -> None:
         """Raise Consul's error unless the path ends with ``what``, such as a service name."""
@@ -128,7 +129,10 @@ class Call(msgspec.Struct):
         return full_key(name, self.namespace)
 
     def lists(self, service: ServiceName) -> bool:
-        """Return True if the client's lists of all services include a service."""
+        """Return True if the client's lists of all services include a service.
+
+        The service must belong to the client's namespace, and the client must be allowed to see it.
+        """
         return is_listed(service, self.namespace) and self.reads.catalog.shows(service)
 
     @property
@@ -180,75 +184,7 @@ class Call(msgspec.Struct):
             await self._make_fresh()
         return max(index, topic.index())
 
-    async def read_service(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
-        """Wait until a query for a service can be answered, as ``read`` does for a topic.
-
-        The service's instances may come from other sites. Return the index for the response, the
-        resolved service name, and the ``ConsulState`` of each site to read from.
-        """
-        query = self.query
-        reads = self.reads if query.datacenter else self.reads.across_sites()
-        if name != OWN_SERVICE and reads.awaits_providers(name):
-            # Consul's clients recognize the first words as a temporary error, and keep their lists.
-            raise ConsulError(500, f"No cluster leader: {RECENT}")
-
-        is_wanted_but_absent = (
-            not query.datacenter and reads.catalog.shows(name) and not reads.catalog.service(name)
-        )
-        if is_wanted_but_absent:
-            return await self._read_as_consumer(name)
-        return await self._read_from_sites(name)
-
-    async def _read_as_consumer(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
-        """Read a visible service that has no instances, and record that the client wants it."""
-        consumers = self.features.registry.node.observers.consumers
-        account = identity_name(PRINCIPAL.get())
-        consumers.note_lookup(name, account)
-
-        # A blocking query may last for minutes, so count it as a consumer for all of that time.
-        # The node cannot ask a Consul client for a sample of its choices, so that does nothing.
-        consumer = Consumer(account, name=lambda: account or "consul", request_sample=lambda: None)
-        consumers.add(name, consumer)
-        try:
-            return await self._read_from_sites(name)
-        finally:
-            consumers.remove(name, consumer)
-
-    async def _read_from_sites(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
-        """Read a service from this site alone, or from all sites if other sites may provide it."""
-        state = self.state
-        query = self.query
-        is_one_site = not self.reads.site_names or query.datacenter or name == OWN_SERVICE
-        if is_one_site:
-            index = await self.read(state.topic_at_site(name, query.index))
-            return index, name, [state]
-        return await self._read_across_sites(name)
-
-    async def _read_across_sites(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
-        """Wait for a service at all sites, and then find the sites that provide its instances."""
-        state = self.state
-        query = self.query
-        across = self.reads.across_sites()
-        topic = state.topic_across_sites(name, query.index)
-        if query.consistency == "consistent":
-            await across.catch_up(name)
-        index = await self.read(topic)
-
-        # A limit of -1 accepts data of any age.
-        max_stale_ms = query.max_stale_ms if query.consistency == "stale" else -1
-        self._age_ms = across.age_ms_of(name, max_stale_ms)
-
-        # If a site's data is missing, an empty result could be wrong, so raise an error instead.
-        # Only a query that also accepts unhealthy instances may list those that are known.
-        location = across.locate(name)
-        if query.is_set("passing") or not location.instances:
-            across.require_sites(name)
-
-        states = [state] if location.includes_here else []
-        states += [state.sites[site.name] for site in location.sites]
-        return index, location.service, states if location.instances else []
-
-    async def read_digests(self, table: DigestTable) -> Revision:
+    async def read_digests(self, table: DigestTable[Any]) -> Revision:
         """Run a blocking query on ``table`` and return the index for the response.
 
         The table is refreshed before and after the wait.
@@ -286,14 +222,18 @@ class Call(msgspec.Struct):
         self,
         commands: list[Command],
         *,
-        may_be_gone: bool = False,
+        ignore_missing: bool = False,
         validated: Command | None = None,
     ) -> Revision:
         """Commit the commands as one log entry, and wait until this node has applied it.
 
-        Raise the error of the first command that failed. If ``may_be_gone`` is true, ignore errors
-        about services, instances, checks and nodes that no longer exist. ``validated`` is a
-        command whose fields are known to be valid.
+        Raise the error of the first command that failed.
+
+        Args:
+            commands: The commands, which are applied in order.
+            ignore_missing: Whether to ignore errors about services, instances, checks and nodes
+                that no longer exist.
+            validated: An item of ``commands`` whose fields the caller has already validated.
         """
         if not commands:
             return self.reads.revision
@@ -304,10 +244,13 @@ class Call(msgspec.Struct):
 
         done = await self.registry.submit(commands, validated)
         for outcome in done.outcomes:
-            if type(outcome) is not int:  # An integer always means success.
-                ignored = _GONE if may_be_gone else ()
-                with contextlib.suppress(*ignored):
-                    unwrap(outcome)
+            if type(outcome) is int:
+                continue  # An integer means success.
+            try:
+                unwrap(outcome)  # This raises the command's error.
+            except _MISSING:
+                if not ignore_missing:
+                    raise
 
         if done.revision > self.reads.revision:
             await self.wait_until_applied(done.revision)
@@ -316,14 +259,14 @@ class Call(msgspec.Struct):
     def in_turn(
         self, node: NodeName, service_id: str, register: Callable[[], Awaitable[None]]
     ) -> Awaitable[None]:
-        """Register a service after the identity's earlier registrations of that id have ended.
+        """Call ``register`` after this identity's earlier registrations of the id have ended.
 
-        A registration removes the services that have the same id, so it must see the earlier ones.
-        A waiting registration is canceled if its client disconnects, because it could undo a later
-        deregistration.
+        A registration removes the other services with its id, so it must see the earlier ones.
         """
-        key = identity_name(PRINCIPAL.get()), node, service_id
-        return self.state.registering.run(key, register, self.request.held_back)
+        lock_key = identity_name(PRINCIPAL.get()), node, service_id
+        # The wait for the lock runs inside ``held_back``, which cancels the handler if the client
+        # disconnects. An abandoned registration could otherwise undo a later deregistration.
+        return self.state.registering.run(lock_key, register, self.request.held_back)
 
     async def wait_until_applied(self, revision: Revision) -> None:
         """Wait until this node has applied ``revision``, so that the client can read its write."""
@@ -367,61 +310,38 @@ class Call(msgspec.Struct):
         topic. If ``may_be_missing`` is true, the response to an empty list is 404.
         """
         state = self.state
-        queue = _ListQueue(state.audience, self.namespace, self.request.path)
-        cache_key = queue, self.query.selection
+        lane = _ListLane(state.audience, self.namespace, self.request.path)
+        cache_key = lane, self.query.selection
 
-        def version() -> Version:
+        def current_version() -> Version:
             revision = self.reads.revision if topic is None else topic.index()
-            return Version(revision, state.servers())
+            # Some lists show the servers, so a change of the servers also outdates the body.
+            return Version(revision, state=state.servers())
 
-        parts = await self._shared(cache_key, version, build, queue)
-        if may_be_missing and parts[0].rstrip() == b"[]":
+        parts = await self.cached_body(cache_key, current_version, build, lane)
+        if may_be_missing and _is_empty_array(parts):
             return BufferedResponse.of(b"", 404, b"", self.headers(index))
         return response_of(parts, JSON, self.headers(index))
 
-    async def reply_entries(
-        self, index: Revision, name: str, sites: list[ConsulState], endpoint: str, build: Build
-    ) -> Response:
-        """Respond with an endpoint's list for one service.
-
-        The body is built once for all principals with the same access to the service.
-        """
-        cache_key = self._entries_key(endpoint, name, sites)
-
-        def version() -> Version:
-            if sites == [self.state]:
-                return self.state.service_version(name)
-            # The revisions of several sites cannot be combined into one, so list all versions.
-            return Version(0, [(site.datacenter, site.service_version(name)) for site in sites])
-
-        # Filtered queries have their own queues, so that they cannot delay the usual query.
-        audience = self.state.audience if self.query.is_narrowed else None
-        parts = await self._shared(cache_key, version, build, _ServiceQueue(name, audience))
-        return response_of(parts, JSON, self.headers(index))
-
-    def _entries_key(self, endpoint: str, name: str, sites: list[ConsulState]) -> Hashable:
-        """Return the cache key for the body of ``reply_entries``."""
-        query = self.query
-        service_keys = [site.service_key(name, self.namespace) for site in sites]
-        if query.is_narrowed:
-            return endpoint, query.selection, *service_keys
-
-        # Without filters, only ``passing`` affects the body. ``health.cached_entries`` looks up the
-        # body by the same key, so the two must stay alike.
-        return endpoint, query.is_set("passing"), *service_keys
-
-    async def _shared(
-        self, key: Hashable, version: Callable[[], Version], build: Build, queue: Hashable
+    async def cached_body(
+        self, key: Hashable, current_version: Callable[[], Version], build: Build, lane: Hashable
     ) -> list[bytes]:
-        """Return the cached body for ``key`` if it is current, or else build it in ``queue``."""
+        """Return a body from the response cache, or build and cache it.
+
+        Args:
+            key: Everything that affects the body, apart from the data.
+            current_version: Returns the version of the data. An older body is not used.
+            build: Builds the body.
+            lane: Any value. The bodies with equal lanes are built one at a time.
+        """
         request = self.request
 
-        async def sized() -> tuple[list[bytes], int]:
+        async def build_with_size() -> tuple[list[bytes], int]:
             # The size includes the request's path and query, which the cache key may contain.
             parts = self.formatted(await build())
             return parts, sum(map(len, parts)) + len(request.path) + len(request.query_string)
 
-        return await self.state.responses.get(key, version, sized, queue)
+        return await self.state.responses.get(key, current_version, build_with_size, lane)
 
     def formatted(self, parts: list[bytes]) -> list[bytes]:
         """Join the parts of a JSON body, and indent it if the client asked for that.
@@ -435,7 +355,7 @@ class Call(msgspec.Struct):
 
     def headers(self, index: Revision) -> Headers:
         """Return the ``X-Consul-*`` headers for a read."""
-        return read_headers(self.reads, index, self.query, self._age_ms)
+        return read_headers(self.reads, index, self.query)
 
     def plain(
         self, value: Any, status: int = 200, headers: Iterable[Header] = ()
@@ -445,6 +365,11 @@ class Call(msgspec.Struct):
         if self.query.is_pretty:
             body = msgspec.json.format(body, indent=4) + b"\n"
         return BufferedResponse.of(body, status, JSON, headers)
+
+
+def _is_empty_array(parts: list[bytes]) -> bool:
+    """Return True if a JSON body is ``[]``. An indented body also ends with a newline."""
+    return parts[0].rstrip() == b"[]"
 
 
 async def encode_array(
@@ -474,32 +399,36 @@ async def encode_object(
 
 
 def read_headers(
-    reads: ReadView, index: Revision, query: ConsulQuery | None = None, age_ms: int = 0
+    reads: ReadView, index: Revision, query: ConsulQuery | None = None, replica_age_ms: int = 0
 ) -> Headers:
-    """Return the headers that report a read's index, staleness and consistency mode."""
-    age_ms = age_ms or reads.age_ms
+    """Return the headers that report a read's index, staleness and consistency mode.
+
+    If the response has data from other sites, ``replica_age_ms`` is the age of that data. It is
+    reported instead of the age of this node's own data.
+    """
+    age_ms = replica_age_ms or reads.age_ms
     is_leader = reads.source == "leader" and age_ms <= LEADER_AGE_MS_MAX
-    effective = b"leader" if is_leader else b"stale"
-    headers: Headers = []
-
-    if query is not None:
-        consistency = query.consistency
-        if consistency != "default":
-            effective = consistency.encode()
-        if query.is_cached:
-            headers = [(b"x-cache", b"HIT"), (b"age", b"%d" % min(age_ms // 1000, AGE_S_MAX))]
-
     knows_leader = is_leader or bool(reads.leader)
-    if effective == b"consistent":
-        age_ms = 0
+
+    requested = "default" if query is None else query.consistency
+    if requested == "default":
+        effective = b"leader" if is_leader else b"stale"
+    else:
+        effective = requested.encode()
+    last_contact_ms = 0 if requested == "consistent" else min(age_ms, 1_000 * AGE_S_MAX)
+
+    cache_headers: Headers = []
+    if query is not None and query.is_cached:
+        cache_headers = [(b"x-cache", b"HIT"), (b"age", b"%d" % min(age_ms // 1000, AGE_S_MAX))]
+
     return [
         (b"x-consul-index", b"%d" % index),
         (b"x-consul-knownleader", b"true" if knows_leader else b"false"),
-        (b"x-consul-lastcontact", b"%d" % min(age_ms, 1_000 * AGE_S_MAX)),
+        (b"x-consul-lastcontact", b"%d" % last_contact_ms),
         (b"x-consul-effective-consistency", effective),
         (b"x-consul-default-acl-policy", b"allow"),
         (b"x-consul-query-backend", b"blocking-query"),
-        *headers,
+        *cache_headers,
     ]
 
 

@@ -2,6 +2,10 @@
 
 Checks registered through these endpoints are never probed. They keep the status that the client
 last reported.
+
+The reads are blocking queries on three topics. ``state.tags`` changes with the names and tags of
+the services, and ``state.nodes`` with the list of nodes. ``state.checks`` is the broadest topic. It
+changes with any instance, node or check.
 """
 
 import re
@@ -9,18 +13,10 @@ from collections.abc import Iterable
 from functools import partial
 from itertools import chain, starmap
 from operator import itemgetter
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from waypost._compat.consul.agent import displaced, instance_id, put_check
-from waypost._compat.consul.bodies import (
-    CheckForm,
-    ServiceForm,
-    read_status,
-    reported_check,
-    wanted_in_catalog,
-)
 from waypost._compat.consul.call import (
     Call,
     encode_array,
@@ -29,6 +25,7 @@ from waypost._compat.consul.call import (
     encode_sorted,
 )
 from waypost._compat.consul.catalog_view import CatalogView, may_change, put_by_id, rank_of
+from waypost._compat.consul.check_forms import CheckForm, WantedCheck, read_status, reported_check
 from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.filters import (
     FLAT_FIELDS,
@@ -42,6 +39,14 @@ from waypost._compat.consul.filters import (
 )
 from waypost._compat.consul.lookups import Lookup
 from waypost._compat.consul.names import service_of
+from waypost._compat.consul.registration import (
+    CheckOwner,
+    choose_instance_id,
+    put_check,
+    remove_same_id,
+)
+from waypost._compat.consul.service_forms import ServiceForm, wanted_in_catalog
+from waypost._compat.consul.service_reads import read_service, reply_with_entries
 from waypost._protocol.health_checks import NodeEntry, validate_node
 from waypost._protocol.native.commands import (
     Command,
@@ -55,10 +60,10 @@ from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.registry.auth.principals import is_allowed, note_listing
 from waypost._server.registry.namespaces import short_name
-from waypost._server.registry.reads.catalog_reader import nearest_check, own_check
+from waypost._server.registry.reads.catalog_reader import CatalogReader, nearest_check, own_check
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
-from waypost.model import dotted_name, written_name
+from waypost.model import Record, dotted_name, written_name
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
@@ -71,7 +76,10 @@ async def services(call: Call) -> Response:
     """List all services with their tags."""
     note_listing()
     test = call.filter(FLAT_FIELDS)
-    if test is not match_all or wanted_meta(call.query):
+
+    is_filtered = test is not match_all or bool(wanted_meta(call.query))
+    if is_filtered:
+        # A filter can test any field of an instance or its node, so any change may matter.
         index = await call.read(call.state.checks)
         build = partial(_matching_services, call, flat_test(call.query, test))
         return await call.reply_shared(index, build, call.state.checks)
@@ -81,58 +89,72 @@ async def services(call: Call) -> Response:
 
 
 async def _all_services(call: Call) -> list[bytes]:
-    rows = cast("dict[str, tuple[str, tuple[str, ...]]]", call.state.tags.rows.copy())
-    listed: dict[str, tuple[str, ...]] = {}
-    async for name in cooperatively(rows):
-        if call.lists(name):
-            shown, tags = rows[name]
-            listed[_respelled(call, name, shown)] = tags
-    listed[OWN_SERVICE] = ()
-    return await encode_sorted(listed)
+    """Encode the services that the client may list, from the table that all clients share."""
+    rows = call.state.tags.rows.copy()
+    tags_by_name: dict[str, tuple[str, ...]] = {}
+    async for service, row in cooperatively(rows.items()):
+        if call.lists(service):
+            tags_by_name[_name_for_client(call, service, row.spelled_name)] = row.tags
+    tags_by_name[OWN_SERVICE] = ()
+    return await encode_sorted(tags_by_name)
 
 
 async def _matching_services(call: Call, test: Test) -> list[bytes]:
+    """Encode the services that have matching instances, with the tags of those instances."""
     await call.state.tags.refresh()
-    rows = cast("dict[str, tuple[str, object]]", call.state.tags.rows)
     view = call.view()
     catalog = call.reads.catalog
 
-    listed: dict[str, list[str]] = {}
-    async for name in cooperatively((OWN_SERVICE, *catalog.service_names())):
-        if name != OWN_SERVICE and not call.lists(name):
+    tags_by_name: dict[str, list[str]] = {}
+    async for service in cooperatively((OWN_SERVICE, *catalog.service_names())):
+        if service != OWN_SERVICE and not call.lists(service):
             continue
-        entries = cooperatively(await view.entries(name, CatalogView.catalog_entry))
+        entries = cooperatively(await view.entries(service, CatalogView.catalog_entry))
         tag_lists = {tuple(entry["ServiceTags"]) async for entry in entries if test(entry)}
         if not tag_lists:
             continue
 
-        if name in rows and catalog.shows(name):
-            shown, _ = rows[name]
-        else:
-            shown = dotted_name(name)
-        tags = set(chain.from_iterable(tag_lists))
-        listed[_respelled(call, name, shown)] = sorted(tags)
+        name = _name_for_client(call, service, _spelled_name(call, catalog, service))
+        tags_by_name[name] = sorted(set(chain.from_iterable(tag_lists)))
 
-    return await encode_sorted(listed)
+    return await encode_sorted(tags_by_name)
 
 
-def _respelled(call: Call, service: str, listed: str) -> str:
-    """Convert a name from the list that all clients share to the client's name for the service."""
+def _spelled_name(call: Call, catalog: CatalogReader, service: str) -> str:
+    """Return a service's name as the unfiltered list spells it, including the letter case.
+
+    The table has no row for the built-in service, or for a service that was registered after the
+    last refresh. All clients share the table, so a row is used only if this client may see it.
+    """
+    row = call.state.tags.rows.get(service)
+    if row is not None and catalog.shows(service):
+        return row.spelled_name
+    return dotted_name(service)
+
+
+def _name_for_client(call: Call, service: str, spelled_name: str) -> str:
+    """Return a service's name relative to the client's default namespace.
+
+    The service ``team-a/orders`` may have the spelled name ``Orders.service.team-a.ns``. A client
+    without a namespace gets that name, and a client in ``team-a`` gets ``Orders``.
+    """
     if not call.namespace or service == OWN_SERVICE:
-        return listed
-    return short_name(written_name(listed), call.namespace)
+        return spelled_name
+    with_slash = written_name(spelled_name)  # For example, "team-a/Orders".
+    return short_name(with_slash, call.namespace)
 
 
 async def service(call: Call) -> Response:
     """List the instances of a service, each merged with its node into one flat object."""
     call.require_rest("service name")
     test = flat_test(call.query, call.filter(FLAT_FIELDS))
-    index, name, sites = await call.read_service(service_of(call.rest, call.namespace))
-    lookup = Lookup(call, name, sites, CatalogView.catalog_entry)
-    return await call.reply_entries(index, name, sites, "catalog", partial(lookup.encode, test))
+    read = await read_service(call, service_of(call.rest, call.namespace))
+    lookup = Lookup(call, read.service, read.sites, CatalogView.catalog_entry)
+    return await reply_with_entries(call, read, "catalog", partial(lookup.encode, test))
 
 
 async def nodes(call: Call) -> Response:
+    """List the nodes that match the filter and the ``node-meta`` parameters."""
     test = call.filter(NODE_FIELDS)
     index = await call.read_digests(call.state.nodes)
 
@@ -140,11 +162,12 @@ async def nodes(call: Call) -> Response:
         view = call.view().nodes
         meta = wanted_meta(call.query)
 
-        def if_wanted(node: dict[str, Any]) -> dict[str, Any] | None:
+        def render_if_wanted(name: str, address: str) -> dict[str, Any] | None:
+            node = view.shown(name, address)
             return node if has_pairs(node["Meta"], meta) and test(node) else None
 
-        shown = starmap(view.shown, await view.all())
-        return await encode_array(map(if_wanted, shown))
+        # ``encode_array`` skips None, and lets other tasks run while it skips many nodes.
+        return await encode_array(starmap(render_if_wanted, await view.all()))
 
     return await call.reply_shared(index, build, call.state.nodes)
 
@@ -193,16 +216,20 @@ async def _on_node(
         return None, ()
 
     # If the node is a registry server, it also runs the built-in service.
-    own = [entry["Service"] for entry in view.server_entries() if entry["Node"]["Node"] == name]
+    built_in = [
+        entry["Service"] for entry in view.server_entries() if entry["Node"]["Node"] == name
+    ]
+    entries = chain(built_in, map(view.service, records))
     by_id = [
         (entry["ID"], msgspec.Raw(encode_json(entry)))
-        async for entry in cooperatively(chain(own, map(view.service, records)))
+        async for entry in cooperatively(entries)
         if test(entry)
     ]
 
-    # An unregistered node takes its address from the instance with the lowest rank.
-    owner = min(records, key=partial(rank_of, call.reads.catalog), default=None)
-    node = view.nodes.shown(name, "" if owner is None else owner.instance.host)
+    # A node that was never registered has no address of its own. It takes the host of its first
+    # instance in the order of ``rank_of``, which follows the arrival of the services on the node.
+    first = min(records, key=partial(rank_of, call.reads.catalog), default=None)
+    node = view.nodes.shown(name, "" if first is None else first.instance.host)
     return node, await sorted_cooperatively(by_id, itemgetter(0))
 
 
@@ -259,7 +286,44 @@ async def register(call: Call) -> BufferedResponse:
 
 
 async def _register(call: Call, form: RegisterForm) -> None:
-    commands: list[Command] = []
+    """Commit the node, the service and the checks of a registration as one log entry."""
+    node_commands = _node_commands(form)
+
+    # The instance that each Consul service id in the request refers to. It must include the
+    # request's own service, which is not in the catalog yet.
+    instances: dict[str, CheckOwner] = {}
+    service_commands: list[Command] = []
+    if form.service is not None:
+        new_service = _prepare_service(call, form, form.service)
+        instances[new_service.service_id] = new_service.as_owner
+        service_commands = new_service.commands
+
+    failing_node_checks: list[Command] = []
+    other_checks: list[Command] = []
+    for check in (form.check, *form.checks):
+        if check is None or check.is_empty:
+            continue
+        if not check.check_id:
+            raise ConsulError(400, "The check needs a CheckID or a Name.")
+
+        if check.serviceid and check.serviceid not in instances:
+            instances[check.serviceid] = await _find_instance(call, form.node, check.serviceid)
+        owner = instances[check.serviceid] if check.serviceid else CheckOwner(node=form.node)
+
+        is_failing_node_check = not check.serviceid and check.status != "passing"
+        group = failing_node_checks if is_failing_node_check else other_checks
+        group.extend(_check_commands(call, form.node, owner, check))
+
+    # A node's failing checks precede the service, so that watchers never see it as passing.
+    commands = [*node_commands, *failing_node_checks, *service_commands, *other_checks]
+    await call.write(commands, ignore_missing=True)
+
+
+def _node_commands(form: RegisterForm) -> list[Command]:
+    """Return the command that writes the node's entry, unless the entry is skipped."""
+    if form.skipnodeupdate:
+        return []
+
     entry = NodeEntry(
         name=form.node,
         address=form.address,
@@ -267,31 +331,55 @@ async def _register(call: Call, form: RegisterForm) -> None:
         tagged_addresses=form.taggedaddresses,
         meta=form.nodemeta,
     )
-    if not form.skipnodeupdate:
-        validate_node(entry)
-        # If the client lacks permission to write the node, register only the service. The node
-        # entry is optional, because each instance stores its own address.
-        if form.service is None or is_allowed(PutNode(entry)):
-            commands.append(PutNode(entry))
+    validate_node(entry)
+    # If the client lacks permission to write the node, register only the service. The node entry
+    # is optional, because each instance stores its own address.
+    if form.service is not None and not is_allowed(PutNode(entry)):
+        return []
+    return [PutNode(entry)]
 
-    # The service and instance id that each Consul service id in the request refers to. The two
-    # helpers below add to it.
-    placed = dict[str, tuple[str, str]]()
-    later: list[Command] = []  # The commands that follow the node and its failing checks.
-    if form.service is not None:
-        later = _service_commands(call, form, form.service, placed)
 
-    for check in filter(None, (form.check, *form.checks)):
-        if check.is_empty:
-            continue
-        of_check = await _check_commands(call, form.node, check, placed)
-        if check.serviceid or check.status == "passing":
-            later += of_check
-        else:
-            # A node's failing check comes first, so that watchers never see the service as passing.
-            commands += of_check
+class _NewService(NamedTuple):
+    """The service in a registration, before it is written."""
 
-    await call.write(commands + later, may_be_gone=True)
+    service_id: str
+    as_owner: CheckOwner
+    """The owner for the checks in the same request that refer to ``service_id``."""
+    commands: list[Command]
+
+
+def _prepare_service(call: Call, form: RegisterForm, service: ServiceForm) -> _NewService:
+    """Validate a service, choose its instance id, and build the commands that register it."""
+    catalog = call.reads.catalog
+    want = wanted_in_catalog(service, call.namespace)
+    records = catalog.service(want.service) or {}
+    instance_id = choose_instance_id(records, want.service_id, form.node, prefers_plain_id=False)
+    address = form.address or call.view().nodes.address(form.node, "127.0.0.1")
+
+    removals = remove_same_id(catalog, form.node, want)
+    instance = want.instance(instance_id, form.node, address)
+    owner = CheckOwner(service=want.service, instance_id=instance_id)
+    return _NewService(want.service_id, owner, [*removals, Register(instance)])
+
+
+async def _find_instance(call: Call, node: str, service_id: str) -> CheckOwner:
+    """Return the registered instance that a check's ``ServiceID`` refers to."""
+    records = await call.state.on_node(node, service_id)
+    if not records:
+        raise ConsulError(500, f'ServiceID "{service_id[:200]}" is not registered on the node.')
+    return CheckOwner.of_instance(records[0].instance)
+
+
+def _check_commands(call: Call, node: str, owner: CheckOwner, form: CheckForm) -> list[Command]:
+    """Return the commands that attach a check to a service or node.
+
+    Check ids are unique per node, so the check is removed from any previous owner that the client
+    may change.
+    """
+    status = read_status(form.status, "critical")
+    existing = own_check(call.reads.catalog, node, form.check_id)
+    want = WantedCheck(reported_check(form, form.check_id), status, form.output)
+    return put_check(existing, owner, want)
 
 
 async def deregister(call: Call) -> BufferedResponse:
@@ -305,68 +393,46 @@ async def deregister(call: Call) -> BufferedResponse:
     require_node(form.node)
 
     await call.catch_up_with_leader()
-    catalog = call.reads.catalog
-    commands: list[Command] = []
-    if form.checkid and not form.serviceid:
-        state = nearest_check(catalog, form.node, form.checkid)
-        if state is not None:
-            commands.append(DropCheck(state.service, state.id, state.node, form.checkid))
+    if form.serviceid:
+        commands = await _service_removal(call, form.node, form.serviceid)
+    elif form.checkid:
+        commands = _check_removal(call, form.node, form.checkid)
     else:
-        records = await call.state.on_node(form.node, form.serviceid)
-        own = [record for record in records if may_change(catalog, record)]
-        # If the client may change none of them, try to remove all, so that the request is denied.
-        removed = own or records
-        commands = [Deregister(record.instance.service, record.instance.id) for record in removed]
+        commands = await _node_removal(call, form.node)
 
-        is_known = form.node in catalog.nodes.entries or catalog.checks.of_node(form.node)
-        if not form.serviceid and is_known:
-            is_only_partly_allowed = bool(own) and not is_allowed(DropNode(form.node))
-            if not is_only_partly_allowed:
-                commands.append(DropNode(form.node))
-
-    await call.write(commands, may_be_gone=True)
+    await call.write(commands, ignore_missing=True)
     return call.plain(True)
 
 
-def _service_commands(
-    call: Call, form: RegisterForm, service: ServiceForm, placed: dict[str, tuple[str, str]]
-) -> list[Command]:
-    """Return the commands that register a service, and record its instance in ``placed``."""
+def _check_removal(call: Call, node: str, check_id: str) -> list[Command]:
+    state = nearest_check(call.reads.catalog, node, check_id)
+    if state is None:
+        return []
+    return [DropCheck(*CheckOwner.of_check(state), check_id)]
+
+
+async def _service_removal(call: Call, node: str, service_id: str) -> list[Command]:
     catalog = call.reads.catalog
-    want = wanted_in_catalog(service, call.namespace)
-    records = catalog.service(want.service) or {}
-    name = instance_id(records, want.service_id, form.node, is_alone=False)
-    address = form.address or call.view().nodes.address(form.node, "127.0.0.1")
-    placed[want.service_id] = want.service, name
-    return [*displaced(catalog, form.node, want), Register(want.instance(name, form.node, address))]
+    records = await call.state.on_node(node, service_id)
+    own = [record for record in records if may_change(catalog, record)]
+    # If the client may change none of them, try to remove all, so that the request is denied.
+    return _deregistrations(own or records)
 
 
-async def _check_commands(
-    call: Call, node: str, form: CheckForm, placed: dict[str, tuple[str, str]]
-) -> list[Command]:
-    """Return the commands that attach a check to a service or node.
+async def _node_removal(call: Call, node: str) -> list[Command]:
+    catalog = call.reads.catalog
+    records = await call.state.on_node(node)
+    own = [record for record in records if may_change(catalog, record)]
+    # If the client may change none of them, try to remove all, so that the request is denied.
+    commands = _deregistrations(own or records)
 
-    Check ids are unique per node, so the check is removed from any previous owner that the client
-    may change.
-    """
-    check_id = form.check_id
-    if not check_id:
-        raise ConsulError(400, "The check needs a CheckID or a Name.")
+    is_in_catalog = node in catalog.nodes.entries or bool(catalog.checks.of_node(node))
+    if not is_in_catalog:
+        return commands
+    if own and not is_allowed(DropNode(node)):
+        return commands  # The client may remove its own services, but the node must stay.
+    return [*commands, DropNode(node)]
 
-    service = ""
-    instance = ""
-    of_node = node
-    if form.serviceid:
-        if form.serviceid not in placed:
-            records = await call.state.on_node(node, form.serviceid)
-            if not records:
-                raise ConsulError(
-                    500, f'ServiceID "{form.serviceid[:200]}" is not registered on the node.'
-                )
-            placed[form.serviceid] = records[0].instance.service, records[0].instance.id
-        service, instance = placed[form.serviceid]
-        of_node = ""
 
-    form.status = read_status(form.status, "critical")
-    before = own_check(call.reads.catalog, node, check_id)
-    return put_check(before, (service, instance, of_node), reported_check(form, check_id), form)
+def _deregistrations(records: list[Record]) -> list[Command]:
+    return [Deregister(record.instance.service, record.instance.id) for record in records]

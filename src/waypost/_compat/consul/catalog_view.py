@@ -30,7 +30,7 @@ from functools import lru_cache, partial
 from itertools import chain
 from typing import Any, Final
 
-from waypost._compat.consul.bodies import definition_of, external_of, interval_of, timeout_of
+from waypost._compat.consul.check_forms import definition_of, external_of, interval_of, timeout_of
 from waypost._compat.consul.filters import has_pairs
 from waypost._compat.consul.names import (
     extras_of,

@@ -11,8 +11,8 @@ import uuid
 
 import msgspec
 
-from waypost._compat.consul.blocking_queries import EventsTopic
 from waypost._compat.consul.call import Call, encode_array
+from waypost._compat.consul.topics import EventsTopic
 from waypost._protocol.access.key_names import short_key
 from waypost._protocol.native.commands import FireEvent
 from waypost._server.api.http_server.app import Response

@@ -22,6 +22,7 @@ from waypost._compat.consul.filters import (
 )
 from waypost._compat.consul.lookups import Lookup
 from waypost._compat.consul.names import service_of
+from waypost._compat.consul.service_reads import read_service, reply_with_entries
 from waypost._compat.consul.state import ConsulState
 from waypost._protocol.health_checks import ALIVE
 from waypost._server.api.http_server.app import Response
@@ -38,10 +39,10 @@ async def service(call: Call) -> Response:
     test = entry_test(call.query, call.filter(ENTRY_FIELDS))
     only_passing = call.query.is_set("passing")
 
-    index, name, sites = await call.read_service(name)
-    lookup = Lookup(call, name, sites, CatalogView.health_entry)
+    read = await read_service(call, name)
+    lookup = Lookup(call, read.service, read.sites, CatalogView.health_entry)
     build = partial(lookup.encode, test, only_passing=only_passing)
-    return await call.reply_entries(index, name, sites, "health", build)
+    return await reply_with_entries(call, read, "health", build)
 
 
 def cached_entries(
@@ -77,14 +78,16 @@ async def checks(call: Call) -> Response:
     """List the checks of a service's instances."""
     name = _name(call)
     test = _check_test(call)
-    index, name, sites = await call.read_service(name)
+    read = await read_service(call, name)
 
     async def build() -> list[bytes]:
-        by_site = [await site.view(call.namespace).service_checks(name) for site in sites]
+        by_site = [
+            await site.view(call.namespace).service_checks(read.service) for site in read.sites
+        ]
         shown = chain.from_iterable(by_site)
         return await encode_array(check if check and test(check) else None for check in shown)
 
-    return await call.reply_entries(index, name, sites, "checks", build)
+    return await reply_with_entries(call, read, "checks", build)
 
 
 async def state(call: Call) -> Response:

@@ -11,10 +11,10 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from waypost._compat.consul.blocking_queries import KeyTopic, PrefixTopic
 from waypost._compat.consul.call import Call, encode_array
 from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.query import ConsulQuery
+from waypost._compat.consul.topics import KeyTopic, PrefixTopic
 from waypost._protocol.access.key_names import short_key
 from waypost._protocol.native.commands import DropKey, PutKey
 from waypost._server.api.http_server.app import Response

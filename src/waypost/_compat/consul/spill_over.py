@@ -13,7 +13,8 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
-from waypost._compat.consul.blocking_queries import TIMED, Topic, Wake, wake_on_change
+from waypost._compat.consul.blocking_queries import TIMED, Topic, Wake
+from waypost._compat.consul.topics import wake_on_change
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import Revision, ServiceName
 

@@ -4,20 +4,12 @@ import copy
 from collections.abc import Hashable
 from functools import partial
 
-from waypost._compat.consul.blocking_queries import (
-    CONSTANT,
-    DigestTable,
-    ServiceTopics,
-    Table,
-    Topic,
-    Waits,
-    nodes_digest,
-    service_index,
-    tags_digest,
-)
+from waypost._compat.consul.blocking_queries import CONSTANT, Topic, Waits
 from waypost._compat.consul.catalog_view import CatalogView, may_change, precedence, services_on
 from waypost._compat.consul.former_owners import FormerOwners
 from waypost._compat.consul.spill_over import SpillTopic, TimedIndexes
+from waypost._compat.consul.table_topics import DigestTable, Table, nodes_digest, tags_digest
+from waypost._compat.consul.topics import ServiceTopics, service_index
 from waypost._protocol.health_checks import NodeName
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.shared import SharedResponses, Version

@@ -21,21 +21,15 @@ from typing import Any, Final, Literal, assert_never
 import msgspec
 
 from waypost._compat.consul.blocking_queries import CONSTANT
-from waypost._compat.consul.bodies import (
-    UINT64_MAX,
-    CheckForm,
-    ServiceForm,
-    decode,
-    read_status,
-    reported_check,
-    wanted_in_catalog,
-)
+from waypost._compat.consul.bodies import UINT64_MAX, decode
 from waypost._compat.consul.call import Call
 from waypost._compat.consul.catalog import require_node, validate_node_id
 from waypost._compat.consul.catalog_view import CatalogView, check
+from waypost._compat.consul.check_forms import CheckForm, read_status, reported_check
 from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.kv import pair_view
 from waypost._compat.consul.names import node_of, qualified_id
+from waypost._compat.consul.service_forms import ServiceForm, wanted_in_catalog
 from waypost._protocol.access.key_names import full_key, short_key
 from waypost._protocol.health_checks import (
     NodeEntry,

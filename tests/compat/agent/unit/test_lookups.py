@@ -123,7 +123,7 @@ async def test_error_of_a_node_fails_only_consistent_reads(
     async def fail(*_: object) -> None:
         raise CutOff("The node has no quorum.")
 
-    monkeypatch.setattr(Call, "read_service", fail)
+    monkeypatch.setattr(Call, "read", fail)
 
     assert await hosts(agent, f"{PATH}&index=99&wait=10ms") == [OLD]
     assert "no quorum" in (await agent.get(f"{PATH}&consistent", 503)).text

@@ -5,7 +5,8 @@ import tracemalloc
 import msgspec
 import pytest
 
-from waypost._compat.consul.bodies import ServiceForm, decode
+from waypost._compat.consul.bodies import decode
+from waypost._compat.consul.service_forms import ServiceForm
 
 pytestmark = pytest.mark.slow
 

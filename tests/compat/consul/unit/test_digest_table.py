@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.support.nodes import LocalServer
-from waypost._compat.consul.blocking_queries import DigestTable, tags_digest
+from waypost._compat.consul.table_topics import DigestTable, ServiceTags, tags_digest
 from waypost._server.runtime import scheduler
 
 
@@ -24,10 +24,10 @@ async def test_change_during_a_refresh_gets_a_higher_index(
     await asyncio.gather(*(server.register(n, "i", tags=("x",)) for n in names if n != passed))
     await refreshing
     reported = table.index()
-    assert table.rows[passed] == (passed, ())
+    assert table.rows[passed] == ServiceTags(passed, ())
     assert reported < (server.registry.unfiltered.catalog.service_revision(passed) or 0)
 
     await table.refresh()
 
     assert table.has_changed(reported)
-    assert table.rows[passed] == (passed, ("new",))
+    assert table.rows[passed] == ServiceTags(passed, ("new",))

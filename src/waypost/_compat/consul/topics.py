@@ -1,0 +1,268 @@
+"""The topics of the blocking queries for one service, for keys, for lock sessions and for events.
+
+A topic is the data that a blocking query waits on. Each class implements the protocol
+``blocking_queries.Topic``: ``index`` returns the index for a response, ``has_changed`` compares the
+data with a client's index, and ``watch`` wakes the query after a change.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from waypost._compat.consul.blocking_queries import Wake
+from waypost._protocol.access.key_names import full_key
+from waypost._server.catalog.rows import Records
+from waypost._server.catalog.tables.events import UserEvent
+from waypost._server.indexes import discard_from
+from waypost._server.registry.reads.catalog_reader import CatalogReader
+from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
+from waypost._server.registry.views.interface import ReadView
+from waypost.model import Revision, ServiceName, namespace_of
+
+
+class ServiceTopics:
+    """Creates ``ServiceTopic`` objects and wakes blocked queries when a health check changes."""
+
+    def __init__(self, reads: ReadView) -> None:
+        self._reads = reads
+        self._wakes: dict[ServiceName, dict[Wake, None]] = {}
+        self._stop_listening: Callable[[], None] | None = None
+        """Ends the subscription to check changes, which exists only while a query is waiting."""
+
+    def topic(self, name: ServiceName) -> "ServiceTopic":
+        return ServiceTopic(self, self._reads, name)
+
+    def watch_checks(self, name: ServiceName, wake: Wake) -> Callable[[], None]:
+        """Call ``wake`` whenever a check or node that affects the service changes."""
+        if self._stop_listening is None:
+            self._stop_listening = self._reads.on_checks(self._on_checks_changed)
+        self._wakes.setdefault(name, {})[wake] = None
+
+        def unwatch() -> None:
+            discard_from(self._wakes, name, wake)
+            if not self._wakes and self._stop_listening is not None:
+                self._stop_listening()
+                self._stop_listening = None
+
+        return unwatch
+
+    def _on_checks_changed(self, revision: Revision, services: Sequence[ServiceName]) -> None:  # noqa: ARG002
+        for name in services:
+            for wake in list(self._wakes.get(name, ())):
+                wake()
+
+
+class ServiceTopic:
+    """A topic for one service's instances, their checks and the checks of their nodes."""
+
+    __slots__ = ("_name", "_reads", "_services")
+
+    def __init__(self, services: ServiceTopics, reads: ReadView, name: ServiceName) -> None:
+        self._services = services
+        self._reads = reads
+        self._name = name
+
+    def index(self) -> Revision:
+        """Return the revision of the service's last change. See ``service_index``."""
+        return service_index(self._reads.catalog, self._name)
+
+    def has_changed(self, since: Revision) -> bool:
+        """Return True if the service changed, or may have been removed, after ``since``."""
+        catalog = self._reads.catalog
+        if catalog.service(self._name) is not None:
+            return service_index(catalog, self._name) > since
+        return catalog.may_have_changed(self._name, since)
+
+    def watch(self, wake: Wake) -> Callable[[], None]:
+        """Call ``wake`` whenever the service changes. Return a function that cancels the watch.
+
+        The blocking query is registered as a watcher of the service. Draining an instance waits
+        until all watchers have confirmed the change or ended. This watcher ends when the woken
+        query runs, so a drain waits for that.
+        """
+        stop = wake_on_change(self._reads, self._name, wake, delays_drains=True)
+        unwatch = self._services.watch_checks(self._name, wake)
+
+        def end() -> None:
+            stop()
+            unwatch()
+
+        return end
+
+
+def service_index(catalog: CatalogReader, name: ServiceName) -> Revision:
+    """Return the revision of the last change to a service or its checks.
+
+    If the service does not exist, return the current revision of the catalog.
+    """
+    revision = catalog.service_revision(name)
+    if revision is None:
+        return catalog.revision
+    return max(revision, catalog.checks.revision_of(name))
+
+
+def wake_on_change(
+    reads: ReadView, name: ServiceName, wake: Wake, *, delays_drains: bool = False
+) -> Callable[[], None]:
+    """Call ``wake`` after each change to a service. Return a function that cancels the watch."""
+    options = WatchOptions(confirms=delays_drains)
+    watcher = reads.begin_watch(name, _WakingReader(wake), reads.revision, options)
+    return partial(reads.end_watch, watcher)
+
+
+class _WakingReader:
+    """A watch reader that discards the changes and only wakes a blocking query."""
+
+    __slots__ = ("_wake",)
+    is_slow = False
+
+    def __init__(self, wake: Wake) -> None:
+        self._wake = wake
+
+    def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
+        self._wake()
+
+    def send_changes(self, batch: ChangeBatch) -> None:  # noqa: ARG002
+        self._wake()
+
+    def send_bookmark(self, revision: int) -> None:
+        pass
+
+
+# Topics for keys, lock sessions and events
+
+
+class KeyTopic:
+    """The topic that a blocking query for a single key waits on.
+
+    As in Consul, the index of a missing key is the index of the whole key store. Creating the key
+    then produces a higher index, and a query with a lower index returns immediately.
+    """
+
+    __slots__ = ("_key", "_reads", "_was_woken")
+
+    def __init__(self, reads: ReadView, key: str) -> None:
+        self._reads = reads
+        self._key = key
+        self._was_woken = False
+        """True once the watch has reported a change to the key."""
+
+    def index(self) -> Revision:
+        """Return the key's revision, or the key store's revision if the key does not exist."""
+        pair = self._reads.catalog.keys.find(self._key)
+        return self._reads.catalog.keys.revision if pair is None else pair.revision
+
+    def has_changed(self, since: Revision) -> bool:
+        """Return True if the key was set or deleted after ``since``.
+
+        If the key does not exist, return True if any key was changed after ``since``.
+        """
+        return self._was_woken or self.index() > since
+
+    def watch(self, wake: Wake) -> Callable[[], None]:
+        def woken() -> None:
+            self._was_woken = True
+            wake()
+
+        return self._reads.key_waits.on_key(self._key, woken)
+
+
+class PrefixTopic:
+    """A topic for all keys with a given prefix.
+
+    A prefix without any keys is a special case. As in Consul, its index is the index of the whole
+    key store, and changes to neighboring keys end the wait too. Some clients, such as Spring Cloud
+    Consul Config, poll several prefixes in turn. They would otherwise stay blocked on an empty
+    prefix while another of their prefixes changes.
+    """
+
+    __slots__ = ("_prefix", "_reads", "_was_woken")
+
+    def __init__(self, reads: ReadView, prefix: str) -> None:
+        self._reads = reads
+        self._prefix = prefix
+        self._was_woken = False
+        """True once the watch has seen a change, so that ``has_changed`` can skip its scan."""
+
+    def index(self) -> Revision:
+        """Return the revision of the last change under the prefix.
+
+        If no key has the prefix, return the revision of the whole key store.
+        """
+        return self._reads.catalog.keys.revision_under(self._prefix)
+
+    def has_changed(self, since: Revision) -> bool:
+        """Return True if a key under the prefix was set or deleted after ``since``."""
+        return self._was_woken or self._reads.catalog.keys.has_changed_under(self._prefix, since)
+
+    def watch(self, wake: Wake) -> Callable[[], None]:
+        """Call ``wake`` whenever a key under the prefix changes.
+
+        If no key has the prefix, watch its longest leading part that some key does have. For the
+        prefix ``config/web/``, that is ``config/`` if the only key is ``config/db/url``.
+        """
+
+        def woken() -> None:
+            self._was_woken = True
+            wake()
+
+        watched = self._reads.catalog.keys.nearest(self._prefix)
+        namespace_root = full_key("", namespace_of(self._prefix))
+        if len(watched) < len(namespace_root):
+            watched = namespace_root  # A shorter prefix would cover other namespaces too.
+        return self._reads.key_waits.on_prefix(watched, woken)
+
+
+class LockSessionsTopic:
+    """A topic for all lock sessions."""
+
+    __slots__ = ("_reads",)
+
+    def __init__(self, reads: ReadView) -> None:
+        self._reads = reads
+
+    def index(self) -> Revision:
+        """Return the revision at which a lock session was last created or destroyed."""
+        return self._reads.catalog.lock_sessions.revision
+
+    def has_changed(self, since: Revision) -> bool:
+        return self.index() > since
+
+    def watch(self, wake: Wake) -> Callable[[], None]:
+        return self._reads.key_waits.on_lock_sessions(wake)
+
+
+class EventsTopic:
+    """A topic for the recent events of a namespace, optionally restricted to one event name."""
+
+    __slots__ = ("_name", "_reads")
+
+    def __init__(self, reads: ReadView, name: str) -> None:
+        self._reads = reads
+        self._name = name
+        """The full name of an event, or the root of a namespace to select all of its events."""
+
+    def matches(self, event: UserEvent) -> bool:
+        namespace_root = full_key("", namespace_of(event.name))
+        return self._name in (event.name, namespace_root)
+
+    def index(self) -> Revision:
+        """Return the revision of the last matching event, or of the last event if none matches."""
+        events = self._reads.catalog.events.latest
+        for event in reversed(events):
+            if self.matches(event):
+                return event.revision
+        return events[-1].revision if events else 0
+
+    def has_changed(self, since: Revision) -> bool:
+        """Return True if a matching event may have been fired after ``since``.
+
+        Only recent events are retained. If an event fired after ``since`` may already have been
+        discarded, assume that it matched.
+        """
+        events = self._reads.catalog.events.latest
+        if len(events) == events.maxlen and events[0].revision > since:
+            return True
+        return any(event.revision > since and self.matches(event) for event in events)
+
+    def watch(self, wake: Wake) -> Callable[[], None]:
+        return self._reads.key_waits.on_events(wake)
