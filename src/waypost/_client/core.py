@@ -75,7 +75,7 @@ class ClientCore(ConsumerCore):
             raise error_of(written.outcome)
 
         # Wait until this client's own views of the service reflect the write.
-        await self.session.show(command.service)
+        await self.session.wait_for_views(command.service)
 
     @on_client_loop
     async def drain_host(self, command: DrainHost) -> None:
@@ -120,7 +120,7 @@ class ClientCore(ConsumerCore):
         """Send a gateway's report. It is never repeated, because it could be counted twice."""
         try:
             async with asyncio.timeout(timeout_s):
-                connection = await self.channel.connected(insist=True)
+                connection = await self.channel.connected(never_give_up=True)
                 qualify = self.namespace.qualify
                 attempts = [
                     replace(attempt, service=qualify(attempt.service))

@@ -27,6 +27,7 @@ from waypost._client.consumer.service import LiveService
 from waypost._client.consumer.service_handle import Service
 from waypost._client.consumer.watch import Watch
 from waypost._client.core import ClientCore
+from waypost._client.link.cached_lookups import connect_promptly, unless_silent
 from waypost._client.link.connection import NodeConnection
 from waypost._client.provider.check import Check
 from waypost._client.provider.desired_state import HOST_TO_FIND
@@ -280,7 +281,7 @@ class Registry:
         desired = self._session.desired_state.find(self._namespace.full_name(service), id)
         if desired is not None:
             await Registration(self._session, desired).deregister()
-            await self._session.show(desired.instance.service)
+            await self._session.wait_for_views(desired.instance.service)
         else:
             await self._core.write(Deregister(service, id))
 
@@ -785,7 +786,7 @@ class Registry:
         async def connect() -> NodeConnection:
             """Wait for a connection. The better the cached result, the sooner this gives up."""
             if has_instances():  # Give up within a second.
-                return await self._channel.connected_promptly()
+                return await connect_promptly(self._channel)
             if cached() is not None:  # The result is empty. Give up once all addresses have failed.
                 return await self._channel.connected(patient=False)
             return await self._channel.connected(patient=True)
@@ -805,7 +806,7 @@ class Registry:
 
         try:
             # If the node stays silent and instances are cached, this raises ``Unavailable`` early.
-            async with self._channel.unless_silent(has_instances):
+            async with unless_silent(self._channel, has_instances):
                 body = await self._requests.send(wire.RESOLVE, request, connect=connect)
         except Unavailable as error:
             recalled = None if wants_fresh else self._fall_back(full_name(), query, error)

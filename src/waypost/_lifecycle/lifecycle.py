@@ -215,7 +215,7 @@ class Lifecycle:
             await cancel_and_wait(registering)
             self._stop_check_log()  # A server that stops is expected to fail its checks.
             if self._core is not None:
-                self._core.channel.suspend("")  # An empty reason ends a suspension.
+                self._core.channel.resume()
 
             if self._ending == "drain":
                 self._draining = asyncio.create_task(self._drain(stopped_s))
@@ -275,7 +275,10 @@ class Lifecycle:
         server = self._server
         if self._core is not None:
             # A frozen server must not look alive, so its connection to the registry is suspended.
-            self._core.channel.suspend("the server is frozen" if server.is_frozen else "")
+            if server.is_frozen:
+                self._core.channel.suspend("the server is frozen")
+            else:
+                self._core.channel.resume()
 
         try:
             await self._apply(server.settings, listening)

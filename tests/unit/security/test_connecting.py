@@ -12,7 +12,7 @@ from tests.support.nodes import LocalServer
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import wait_until
 from waypost._client.core import ClientCore
-from waypost._client.provider import session as client_session
+from waypost._client.provider import verification
 from waypost._client.registry import Registry
 from waypost._client.settings.options import connect_options
 from waypost._protocol.access.credentials import ANYONE
@@ -73,7 +73,7 @@ async def test_client_connects_and_reconnects_with_three_packets_and_one_entry(
 
         def is_attached_again() -> bool:
             is_new = registry._channel.connection not in (None, first)
-            return is_new and registry._session._is_attached
+            return is_new and registry._session._attachment.is_attached
 
         await wait_until(is_attached_again, "the session is attached again")
         await wait_until(lambda: len(node.observers.watches) == 1, "the watch has resumed")
@@ -97,12 +97,12 @@ async def test_client_skips_its_address_test_if_the_node_has_no_room(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reachability, "TESTS_PER_S_MAX", 0)
-    monkeypatch.setattr(client_session, "VERIFY_PAUSE_S", 3_600)
-    monkeypatch.setattr(client_session, "VERIFY_AFTER_S", (3_600,))  # An attempt would never end.
+    monkeypatch.setattr(verification, "VERIFY_PAUSE_S", 3_600)
+    monkeypatch.setattr(verification, "VERIFY_AFTER_S", (3_600,))  # An attempt would never end.
     async with client_of(connection_string_for(server, await allow(server, "orders"))) as registry:
         await registry.register("orders", port=80)
 
-        await asyncio.gather(*registry._session._verifying)
+        await asyncio.gather(*registry._session._verifier._tasks)
 
 
 async def test_closed_connection_does_not_keep_its_tls_state(server: LocalServer) -> None:

@@ -16,6 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from waypost._client.link.cached_lookups import connect_promptly, unless_silent
 from waypost._balance.explanation import Choice
 from waypost._client.consumer.cached_service import CachedService, as_of_ms_of, outranks_backup
 from waypost._client.consumer.hold_timer import HoldTimer
@@ -223,7 +224,7 @@ class LiveView:
 
         try:
             if is_cache_usable:
-                await channel.connected_promptly()
+                await connect_promptly(channel)
             else:
                 await channel.connected(patient=False)  # Raises once all addresses have failed.
         except Unavailable:
@@ -237,7 +238,7 @@ class LiveView:
 
         try:
             # The wait is interrupted if the node sends nothing and the cache is usable.
-            async with channel.unless_silent(lambda: is_cache_usable):
+            async with unless_silent(channel, lambda: is_cache_usable):
                 await self.subscribers.changed.wait()
         except Unavailable:
             self.load_from_cache()

@@ -252,7 +252,7 @@ class PauseDetector:
         # registry is up.
         for _ in range(2):
             with suppress(WaypostError):
-                connection = await self._channel.reconnected(DEAD_AFTER_S)
+                connection = await self._channel.reconnect_after_pause(DEAD_AFTER_S)
                 await connection.fence()  # The node responds after all earlier changes.
                 # The response to the fence can arrive between the parts of a snapshot.
                 await self._views.loaded()

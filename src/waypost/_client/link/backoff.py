@@ -89,7 +89,7 @@ class Retry:
         self._timer: asyncio.TimerHandle | None = None
 
     @property
-    def is_due(self) -> bool:
+    def is_scheduled(self) -> bool:
         """Whether a retry is scheduled."""
         return self._timer is not None
 
@@ -98,7 +98,7 @@ class Retry:
         if self._timer is None:
             loop = asyncio.get_running_loop()
             wait_ms = self.failed(error, int(loop.time() * 1000))
-            self._timer = loop.call_later(wait_ms / 1000, self._now)
+            self._timer = loop.call_later(wait_ms / 1000, self._run_retry)
 
     def cancel(self) -> None:
         """Cancel the scheduled retry, if any."""
@@ -119,13 +119,14 @@ class Retry:
         self.error = error
 
         # Don't fail over from an overloaded or read-only node. That would only move the session,
-        # and its load, to another node.
+        # and its load, to another node. Don't fail over after a denial either, because all nodes
+        # apply the same permissions.
         is_the_nodes_fault = not isinstance(error, Denied | Overloaded | ReadOnly)
         if is_the_nodes_fault and now_ms - self._since_ms >= MOVE_AFTER_MS:
             self._since_ms = now_ms
             self._leave()
         return BACKOFF.wait_ms(self.failures, self._random(), error)
 
-    def _now(self) -> None:
+    def _run_retry(self) -> None:
         self._timer = None
         self._work()

@@ -7,13 +7,8 @@ Every request completes, either with a response or with ``Unavailable`` when the
 Writes can outlive a connection, and ``write_sender`` retries them. ``request`` allows at most
 ``UNDER_WAY_MAX`` requests in flight.
 
-The client pings the node after ``ping_ms`` of silence and closes the connection after
-``deadline_ms``, which detects half-open connections. ``on_silent`` is called well before the
-deadline, so that the client can try another node.
-
-A connection that expects no response is idle. It only responds to the node's pings, and each of
-them postpones its timer, so the process wakes up once per ping. Silence then counts only after
-``IDLE_PINGS``, or from the next request.
+A periodic check pings a quiet node. If the node stays silent, the check first calls ``on_silent``,
+so that the client can try another node, and later closes the connection. ``liveness`` decides when.
 """
 
 import asyncio
@@ -28,6 +23,7 @@ from typing import Final, cast
 import msgspec
 
 from waypost import __version__
+from waypost._client.link.liveness import Liveness
 from waypost._client.link.login import Login
 from waypost._client.link.node_tls import SlowHandshake, connect_to_node
 from waypost._net.host_names import server_names
@@ -55,21 +51,6 @@ UNDER_WAY_MAX: Final = 1024
 """The maximum number of requests in flight.
 
 The node allows the same number of concurrent writes per connection.
-"""
-SILENT_PINGS: Final = 2
-"""The number of ping intervals without incoming data after which a node counts as unresponsive.
-
-The client sends a ping after one idle interval, and then allows one more interval for the response.
-"""
-IDLE_PINGS: Final = 2.5
-"""The number of ping intervals for which an idle connection does not count silence.
-
-One interval later, the client sends its own ping. By then, the node's ping is overdue.
-"""
-IDLE_LEASE_DEADLINES: Final = 2
-"""The shortest lease, as a multiple of ``deadline_ms``, with which a connection can become idle.
-
-A shorter lease could expire before an idle client has detected a failure and reconnected.
 """
 ID_MAX: Final = 2**32 - 1
 """The largest frame id that fits the 32-bit field of the frame header."""
@@ -144,10 +125,6 @@ class NodeConnection(asyncio.Protocol):
     The connection is open from ``connection_made`` until ``_why`` holds a reason for closing.
     ``close`` sends the queued frames first, ``abort`` discards them, and ``retire`` closes the
     connection once the outstanding responses have arrived.
-
-    A timer runs ``_check_liveness``, which measures the node's silence as the time since
-    ``_silent_since``, minus ``_idle_s``. That method makes the connection idle by setting
-    ``_idle_s``, and ``_expect_data`` ends the idleness.
     """
 
     def __init__(self, address: Address, origin: ClientOrigin) -> None:
@@ -155,18 +132,28 @@ class NodeConnection(asyncio.Protocol):
         self.address = address
         self.registry = origin.registry
         """The connection string as it was when this connection was opened."""
+        self.next_id = origin.next_id
+        self.opened_at = loop.time()
+        self.closed: asyncio.Future[str] = loop.create_future()
+        """A future that resolves to the close reason when the connection closes."""
+        self.lease_ms = 0
+        """The lease of the session that this connection keeps alive, or 0 if there is none."""
+
+        # Information from the node
         self.welcome: wire.Welcome
         """The node's response to the handshake. The attribute does not exist before that."""
-
-        self.on_event: FrameHandler = _ignore
-        self.on_written: OnWritten = _ignore_written
-        self.on_going: Callable[[], None] = _nothing
-        """Called when the node asks the client to move to another node."""
-        self.on_silent: Callable[[], None] = _nothing
-        self.on_data: Callable[[], None] = _nothing
         self.is_going_away = False
+        """Whether the node has asked the client to move to another node."""
         self.redirect_address = ""
         """The address of a less loaded node, if this node recommended one."""
+
+        # Callbacks, which the users of the connection replace
+        self.on_data: Callable[[], None] = _nothing
+        self.on_event: FrameHandler = _ignore
+        self.on_written: OnWritten = _ignore_written
+        self.on_silent: Callable[[], None] = _nothing
+        self.on_going: Callable[[], None] = _nothing
+        """Called when the node asks the client to move to another node."""
         self.on_nodes: Callable[[tuple[str, ...]], object] = lambda _: None
         """Called with the addresses that the node advertises."""
         self.on_moved: Callable[[], None] = _nothing
@@ -174,58 +161,37 @@ class NodeConnection(asyncio.Protocol):
         self.on_superseded: Callable[[wire.Holding], None] = lambda _: None
         """Called when another process has registered the id of one of the session's instances."""
 
-        self.next_id = origin.next_id
-        self.closed: asyncio.Future[str] = loop.create_future()
-        """A future that resolves to the close reason when the connection closes."""
-        self.opened_at = loop.time()
-        """This and all other timestamps are on the event loop's clock, in seconds."""
-        self.last_contact_at = self.opened_at
-        self._last_sent_at = self.opened_at
-        self._pinged_at = self.opened_at
-        self.lease_ms = 0
-        """The lease of the session that this connection keeps alive, or 0 if there is none."""
-
-        self._silent_since = self.opened_at
-        """The time from which the node's silence is measured.
-
-        It is the time of the last contact, moved forward by the periods in which this process was
-        stalled or expected no data. The node is not to blame for those periods.
-        """
-        self._idle_s = 0.0
-        """The time for which silence does not count. It is 0 unless the connection is idle."""
-        self._expects_data = False
-        """Whether the client has asked for something since it last received data."""
-        self._check_at = 0.0
-        """The scheduled time of the next liveness check."""
-        self._silent_pings = SILENT_PINGS
-
+        # The socket
         self._loop = loop
         self._transport: asyncio.Transport | None = None
         self._local_address: tuple[str, int] = ("", 0)
         """A copy of the socket's address, because a task may ask after the transport is gone."""
         self._reader = FrameReader(wire.RESPONSE_BYTES_MAX)
-        self._pending: dict[int, asyncio.Future[bytes]] = {}
-        self._drains: set[asyncio.Future[bytes]] = set()
-        """The futures in ``_pending`` that belong to drain requests."""
-        self._written: set[int] = set()
-        """The ids of the writes that have been sent, and have no response yet."""
-        self._outbox: list[bytes] = []
-        self._is_flush_due = False
-        self._prepare: Callable[[], None] = _nothing
-        """The callback that runs once before the next flush. See ``flush_soon``."""
-        self._slots = asyncio.Semaphore(UNDER_WAY_MAX)
-        self._can_send = asyncio.Event()
-        self._can_send.set()
+        self._liveness = Liveness(self.opened_at)
         self._check_timer: asyncio.TimerHandle | None = None
         self._is_retiring = False
         self._why = ""
         """The reason why the connection is closing or closed, or "" before that."""
 
+        # Requests that wait for a response
+        self._requests: dict[int, asyncio.Future[bytes]] = {}
+        self._drains: set[asyncio.Future[bytes]] = set()
+        """The futures in ``_requests`` that belong to drain requests."""
+        self._write_ids: set[int] = set()
+        self._request_slots = asyncio.Semaphore(UNDER_WAY_MAX)
+
+        # Frames that wait to be written to the socket
+        self._outbox: list[bytes] = []
+        self._is_flush_scheduled = False
+        self._before_flush: Callable[[], None] = _nothing
+        self._can_send = asyncio.Event()
+        self._can_send.set()
+
     # Requests
 
     async def request(self, kind: int, body: bytes = b"") -> bytes:
         """Send a request and return the response body, or raise the error that the node sent."""
-        async with self._slots:
+        async with self._request_slots:
             await self._can_send.wait()
             return await self.start_request(kind, body)
 
@@ -237,12 +203,12 @@ class NodeConnection(asyncio.Protocol):
         """Send a request without flow control, and return a future for the response body."""
         future: asyncio.Future[bytes] = self._loop.create_future()
         if not self.is_open:
-            future.set_exception(self._gone())
+            future.set_exception(self._closed_error())
             return future
 
         request_id = self.next_id()
-        self._pending[request_id] = future
-        future.add_done_callback(lambda _: self._pending.pop(request_id, None))
+        self._requests[request_id] = future
+        future.add_done_callback(lambda _: self._requests.pop(request_id, None))
         if kind == wire.DRAIN:
             self._drains.add(future)
             future.add_done_callback(self._drains.discard)
@@ -252,14 +218,14 @@ class NodeConnection(asyncio.Protocol):
     def send_write(self, write_id: int, body: bytes) -> None:
         """Send a write request. The response is passed to the ``on_written`` callback."""
         if self.is_open:
-            self._written.add(write_id)
+            self._write_ids.add(write_id)
             self.send_frame(wire.WRITE, write_id, body)
 
     def send_frame(self, kind: int, frame_id: int, body: bytes = b"") -> None:
         """Queue a frame for sending, or drop it if the connection is closed."""
         if self.is_open:
             self._outbox.append(encode_frame(kind, frame_id, body))
-            self._flush_soon()
+            self._schedule_flush()
             if kind not in _ACKNOWLEDGMENTS:
                 self._expect_data()
 
@@ -278,26 +244,25 @@ class NodeConnection(asyncio.Protocol):
     @property
     def is_silent(self) -> bool:
         """Whether a response to a ping is overdue."""
-        return self._silent_s >= self._silent_pings * self.welcome.ping_ms / 1000
+        return self._liveness.is_silent(self._loop.time())
 
     @property
-    def _silent_s(self) -> float:
-        return self._loop.time() - self._silent_since - self._idle_s
+    def last_contact_at(self) -> float:
+        """The event loop's time at which the node last sent data."""
+        return self._liveness.last_received_at
 
-    def decline_redirect(self) -> bool:
-        """Discard the recommendation of another node, and return True if there was one."""
-        if not self.redirect_address:
-            return False
-        self.redirect_address = ""
-        self.is_going_away = False
-        return True
+    def decline_redirect(self) -> None:
+        """Stay on this node if it has only recommended another node. Otherwise, do nothing."""
+        if self.redirect_address:
+            self.redirect_address = ""
+            self.is_going_away = False
 
     def was_only_slow(self) -> None:
         """Double the time after which this node is considered unresponsive.
 
         The channel calls this method when a node that seemed to be down starts responding again.
         """
-        self._silent_pings *= 2
+        self._liveness.double_silence_limit()
 
     @property
     def local_host(self) -> str:
@@ -331,7 +296,7 @@ class NodeConnection(asyncio.Protocol):
 
     def wait_for_responses(self) -> "asyncio.Future[list[bytes | BaseException]]":
         """Return a future that resolves when all pending requests have completed or failed."""
-        return asyncio.gather(*self._pending.values(), return_exceptions=True)
+        return asyncio.gather(*self._requests.values(), return_exceptions=True)
 
     def retire(self, within_s: float) -> None:
         """Close the connection after the outstanding responses arrive, or after ``within_s``."""
@@ -348,13 +313,12 @@ class NodeConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Process every complete frame."""
-        self.last_contact_at = self._silent_since = self._loop.time()
-        self._expects_data = False
+        self._liveness.note_received(self._loop.time())
         self.on_data()
 
         try:
             for frame in self._reader.feed(data):
-                self._take(*frame)
+                self._handle_frame(*frame)
         except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError) as error:
             is_http = data.startswith(b"HTTP/")
             self.abort(
@@ -380,20 +344,20 @@ class NodeConnection(asyncio.Protocol):
             self._check_timer.cancel()
 
         self._can_send.set()
-        self._written.clear()
-        for future in list(self._pending.values()):
+        self._write_ids.clear()
+        for future in list(self._requests.values()):
             if not future.done():
-                future.set_exception(self._gone())
+                future.set_exception(self._closed_error())
         if not self.closed.done():
             self.closed.set_result(self._why)
 
     # Receiving
 
-    def _take(self, kind: int, frame_id: int, body: bytes) -> None:
+    def _handle_frame(self, kind: int, frame_id: int, body: bytes) -> None:
         if kind in _EVENTS:
             self.on_event(kind, frame_id, body)
-        elif kind == wire.OUTCOMES and frame_id in self._written:
-            self._written.discard(frame_id)
+        elif kind == wire.OUTCOMES and frame_id in self._write_ids:
+            self._write_ids.discard(frame_id)
             self.on_written(self, kind, frame_id, body)
             self._close_if_retired()
         elif kind == wire.PING:
@@ -412,22 +376,22 @@ class NodeConnection(asyncio.Protocol):
         elif kind == wire.SUPERSEDED:
             self.on_superseded(wire.decode_holding(body))
         elif kind == wire.FAULT:
-            self._fault(frame_id, body)
+            self._handle_fault(frame_id, body)
         else:
-            future = self._pending.get(frame_id)
+            future = self._requests.get(frame_id)
             if future is not None and not future.done():
                 future.set_result(body)
             self._close_if_retired()
 
-    def _fault(self, frame_id: int, body: bytes) -> None:
+    def _handle_fault(self, frame_id: int, body: bytes) -> None:
         """Pass an error to the request, write or watch that has its frame id."""
         error = error_of(wire.decode_fault(body))
-        future = self._pending.get(frame_id)
+        future = self._requests.get(frame_id)
         if future is not None:
             if not future.done():
                 future.set_exception(error)
-        elif frame_id in self._written:
-            self._written.discard(frame_id)
+        elif frame_id in self._write_ids:
+            self._write_ids.discard(frame_id)
             self.on_written(self, wire.FAULT, frame_id, body)
         elif frame_id == 0:  # The error concerns the whole connection.
             self.abort(error.message)
@@ -438,27 +402,30 @@ class NodeConnection(asyncio.Protocol):
     # Sending
 
     def flush_soon(self, prepare: Callable[[], None]) -> None:
-        """Call ``prepare`` just before the next write, which then includes the frames it sends."""
-        self._prepare = prepare
-        self._flush_soon()
+        """Schedule a flush, and call ``prepare`` just before it, so that it can add more frames."""
+        self._before_flush = prepare
+        self._schedule_flush()
 
-    def _flush_soon(self) -> None:
-        if not self._is_flush_due:
-            self._is_flush_due = True
+    def _schedule_flush(self) -> None:
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        prepare = self._prepare
-        self._prepare = _nothing
+        """Write all queued frames to the socket together."""
+        prepare = self._before_flush
+        self._before_flush = _nothing
         prepare()
-        self._is_flush_due = False
+        self._is_flush_scheduled = False
 
         transport = self._transport
         # uvloop rejects writes as soon as a transport fails, and calls connection_lost() later.
         if self._outbox and transport is not None and not (self._why or transport.is_closing()):
-            self._last_sent_at = self._loop.time()
+            self._liveness.last_sent_at = self._loop.time()
             transport.write(b"".join(self._outbox))
-            if self._idle_s:
+            if self._liveness.is_idle:
+                # An idle client has just acknowledged a frame of the node, such as a ping. Its own
+                # ping is now due later, so postpone the check instead of waking up for nothing.
                 self._schedule_check()
         self._outbox.clear()
 
@@ -466,86 +433,51 @@ class NodeConnection(asyncio.Protocol):
 
     def keep_alive(self) -> None:
         """Start checking the node, at the intervals that it specified in the handshake."""
-        self._check_at = self._loop.time()
+        self._liveness.start(self.welcome, self._loop.time())
         self._check_liveness()
 
     def _check_liveness(self) -> None:
         """Act on the node's silence, send a ping if one is due, and schedule the next check."""
-        ping_s = self.welcome.ping_ms / 1000
+        liveness = self._liveness
         now = self._loop.time()
-        # If this timer fired late, the process was stalled and may not have read the node's data
-        # yet. Don't count that delay against the node.
-        self._silent_since += now - self._check_at
-        silent_s = self._silent_s
+        liveness.discount_stall(now)
 
-        if silent_s >= self.welcome.deadline_ms / 1000:
+        if liveness.is_dead(now):
             self.abort(f"no data received for {now - self.last_contact_at:.1f} s")
             return
         if self.is_silent:
             self.on_silent()
 
-        is_busy = self._expects_data or self._pending or self._written
-        has_short_lease = 0 < self.lease_ms < IDLE_LEASE_DEADLINES * self.welcome.deadline_ms
-        if not is_busy and not has_short_lease:
-            self._idle_s = IDLE_PINGS * ping_s
+        if not self._requests and not self._write_ids:
+            liveness.become_idle_if_safe(self.lease_ms)
 
-        if self._needs_ping(now):
-            self._pinged_at = now
+        if liveness.needs_ping(now, self.lease_ms):
+            liveness.last_ping_at = now
             self.send_frame(wire.PING, 0)
         self._schedule_check()
-
-    def _needs_ping(self, now: float) -> bool:
-        if now < self._ping_at:
-            return False
-        is_unanswered = self._pinged_at > self.last_contact_at
-        if not is_unanswered:
-            return True
-
-        # An earlier ping is unanswered. TCP will deliver it, so another ping would only add load to
-        # a busy node. The exception is a session, whose lease the pings must keep renewing in case
-        # the node is alive and only responds late.
-        renewal_s = self.lease_ms / 1000 / wire.PINGS_PER_LEASE
-        return self.lease_ms > 0 and now - self._last_sent_at >= renewal_s
-
-    @property
-    def _ping_at(self) -> float:
-        """The time at which one direction of the connection will have been silent for too long."""
-        quiet_since = min(self.last_contact_at, self._last_sent_at)
-        return quiet_since + self._idle_s + self.welcome.ping_ms / 1000
 
     def _schedule_check(self) -> None:
         if self._check_timer is not None:
             self._check_timer.cancel()
-
-        if self._idle_s:
-            self._check_at = self._ping_at
-        else:
-            ping_s = self.welcome.ping_ms / 1000
-            self._check_at = self._loop.time() + ping_s / 2
-        self._check_timer = self._loop.call_at(self._check_at, self._check_liveness)
+        check_at = self._liveness.plan_next_check(self._loop.time())
+        self._check_timer = self._loop.call_at(check_at, self._check_liveness)
 
     def _expect_data(self) -> None:
-        """End idleness, so that the node's silence counts again."""
-        self._expects_data = True
-        if not self._idle_s:
-            return
-
-        now = self._loop.time()
-        # Move the idle allowance into ``_silent_since``, together with the time by which the
-        # liveness check is late. The silence cannot begin in the future.
-        stalled_s = max(0.0, now - self._check_at)
-        self._silent_since = min(self._silent_since + self._idle_s + stalled_s, now)
-        self._idle_s = 0.0
-        self._schedule_check()
+        """Record that the client waits for the node, so that an idle connection becomes busy."""
+        liveness = self._liveness
+        liveness.expects_data = True
+        if liveness.is_idle:
+            liveness.become_busy(self._loop.time())
+            self._schedule_check()
 
     # Helpers for closing
 
     def _close_if_retired(self) -> None:
-        are_requests_done = all(future.done() for future in self._pending.values())
-        if self._is_retiring and are_requests_done and not self._written:
+        are_requests_done = all(future.done() for future in self._requests.values())
+        if self._is_retiring and are_requests_done and not self._write_ids:
             self.close("switched to another node")
 
-    def _gone(self) -> Unavailable:
+    def _closed_error(self) -> Unavailable:
         """Build the error for a request that fails because the connection is closed."""
         why = self._why or "not connected"
         if not hasattr(self, "welcome"):  # The callers of open_connection() add the address.
@@ -657,7 +589,9 @@ async def _log_in(connection: NodeConnection, origin: ClientOrigin, jwt_file: Pa
         try:
             return await _say_hello(connection, origin, origin.login.token)
         except TokenExpired:
-            has_expired = True  # Keep the token, so that the next attempt notices a revocation.
+            # Keep the expired token, and send it again on the next connection if the login fails.
+            # If the token is revoked by then, the node reports it as unknown instead of expired.
+            has_expired = True
         except Unauthenticated:
             origin.login.token = ""
 

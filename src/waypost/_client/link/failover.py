@@ -38,8 +38,9 @@ Such an attempt costs the node a TLS handshake, unlike an attempt that does not 
 SEARCH_BACKOFF: Final = Backoff(base_ms=500, cap_ms=5_000)
 """The backoff between the attempts of a connected client to find a node that has a quorum.
 
-Each attempt costs a TLS handshake. The cap is half of the default lease, which starts again when
-the other nodes regain their quorum.
+Each attempt costs a TLS handshake, so the delay grows. When the other nodes regain their quorum,
+the lease of the client's session starts again, and the client must find them before it ends. The
+cap is therefore half of the default lease.
 """
 _HANDSHAKE_JITTER: Final = 0.2
 """The random share of a delay between handshakes. Full jitter would double their rate."""
@@ -105,8 +106,8 @@ class NodeFailover:
         return self._failures >= len(self._order)
 
     @property
-    def others(self) -> list[Address]:
-        """All addresses in the order in which they will be tried."""
+    def addresses(self) -> list[Address]:
+        """All addresses in the order in which they will be tried, starting with the current one."""
         return self._order[self._at :] + self._order[: self._at]
 
     def hurry(self, within_ms: int) -> None:
@@ -115,7 +116,7 @@ class NodeFailover:
 
     def learn(self, nodes: Sequence[Address]) -> list[Address]:
         """Update the list of advertised nodes, and return the newly added addresses."""
-        current, *others = self.others
+        current, *others = self.addresses
         fresh = [node for node in dict.fromkeys(nodes) if node not in self._order]
         wanted = self._given.union(nodes)
         still_wanted = [address for address in others if address in wanted]
@@ -157,7 +158,7 @@ class NodeFailover:
         self._was_busy |= is_busy
         self._failures += 1
         self._whys[address] = why
-        self._leave(address)
+        self._advance_from(address)
 
     def lost(self, address: Address, why: str, lived_ms: int) -> None:
         """Record that a connection was lost after ``lived_ms`` milliseconds."""
@@ -166,17 +167,17 @@ class NodeFailover:
             self._was_busy = False
             self._whys.clear()
             self._whys[address] = why
-            self._leave(address)
+            self._advance_from(address)
         else:
             self.failed(address, why)
 
     def start_over(self) -> None:
-        """Begin a new first round, because the failures before a pause say little about now."""
+        """Try every address without delay again, as if none of them had failed."""
         self._failures = 0
 
     def skip(self) -> None:
         """Move on to the next address without counting a failure."""
-        self._leave(self._order[self._at])
+        self._advance_from(self._order[self._at])
 
     def moved(self, address: Address) -> None:
         """Record that the client is now connected to this address."""
@@ -189,7 +190,7 @@ class NodeFailover:
         """The latest failure reason for each address that has failed."""
         return self._whys
 
-    def _leave(self, address: Address) -> None:
+    def _advance_from(self, address: Address) -> None:
         """Advance to the next address, if ``address`` is the current one."""
         if self._order[self._at] == address:
             self._at = (self._at + 1) % len(self._order)

@@ -68,11 +68,7 @@ class Login:
         loop = asyncio.get_running_loop()
         ends_at = self._ends_at
         while True:
-            left_s = ends_at - loop.time()
-            if left_s < 0:  # The node has no quorum, or it would have closed the connection.
-                left_s = min(-left_s, RENEWAL_GRACE_MS / 1000)
-            # The jitter keeps replicas, which share a token, from renewing at the same moment.
-            wait_s = max(RETRY_MIN_S, left_s * (0.3 + 0.2 * random()))
+            wait_s = _renewal_delay_s(left_s=ends_at - loop.time())
             await asyncio.sleep(wait_s)
 
             try:
@@ -81,6 +77,21 @@ class Login:
                 ends_at = self._ends_at
             except (WaypostError, TimeoutError, msgspec.MsgspecError) as error:
                 log.warning("Cannot renew the login with %s. %s", file, error)
+
+
+def _renewal_delay_s(left_s: float) -> float:
+    """Return the delay before the next attempt to renew a token that expires in ``left_s``."""
+    if left_s >= 0:
+        period_s = left_s
+    else:
+        # The token has expired, but the node has not closed the connection, so it has no quorum.
+        # Back off: the longer the token is overdue, the longer the delay, up to a limit.
+        overdue_s = -left_s
+        period_s = min(overdue_s, RENEWAL_GRACE_MS / 1000)
+
+    # Wait for 30% to 50% of the period. The jitter keeps replicas, which share a token, from
+    # renewing at the same moment.
+    return max(RETRY_MIN_S, period_s * (0.3 + 0.2 * random()))
 
 
 def _read_jwt(file: Path) -> str:

@@ -70,10 +70,11 @@ async def connect_to_node(
             "Check that the address belongs to this registry and that the node has a cluster "
             "secret."
         ) from error
-    except BaseException as error:
+    except Unavailable as error:  # ``check_node`` has rejected the certificate.
         tcp.abort()
-        if isinstance(error, Unavailable):
-            raise WrongRegistry(error.message) from None
+        raise WrongRegistry(error.message) from None
+    except BaseException:
+        tcp.abort()
         raise
 
 

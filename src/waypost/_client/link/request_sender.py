@@ -120,8 +120,8 @@ class RequestSender:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         failures: list[tuple[Address, str]] = []
-        refused: Unavailable | None = None
-        refused_by: NodeConnection | None = None
+        last_error: Unavailable | None = None
+        last_tried: NodeConnection | None = None
 
         try:
             async with asyncio.timeout_at(deadline):
@@ -131,17 +131,16 @@ class RequestSender:
                         connection = await connect()
 
                     try:
-                        # ``refused_by`` is the connection of the previous attempt, which has
-                        # failed. Using another node after it makes the attempts alternate.
-                        if connection is refused_by and self._channel.has_choice:
-                            refused_by = None  # The next attempt uses the current node again.
+                        # If the previous attempt failed on this connection, try another node.
+                        if connection is last_tried and self._channel.has_choice:
+                            last_tried = None  # The next attempt uses the current node again.
                             return await self._send_to_other_node(connection, kind, request)
-                        refused_by = connection
+                        last_tried = connection
                         return await connection.request(kind, _encoded(request))
                     except MissingSites:
                         raise  # A link to another site stays down for longer than retries take.
                     except Unavailable as error:
-                        refused = error
+                        last_error = error
                         failures.append((connection.address, error.message))
 
                         wait_s = BACKOFF.wait_ms(len(failures) - 1, random(), error) / 1000
@@ -155,17 +154,17 @@ class RequestSender:
                             raise
                         await asyncio.sleep(wait_s)
         except TimeoutError:
-            if refused is not None:
-                raise _with_attempts(failures, refused) from None
+            if last_error is not None:
+                raise _with_attempts(failures, last_error) from None
             raise TimedOut(
                 f"The registry did not respond within {timeout_s:g} s. Try again, or increase the "
                 "timeout."
             ) from None
 
     async def _send_to_other_node(
-        self, than: NodeConnection, kind: int, request: Callable[[], object] | None
+        self, current: NodeConnection, kind: int, request: Callable[[], object] | None
     ) -> bytes:
-        other = await self._channel.elsewhere(than)
+        other = await self._channel.node_search.connect_to_other_node(current)
         try:
             return await other.request(kind, _encoded(request))
         finally:

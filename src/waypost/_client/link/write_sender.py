@@ -55,7 +55,7 @@ class WriteBatch(Generic[_T]):
     connection. The registry applies it once and replays the original response.
     """
 
-    __slots__ = ("body", "id", "is_doubtful", "number", "sent_at", "tags")
+    __slots__ = ("body", "id", "may_be_applied", "number", "sent_at", "tags")
 
     def __init__(self, number: int, batch_id: int, body: bytes, tags: list[_T]) -> None:
         self.number = number
@@ -63,7 +63,7 @@ class WriteBatch(Generic[_T]):
         self.id = batch_id
         self.body = body
         self.tags = tags
-        self.is_doubtful = False
+        self.may_be_applied = False
         """Whether the registry may already have applied the batch."""
         self.sent_at = 0.0
         """The event loop's time when the batch was first sent."""
@@ -258,13 +258,14 @@ class WriteSender:
 
     def disconnected(self) -> None:
         """Stop sending, and record that the in-flight batches may already have been applied."""
-        self._shut()
+        self._stop_sending()
         self._connection = None
 
-    def _shut(self) -> None:
+    def _stop_sending(self) -> None:
         """Stop sending until ``open``. A batch without a response may have been applied."""
         for batch in self._window.in_flight:
-            batch.is_doubtful = batch.is_doubtful or batch.id not in self._refused
+            if batch.id not in self._refused:
+                batch.may_be_applied = True
         self._is_open = False
         self._refused.clear()
         self.retry.cancel()
@@ -317,12 +318,13 @@ class WriteSender:
     def _failed(self, batch: _Batch, error: WaypostError) -> None:
         """Handle an error response. The batch is sent again unless the error is permanent."""
         if isinstance(error, Invalid) and error.field == "session":
-            self._shut()  # Stop sending until the session is attached again.
+            self._stop_sending()  # Stop sending until the session is attached again.
             self.on_unattached()
         elif not error.retryable:
             self._give_up(batch, error)
         else:
-            batch.is_doubtful = batch.is_doubtful or isinstance(error, TimedOut)
+            if isinstance(error, TimedOut):
+                batch.may_be_applied = True
             self._refused[batch.id] = batch
             self.retry.later(error)
 
@@ -339,7 +341,7 @@ class WriteSender:
 
     def _resend(self, batch: _Batch) -> None:
         """Send a batch again, unless the registry may no longer recognize it as a duplicate."""
-        if batch.is_doubtful and self._loop.time() - batch.sent_at > RESEND_MAX_S:
+        if batch.may_be_applied and self._loop.time() - batch.sent_at > RESEND_MAX_S:
             message = f"The registry did not respond within {RESEND_MAX_S} s. {_UNKNOWN_OUTCOME}"
             self._give_up(batch, TimedOut(message))
         else:
@@ -358,15 +360,18 @@ class WriteSender:
     def _why_not(self, future: "asyncio.Future[Written]", timeout_s: float) -> Unavailable:
         """Build the error for a write that has timed out, which says if it may still be applied."""
         batch = next((sent for sent in self._window.in_flight if future in sent.tags), None)
-        # The write has had no effect if it was never sent, or if every attempt was refused.
-        is_undone = batch is None or (batch.id in self._refused and not batch.is_doubtful)
+        # The write can have an effect only if it was sent, and not every attempt was refused.
+        may_be_applied = False
+        if batch is not None:
+            may_be_applied = batch.may_be_applied or batch.id not in self._refused
+
         error = self.retry.error
         if error is None:
             message = f"The registry did not respond within {timeout_s:g} s."
         else:
             message = f"{error} Tried {self.retry.failures} times in {timeout_s:g} s."
 
-        if not is_undone:
+        if may_be_applied:
             return TimedOut(f"{message} {_UNKNOWN_OUTCOME}")
         if isinstance(error, Overloaded):
             return Overloaded(message, retry_after=error.retry_after)

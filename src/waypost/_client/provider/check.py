@@ -12,7 +12,13 @@ from msgspec.structs import replace
 from waypost._client.settings.arguments import tuple_of
 from waypost._net.host_port import url_host
 from waypost._protocol import health_checks
-from waypost._protocol.calls.destinations import GrpcPort, destination_of, full_host_of, host_of
+from waypost._protocol.calls.destinations import (
+    Destination,
+    GrpcPort,
+    destination_of,
+    full_host_of,
+    host_of,
+)
 from waypost.errors import Invalid
 from waypost.model import Instance
 
@@ -24,8 +30,10 @@ class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """A health check that the registry runs against an instance.
 
     Set exactly one of ``http``, ``tcp`` and ``grpc``, as in ``Check(http="/health")``,
-    ``Check(tcp=True)`` or ``Check(grpc="/orders", interval=5)``. A target without a host uses
-    the same port and ``Host`` as a call by name. With TLS, it verifies the name ``NAME.waypost``.
+    ``Check(tcp=True)`` or ``Check(grpc="/orders", interval=5)``. If the target has no host, the
+    probe uses the same port and ``Host`` header as a consumer that calls the service by its name,
+    as in ``http://orders/``. With TLS, the certificate must be valid for ``NAME.waypost``, where
+    ``NAME`` is the service's name.
 
     Attributes:
         http: The URL to request. "/path" uses the instance's host and port, and ":port/path" uses
@@ -40,8 +48,8 @@ class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         method: The method of an HTTP probe.
         headers: The request headers of an HTTP probe.
         body: The request body of an HTTP probe.
-        tls: Whether to use TLS for ``tcp``, ``grpc`` and relative URLs. The last two also use it
-            if they name no port and the instance declares TLS.
+        tls: Whether to use TLS for ``tcp``, ``grpc`` and relative URLs. A ``grpc`` target or a
+            relative URL that names no port also uses TLS if the instance declares TLS.
         tls_skip_verify: Whether to skip verification of the server's certificate.
         follow_redirects: Whether an HTTP probe follows redirects. If False, a redirect counts as a
             failure.
@@ -71,7 +79,10 @@ class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class ProgramCheck(Check, frozen=True, kw_only=True, gc=False):
-    """The ``check`` of a file or a command line, which follows no redirect to another origin."""
+    """A check that is configured in a file or on the command line.
+
+    Unlike a plain ``Check``, its HTTP probes follow no redirect to another origin.
+    """
 
 
 def complete_checks(given: Sequence[Check], instance: Instance) -> tuple[health_checks.Check, ...]:
@@ -96,6 +107,7 @@ def complete_checks(given: Sequence[Check], instance: Instance) -> tuple[health_
             up_after=check.up_after,
             down_after=check.down_after,
             deregister_after_ms=round(check.deregister_after * 1000),
+            # An HTTP check expresses TLS through the scheme of its URL instead.
             tls=check.tls and kind != "http",
             follow_redirects=check.follow_redirects,
             keeps_origin=kind == "http" and isinstance(check, ProgramCheck),
@@ -103,7 +115,7 @@ def complete_checks(given: Sequence[Check], instance: Instance) -> tuple[health_
 
         is_relative = not target or target.startswith(("/", ":"))
         if is_relative:
-            definition = _at_instance(definition, instance, check.tls)
+            definition = _complete_target(definition, instance, requires_tls=check.tls)
         definitions.append(definition)
 
     health_checks.validate_checks(definitions)
@@ -131,42 +143,84 @@ def _target_of(check: Check) -> tuple[health_checks.CheckKind, str]:
     return "grpc", target
 
 
-def _at_instance(check: CheckDefinition, instance: Instance, uses_tls: bool) -> CheckDefinition:
-    """Complete a relative target, so that a probe addresses the instance as a call does."""
-    has_own_port = check.target.startswith(":")
-    if has_own_port or check.kind == "tcp":
-        # Ignore the instance's named ports and what it declares about TLS. They say nothing about
-        # a port that the check names itself, and a TCP check never uses a named port.
-        instance = replace(instance, meta={}, ports={})
+def _complete_target(
+    check: CheckDefinition, instance: Instance, *, requires_tls: bool
+) -> CheckDefinition:
+    """Complete a relative target, so that a probe addresses the instance as a consumer does.
 
-    called_host = host_of(instance.service)
-    wanted_port = GrpcPort() if check.kind == "grpc" else None
-    destination = destination_of(instance, called_host, wanted_port)
-    uses_tls = uses_tls or destination.uses_tls
-    if uses_tls and called_host:
-        full_host = full_host_of(instance.service)
-        destination = destination_of(instance, full_host, wanted_port, needs_tls=True)
+    For a plaintext instance of "orders" at 10.0.0.5:8080, the HTTP target "/health" becomes
+    "http://10.0.0.5:8080/health" with the header ``Host: orders``.
+    """
+    destination = _destination_of(check, instance, requires_tls=requires_tls)
+    uses_tls = requires_tls or destination.uses_tls
 
     host = url_host(destination.host)
-    if has_own_port:
+    if _names_port(check):
         target = f"{host}{check.target}"
     else:
         target = f"{host}:{destination.port}{check.target}"
+    server_name = _server_name(check, destination, uses_tls=uses_tls)
 
-    needs_name = uses_tls or (check.kind == "grpc" and not destination.is_renamed)
-    server_name = destination.name if needs_name else ""
     if check.kind != "http":
         return replace(check, target=target, tls=uses_tls, tls_server_name=server_name)
 
-    headers = check.headers
-    has_host_header = any(name.lower() == "host" for name in headers)
-    if destination.name and not has_host_header:
-        authority = destination.name if has_own_port else destination.authority
-        headers = headers | {"host": authority}
-
     scheme = "https" if uses_tls else "http"
-    url = f"{scheme}://{target}"
-    return replace(check, target=url, headers=headers, tls_server_name=server_name)
+    headers = _headers_with_host(check, destination)
+    return replace(
+        check, target=f"{scheme}://{target}", headers=headers, tls_server_name=server_name
+    )
+
+
+def _names_port(check: CheckDefinition) -> bool:
+    """Return True if a relative target has its own port, as in ":9100/health"."""
+    return check.target.startswith(":")
+
+
+def _destination_of(
+    check: CheckDefinition, instance: Instance, *, requires_tls: bool
+) -> Destination:
+    """Choose the port to probe, and the name by which the probe addresses the instance."""
+    if _names_port(check) or check.kind == "tcp":
+        # Ignore the instance's named ports and what it declares about TLS. They say nothing about
+        # a port that the check names itself, and a TCP check never uses a named port.
+        instance = replace(instance, meta={}, ports={})
+    wanted_port = GrpcPort() if check.kind == "grpc" else None
+
+    # A plaintext probe uses the service's short host, such as "orders".
+    short_host = host_of(instance.service)
+    destination = destination_of(instance, short_host, wanted_port)
+    if not short_host:
+        return destination  # The service's name is not a valid host name, so it has no long form.
+
+    # A probe with TLS uses the name in the service's certificate, such as "orders.waypost".
+    if requires_tls or destination.uses_tls:
+        certificate_host = full_host_of(instance.service)
+        return destination_of(instance, certificate_host, wanted_port, needs_tls=True)
+    return destination
+
+
+def _server_name(check: CheckDefinition, destination: Destination, *, uses_tls: bool) -> str:
+    """Return the check's ``tls_server_name``, or "" to let the probe derive it from the target."""
+    if uses_tls:
+        return destination.name
+
+    # A gRPC probe also sends this field as its ``:authority``, even without TLS. That should be the
+    # service's name, unless the instance is addressed by its own DNS name, which is in the target.
+    uses_own_dns_name = destination.is_renamed
+    if check.kind == "grpc" and not uses_own_dns_name:
+        return destination.name
+    return ""
+
+
+def _headers_with_host(check: CheckDefinition, destination: Destination) -> dict[str, str]:
+    """Return the headers of an HTTP check, and add ``Host`` unless the user has set it."""
+    has_host_header = any(name.lower() == "host" for name in check.headers)
+    if has_host_header or not destination.name:
+        return check.headers
+
+    # ``authority`` may include the instance's port, which is wrong if the check names another one.
+    host = destination.name if _names_port(check) else destination.authority
+    return check.headers | {"host": host}
 
 
 def validate_checks(checks: Iterable[Check] | None) -> tuple[Check, ...] | None:

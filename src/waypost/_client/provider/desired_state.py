@@ -99,9 +99,13 @@ class DesiredInstance:
         self.has_default_host = instance.host == HOST_TO_FIND
         self.has_default_id = False
         self.name = instance.service
-        """The service's name in the program, which its checks send as ``Host``."""
+        """The service's name as the program wrote it, which its checks send as ``Host``."""
         self.short_name = ""
-        """The service's name in the program, if the first connection may change its full name."""
+        """The same as ``name`` if the default namespace was only assumed at the registration.
+
+        The first connection then computes the service's full name again from this name. The value
+        is "" if the full name was certain from the start.
+        """
         self.session = session
         """The session that keeps the instance registered, or "" for a permanent instance."""
         self.health: Health = health
@@ -249,7 +253,7 @@ class DesiredState:
                 desired.error = error
                 self._end(desired, "refused")
 
-    def assume(self, desired: DesiredInstance, health: Health, why: str) -> None:
+    def set_health_locally(self, desired: DesiredInstance, health: Health, why: str) -> None:
         """Record a health state locally, without scheduling a command.
 
         The caller sends the change to the registry in a separate request, such as a drain.
@@ -273,11 +277,11 @@ class DesiredState:
         """Whether any command is in flight."""
         return any(desired.under_way is not None for desired in self._instances.values())
 
-    def due(self, count: int | None = None) -> list[Due]:
-        """Mark up to ``count`` due commands as in flight, and return them. None means all."""
+    def take_due(self, limit: int | None = None) -> list[Due]:
+        """Mark up to ``limit`` due commands as in flight, and return them. None means all."""
         taken: list[Due] = []
         for desired in self._instances.values():
-            if len(taken) == count:
+            if len(taken) == limit:
                 break
 
             is_due = desired.version > desired.acknowledged and desired.under_way is None
@@ -288,7 +292,7 @@ class DesiredState:
                 taken.append(desired.under_way)
         return taken
 
-    def forgotten(self) -> None:
+    def mark_all_missing(self) -> None:
         """Mark all instances for re-registration after the registry has lost its data."""
         for desired in self._instances.values():
             desired.acknowledged = 0
@@ -323,14 +327,14 @@ class DesiredState:
         desired.newer = by.incarnation
         return desired if self._end_if_superseded(desired) else None
 
-    def failed(self, due: Due, *, is_undone: bool = False) -> None:
-        """Make a command eligible for resending. ``is_undone`` means that it had no effect."""
+    def failed(self, due: Due, *, had_no_effect: bool = False) -> None:
+        """Make a command eligible for resending. Pass ``had_no_effect`` if that is certain."""
         if due.desired.under_way is due:
             due.desired.under_way = None
-            if is_undone:
-                self._undone(due)
+            if had_no_effect:
+                self._handle_no_effect(due)
 
-    def _undone(self, due: Due) -> None:
+    def _handle_no_effect(self, due: Due) -> None:
         """Handle a command that is known to have had no effect.
 
         If it was the first command, the registry has never had the instance. A leaving instance
@@ -347,7 +351,7 @@ class DesiredState:
         if self._instances.pop(desired.key, None) is not None:
             self._instances[desired.key] = desired
 
-    def refused(self, due: Due, error: WaypostError) -> None:
+    def end_as_refused(self, due: Due, error: WaypostError) -> None:
         """End a registration, because its command failed permanently."""
         if due.desired.under_way is due:
             due.desired.under_way = None
@@ -363,14 +367,15 @@ class DesiredState:
         desired.under_way = None
         desired.denial = None
         if isinstance(outcome, Refused):
-            return self._refused(due, outcome)
+            return self._handle_refusal(due, outcome)
 
         if isinstance(due.command, Deregister):
             desired.acknowledged = due.version
             self._end(desired, "left")
             return False
 
-        # If the instance was reported missing after this write, the command stays due.
+        # The write counts only if it is newer than the last report that the instance was missing.
+        # Otherwise, the registry has lost the instance since, and the command stays due.
         if revision > desired.missed_at:
             desired.acknowledged = due.version
         # The outcome of a successful registration is the incarnation number.
@@ -380,11 +385,11 @@ class DesiredState:
         self._end_if_superseded(desired)
         return False
 
-    def _refused(self, due: Due, refused: Refused) -> bool:
+    def _handle_refusal(self, due: Due, refused: Refused) -> bool:
         """Handle a rejected command. Return True if the session must be reattached."""
         desired = due.desired
         if refused.code == UnknownSession.code:
-            self._undone(due)
+            self._handle_no_effect(due)
             return True
         if refused.code == TooOld.code:
             return False  # The registry has forgotten this write, so send it as a new write.

@@ -2,6 +2,9 @@
 
 The local address of the connection to the registry is normally reachable by consumers. On a node's
 own machine, that address is loopback, so the node names the machine's public host instead.
+
+Probes that call ``connect`` use ``_socket``, the C module behind ``socket``, which gevent does not
+patch. Gevent's sockets would resolve the address on a thread pool, which can crash at exit.
 """
 
 import _socket
@@ -28,8 +31,9 @@ log = SafeLogger("waypost.client")
 _OTHER_LOOPBACK: Final = "127.0.0.2"
 """An address at which a server is reachable if it listens on 0.0.0.0, but not on 127.0.0.1.
 
-It replaces a public host that is a name, because a lookup would block the client's loop. macOS
-has no such address, so the address of the default route is used there.
+To find out whether a server listens only on loopback, the client probes it at the public host. If
+that host is a name, a lookup would block the client's loop, so the client probes this address
+instead. macOS has no such address, so the address of the default route is used there.
 """
 _REMOTE_HOSTS: Final = {"ipv4": "192.0.2.1", "ipv6": "2001:db8::1"}
 """Addresses that are reserved for documentation, so only a default route leads to them."""
@@ -71,7 +75,9 @@ def current_host(connection: NodeConnection, instance: Instance) -> str:
         return instance.host
 
     host = default_host(connection, instance.port)
-    if is_loopback(host):  # The machine is offline, and would never lose this address again.
+    if is_loopback(host):
+        # The machine is offline. A host is only replaced when the machine loses it, which never
+        # happens to loopback, so the instance would be stuck there. Keep the old host instead.
         return instance.host
 
     log.warning(
@@ -97,6 +103,8 @@ def default_host(connection: NodeConnection, port: int) -> str:
     if host == "127.0.0.1":
         return "::1"
 
+    # A port that also accepts IPv4 connections on loopback is not IPv6-only, so this warning would
+    # be wrong for it.
     if not _accepts("127.0.0.1", port):
         log.warning(
             "Port %d accepts only IPv6 connections, and has no IPv6 address that other machines "
@@ -213,7 +221,6 @@ def warn_about_translation(host: str, port: int) -> None:
 
 def _accepts(host: str, port: int) -> bool:
     """Return True if a TCP connection to a port of this machine succeeds."""
-    # Gevent's sockets would resolve the address on a thread pool, which can crash at exit.
     with suppress(OSError), closing(_socket.socket(address_family(host))) as probe:
         probe.settimeout(_CONNECT_S)
         probe.connect((host, port))

@@ -173,7 +173,7 @@ class Registration:
     @on_client_loop
     async def _drain(self, deadline: float, *, is_stopping: bool) -> provider_wire.Drained:
         await self._session.settle(self._desired)
-        self._session.desired_state.assume(self._desired, "draining", WHY_DRAINING)
+        self._session.desired_state.set_health_locally(self._desired, "draining", WHY_DRAINING)
         if not self._session.registers:
             return provider_wire.Drained(revision=0, watchers=0, unseen=0, unreached=())
 
@@ -343,14 +343,16 @@ class RegistrationRequest:
         # Validate the checks now, so that errors are raised here and not in the background.
         complete_checks(self._checks or (), instance)
         self._health: Health = health
+
         # Never register a permanent instance (one without a TTL) in the background. Programs often
         # exit right after registering such an instance, and a pending registration would then be
         # lost.
-        self._wait_s = 0.0 if wait is None and not self._ttl_ms else wait
+        self._allows_background = wait is None and self._ttl_ms != 0
+        """Whether an unreachable registry leaves the registration pending instead of failing it."""
+        self._wait_s = wait or 0.0
         """How many seconds to wait for the registry if it is unreachable.
 
-        With 0, the registration fails as soon as the channel gives up, or after the client's
-        timeout. With None, the client registers the instance in the background instead of failing.
+        With 0, the wait ends as soon as the channel gives up, or after the client's timeout.
         """
 
         self._session = session
@@ -410,14 +412,18 @@ class RegistrationRequest:
         )
         # A caller that waits for the result gets a denial as an error. After this method has
         # returned, nobody could receive that error, so the client retries instead.
-        desired.is_denial_final = self._wait_s is not None
-        desired.short_name = "" if session.namespace.is_certain(self._name) else self._name
+        desired.is_denial_final = not self._allows_background
+
+        # If the default namespace is only assumed, the first connection must be able to correct the
+        # service's full name, and needs the short name for that.
+        if not session.namespace.is_certain(self._name):
+            desired.short_name = self._name
 
         try:
             if is_reached:
                 await session.settle(desired)
         except Unavailable as error:
-            if self._wait_s is not None:
+            if not self._allows_background:
                 raise
             log.warning(
                 "%s is not registered yet, and the client will keep retrying. %s",
@@ -436,13 +442,14 @@ class RegistrationRequest:
         allowed, log a warning and return False instead.
         """
         channel = self._session.channel
-        wait_s = self._wait_s
+        has_own_timeout = self._wait_s != 0
+        timeout_s = self._wait_s if has_own_timeout else self._session.timeout_s
         try:
-            async with asyncio.timeout(wait_s or self._session.timeout_s):
-                await channel.connected(insist=bool(wait_s))
+            async with asyncio.timeout(timeout_s):
+                await channel.connected(never_give_up=has_own_timeout)
         except (TimeoutError, Unavailable):
             error = channel.unavailable()
-            if wait_s is not None:
+            if not self._allows_background:
                 raise error from None
             log.warning(
                 "The instance is not registered yet, and the client will keep retrying. %s", error

@@ -1,20 +1,23 @@
 """The client's session, which keeps its instances registered.
 
-Each client has one session. Its lease and grace period are the shortest that any registration
-requested. On each new connection, the pending commands follow the ATTACH request without waiting
-for its response, so that the node can store both in one log entry. The response shows which
-instances are missing, and another write restores them.
+Each client has one session, whose lease and grace period are the shortest that any registration
+requested. ``desired_state`` knows which commands are *due*, meaning that the registry has not
+acknowledged the current state of their instances. This module sends those commands, and handles
+their outcomes.
 
-The session is *attached* to a connection once the node has accepted an ATTACH request on it. That
-connection then keeps the session's lease alive. A command is *due* if the registry has not
-acknowledged the current state of its instance (see ``desired_state``).
+On each new connection, the session is first attached to the connection with an ATTACH request (see
+``attachment``). The due commands follow without waiting for the response, so that the node can
+store both in one log entry. The response lists the instances that the registry has, and the session
+registers any missing ones again.
+
+Commands are normally sent in batches. If the node rejects a whole batch, the session sends one
+command at a time, to find the command that caused the rejection.
 """
 
 import asyncio
-import secrets
 from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -24,30 +27,17 @@ from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.request_sender import RequestSender
 from waypost._client.link.write_sender import WriteSender, Written
+from waypost._client.provider.attachment import AttachState, SessionAttachment
 from waypost._client.provider.check import Check
-from waypost._client.provider.desired_state import (
-    HOST_TO_FIND,
-    DesiredInstance,
-    DesiredState,
-    Due,
-    error_of,
-)
-from waypost._client.provider.own_host import (
-    current_host,
-    default_id,
-    warn_about_loopback,
-    warn_about_translation,
-)
+from waypost._client.provider.desired_state import HOST_TO_FIND, DesiredInstance, DesiredState, Due
+from waypost._client.provider.own_host import current_host, default_id
+from waypost._client.provider.verification import AddressVerifier
 from waypost._client.settings.variables import NOT_REGISTERED
-from waypost._net.host_port import join_host_port
-from waypost._net.ip import is_loopback
 from waypost._os.client_thread import ClientLoop
 from waypost._os.crashes import crash_at_exit
 from waypost._os.safe_logging import SafeLogger
-from waypost._os.tasks import start_task
 from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import Refused
 from waypost.errors import Denied, Invalid, TimedOut, Unavailable, UnknownSession, WaypostError
 from waypost.model import Health, Instance, InstanceId, ServiceName
 
@@ -58,18 +48,6 @@ GOODBYE_S: Final = 1.0
 
 A short wait is enough, because the registry evicts an instance whose port is closed.
 """
-VERIFY_AFTER_S: Final = (0.2, 2.0)
-"""The delays before each attempt to verify that the registry can connect to a new instance.
-
-There are two attempts, because many programs register just before they start listening.
-"""
-VERIFY_PAUSE_S: Final = 1.0
-"""How long to skip these attempts after the node has reported that it cannot run a test.
-
-A node limits the number of its tests per second.
-"""
-_SEEN_ELSEWHERE: Final = "for a registration from"
-"""The words with which a node refuses to test an address other than the one that it sees."""
 ATTEMPTS_PER_LEASE: Final = 3
 """The minimum number of reconnection attempts within one session TTL.
 
@@ -78,20 +56,10 @@ Several attempts must fit into that time, in case one fails.
 """
 
 
-class _Lease(NamedTuple):
-    """How long a session survives without contact, and after its connection breaks."""
-
-    ttl_ms: int
-    grace_ms: int
-
-
 class ClientSession:
     """Synchronizes the registry with this client's desired state.
 
-    Every change ends in a call of ``push``, which sends whatever is missing. ``_attaching`` holds
-    the ATTACH request while it is in flight, and ``_is_attached`` becomes True once the node has
-    accepted the current ``_lease``. A new connection, a shorter lease or the node's report that the
-    session is not attached resets ``_is_attached``, so that ``push`` attaches it again.
+    Every change ends in a call of ``push``, which sends whatever is missing.
     """
 
     def __init__(
@@ -113,39 +81,29 @@ class ClientSession:
         self.timeout_s = timeout_s
         """The default time to wait for an acknowledgment."""
         self.desired_state = DesiredState()
+
+        self._writes = writes
+        self._requests = requests
+        self._views = views
+        self._loop = asyncio.get_running_loop()
+        self._changed = asyncio.Event()
+        self._cluster = ""
+        self._connection: NodeConnection | None = None
+
         self._retry = Retry(self.push, channel.leave)
         """Calls ``push`` again after an ATTACH request or a command has failed.
 
         The write sender has its own scheduler, ``_writes.retry``, which resends a whole batch after
         a temporary error. The session does not see those errors.
         """
-        self._session_id = secrets.token_urlsafe(16)
-        self._writes = writes
-        self._requests = requests
-        self._views = views
-        writes.on_unattached = self._unattached
-        self._cluster = ""
-        self._lease: _Lease | None = None
-        """The session's lease, or None until an instance with a TTL is registered."""
-        self._requested_lease: _Lease | None = None
-        """The lease in the latest ATTACH request."""
-        self._is_attached = False
-        self._attach_denial: Denied | None = None
-        """The error with which the node has denied an ATTACH request, until one succeeds."""
-        self._attaching: asyncio.Future[bytes] | None = None
-        self._connection: NodeConnection | None = None
-        self._sends_singly = False
-        """Whether commands are currently sent one at a time instead of in batches.
+        self._attachment = SessionAttachment(self._retry, self._on_attached)
+        self._verifier = AddressVerifier(lambda: self._connection, self._wait_while_pending)
+        writes.on_unattached = self._on_write_needs_attachment
 
-        After a batch is rejected, the session uses this mode to identify the offending command.
-        """
-        self._alone: Due | None = None
-        """The latest command that was sent on its own. A rejection of it has no other cause."""
-        self._changed = asyncio.Event()
-        self._verifying: set[asyncio.Task[None]] = set()
-        self._verify_from = 0.0
-        """The event loop's time before which ``_verify`` skips its test. See ``VERIFY_PAUSE_S``."""
-        self._loop = asyncio.get_running_loop()
+        self._sends_singly = False
+        """Whether commands are currently sent one at a time instead of in batches."""
+        self._sent_alone: Due | None = None
+        """The latest command that was sent on its own, so that a rejection must be its fault."""
 
     # Operations on instances
 
@@ -166,21 +124,23 @@ class ClientSession:
         session.
         """
         self._requests.check_open()
-        desired = DesiredInstance(instance, self._session_id if ttl_ms else "", health, checks)
+        session_id = self._attachment.session_id if ttl_ms else ""
+        desired = DesiredInstance(instance, session_id, health, checks)
         desired.name = name
         desired.has_default_id = has_default_id
         self.desired_state.add(desired)
-        self._complete(desired)
+        self._fill_in_defaults(desired)
 
         if not self.registers:
             desired.state = "disabled"
             log.warning("%s %s", instance.service, NOT_REGISTERED)
         elif ttl_ms:
-            self._shorten_lease(ttl_ms, min(grace_ms, ttl_ms))
+            self.channel.hurry(ttl_ms // ATTEMPTS_PER_LEASE)
+            self._attachment.shorten_lease(ttl_ms, min(grace_ms, ttl_ms))
         self.push()
         return desired
 
-    def _complete(self, desired: DesiredInstance) -> None:
+    def _fill_in_defaults(self, desired: DesiredInstance) -> None:
         """Fill in the default host and id of an instance, if it uses them.
 
         The default host comes from the connection, and the default id from the host. Until the host
@@ -221,20 +181,21 @@ class ClientSession:
                     if desired.acknowledged < version and not desired.has_ended:
                         await self._changed.wait()
         except TimeoutError:
-            raise self._why_not(desired, timeout_s) from None
+            raise self._timeout_error(desired, timeout_s) from None
 
         if desired.error is not None:
             raise desired.error
-        await self.show(desired.instance.service)
+        await self.wait_for_views(desired.instance.service)
 
-    async def show(self, service: ServiceName) -> None:
+    async def wait_for_views(self, service: ServiceName) -> None:
         """Wait until this client's views of a service reflect the client's own writes."""
         connection = self.channel.connection
         if connection is not None and self._views.is_behind(service, self.channel.seen):
             with suppress(WaypostError, TimeoutError):
                 async with asyncio.timeout(self.timeout_s):
-                    await connection.fence()
+                    await connection.fence()  # Receive the events that the node has sent so far.
 
+        # A view that changes often delays its refresh. Run a delayed refresh now.
         live_view = self._views.find(service)
         if live_view is not None:
             live_view.scheduler.flush()
@@ -264,7 +225,7 @@ class ClientSession:
         body = await self._requests.send(wire.DRAIN, lambda: request, more_s=deadline_s)
         drained = provider_wire.decode_drained(body)
         self.channel.saw(drained.revision)
-        await self.show(service)
+        await self.wait_for_views(service)
         return drained
 
     def leave(self, desired: DesiredInstance) -> None:
@@ -279,12 +240,21 @@ class ClientSession:
             await self._changed.wait()
         return desired.error
 
+    async def _wait_while_pending(self, desired: DesiredInstance) -> None:
+        while desired.state == "pending":
+            await self._changed.wait()
+
+    def verify(self, desired: DesiredInstance) -> None:
+        """Start a task that warns if the registry cannot reach the instance."""
+        if self.registers and desired.instance.port != PLACEHOLDER_PORT:
+            self._verifier.start(desired)
+
     def refusal(self, desired: DesiredInstance) -> WaypostError | None:
         """Return the error with which the registry refuses an instance or the token, if any.
 
         An outage neither causes nor ends a refusal.
         """
-        return desired.error or self.channel.refusal or desired.denial or self._attach_denial
+        return desired.error or self.channel.refusal or desired.denial or self._attachment.denial
 
     def report_blocked_loop(self, is_blocked: bool) -> None:
         """Report that the application's event loop is blocked, or that it has recovered."""
@@ -299,16 +269,18 @@ class ClientSession:
         self.desired_state.set_unable(why)
         self.push()
 
-    def push(self) -> None:
-        """Send all pending commands, after attaching the session to the connection if necessary."""
-        if self._connection is None or self._retry.is_due:
-            return
+    # Sending commands
 
-        if self._attaching is not None:
-            if self._requested_lease != self._lease:
-                return  # A new instance needs a shorter lease, which must be attached first.
-        elif self._lease is not None and not self._is_attached:
-            self._attach(self._connection, self._lease)
+    def push(self) -> None:
+        """Send all due commands, after attaching the session to the connection if necessary."""
+        if self._connection is None or self._retry.is_scheduled:
+            return  # The next connection or the retry will call this method again.
+
+        state = self._attachment.state
+        if state is AttachState.ATTACHING_OLD_LEASE:
+            return  # A new instance needs a shorter lease, which must be attached first.
+        if state is AttachState.DETACHED:
+            self._attachment.attach(self._connection)
 
         # The write sender holds its batches on a new connection until it is opened. Opening it only
         # now ensures that they follow the ATTACH request.
@@ -319,8 +291,8 @@ class ClientSession:
             self._send_all_due()
 
     def _send_all_due(self) -> None:
-        due_now = self.desired_state.due(None)
-        self._alone = None
+        due_now = self.desired_state.take_due()
+        self._sent_alone = None
         for due in due_now:
             self._send(due)
 
@@ -329,140 +301,90 @@ class ClientSession:
         if self.desired_state.is_busy:
             return
 
-        due_now = self.desired_state.due(1)
+        due_now = self.desired_state.take_due(limit=1)
         if due_now:
-            self._alone = due_now[0]
-            self._send(self._alone)
+            self._sent_alone = due_now[0]
+            self._send(self._sent_alone)
         else:
-            self._alone = None
+            self._sent_alone = None
             self._sends_singly = False
 
     def _send(self, due: Due) -> None:
         future = self._writes.enqueue(due.command)
-        future.add_done_callback(partial(self._on_response, due))
+        future.add_done_callback(partial(self._on_write_done, due))
 
-    def verify(self, desired: DesiredInstance) -> None:
-        """Start a task that warns if the registry cannot reach the instance."""
-        if desired.instance.port == PLACEHOLDER_PORT or not self.registers:
-            return
-        task = start_task("connection test", partial(self._verify, desired))
-        self._verifying.add(task)
-        task.add_done_callback(self._verifying.discard)
-
-    async def _verify(self, desired: DesiredInstance) -> None:
-        """Once an instance is registered, let the node connect to it, and warn if that fails."""
-        while desired.state == "pending":
-            await self._changed.wait()
-
-        instance = desired.instance
-        # The instance's host is compared with the local address of this connection. The requests
-        # below use whichever connection is current, because the client may reconnect meanwhile.
-        first_connection = self._connection
-        # A node on another machine cannot test a loopback address.
-        is_node_remote = first_connection and not is_loopback(first_connection.local_host)
-        if is_node_remote and is_loopback(instance.host):
-            warn_about_loopback(instance.host, instance.port)
-            return
-        if self._loop.time() < self._verify_from:
-            return
-
-        body = wire.encode(provider_wire.Verify(instance.service, instance.id))
-        verified = provider_wire.Verified(reachable=False, why="not checked", seen_as="")
-        for after_s in VERIFY_AFTER_S:
-            await asyncio.sleep(after_s)
-            if desired.state != "registered" or self._connection is None:
-                return
-
-            try:
-                verified = provider_wire.decode_verified(
-                    await self._connection.request(wire.VERIFY, body)
-                )
-            except WaypostError as error:
-                log.debug("Could not verify that %s is reachable. %s", instance.id, error)
-                if _is_address_translated(desired, instance.host, first_connection, error):
-                    warn_about_translation(instance.host, instance.port)
-                return
-            if verified.reachable or desired.health == "draining":  # It may have closed its port.
-                return
-
-        log.warning(
-            "%s is registered at %s, but failed the registry's connection test. %s If consumers "
-            "cannot connect either, set host= or, for a hook or a command, $WAYPOST_INSTANCE_HOST "
-            "to an address at which they reach the server.",
-            instance.id,
-            join_host_port(instance.host, instance.port),
-            verified.why,
-        )
-
-    # ChannelListener callbacks
+    # Events of the connection
 
     def connected(self, connection: NodeConnection) -> None:
         """Attach the session to a new connection, and re-register any missing instances."""
         self.disconnected()
         if connection.welcome.cluster != self._cluster:
             self._cluster = connection.welcome.cluster
-            self.desired_state.forgotten()
+            self.desired_state.mark_all_missing()
 
         self._connection = connection
         for desired in self.desired_state:
             if not desired.has_ended:
-                self._complete(desired)
+                self._fill_in_defaults(desired)
 
-        connection.on_moved = partial(self._moved, connection)
-        connection.on_superseded = self._superseded
+        connection.on_moved = partial(self._on_session_moved, connection)
+        connection.on_superseded = self._on_id_taken_over
         self.push()
 
     def disconnected(self) -> None:
         """Stop sending commands until the next connection is established."""
         self._connection = None
-        self._is_attached = False
-        self._attaching = None
+        self._attachment.disconnected()
         self._retry.cancel()
         self._notify_waiters()
 
-    def _unattached(self) -> None:
-        """Schedule reattaching the session to the current connection.
+    def _on_attached(self, attached: provider_wire.Attached) -> None:
+        """Register the instances again that are missing from the response to an ATTACH request."""
+        self._verifier.note_node_capacity(can_verify=attached.can_verify)
+        self.desired_state.attached(attached.revision, _incarnations_by_key(attached.holds))
+        self.push()
 
-        This is called when the node rejects a write because the session is not attached.
-        """
-        self._is_attached = False
+    def _on_write_needs_attachment(self) -> None:
+        """Schedule a new ATTACH request, after the node has rejected a write for lack of one."""
+        self._attachment.mark_detached()
         self._retry.later(UnknownSession("The session is not attached to this connection."))
 
-    def _moved(self, connection: NodeConnection) -> None:
+    def _on_session_moved(self, connection: NodeConnection) -> None:
         """Reattach the session after the node reports that another connection has taken it over."""
-        if connection is self._connection and self._is_attached:
+        if connection is self._connection and self._attachment.is_attached:
             log.warning(
                 "The session was attached to another connection. Reattaching it at %s.",
                 connection.address,
             )
-            self._is_attached = False
+            self._attachment.mark_detached()
             self.push()
 
-    def _superseded(self, by: wire.Holding) -> None:
+    def _on_id_taken_over(self, by: wire.Holding) -> None:
         """Handle the takeover of an instance's id by another process."""
         if (desired := self.desired_state.superseded(by)) is not None:
             _log_end(desired)
             self._notify_waiters()
         self.push()
 
+    # Closing
+
     async def close(self) -> None:
         """Close the session. The registry then removes the session's instances immediately."""
-        for task in list(self._verifying):
-            task.cancel()
+        self._verifier.cancel_all()
 
-        if self._attaching is not None:  # Registrations may have followed the request.
-            await asyncio.wait([self._attaching], timeout=GOODBYE_S)
+        # Registrations may have followed an ATTACH request that is still in flight.
+        await self._attachment.wait_for_response(GOODBYE_S)
         are_crashes_reported = await self._report_crashes()
 
         # A DETACH request would make an unreported crash look like a planned stop. Without the
         # request, the lease expires, and the registry removes the instances as lost.
-        should_detach = self._is_attached and are_crashes_reported
+        should_detach = self._attachment.is_attached and are_crashes_reported
         connection = self._connection
         self.disconnected()
         if connection is not None and should_detach:
             with suppress(TimeoutError, WaypostError):
                 async with asyncio.timeout(GOODBYE_S):
-                    await connection.request(wire.DETACH, wire.encode(self._session_id))
+                    await connection.request(wire.DETACH, wire.encode(self._attachment.session_id))
 
         for desired in self.desired_state:
             desired.state = "left"
@@ -472,7 +394,7 @@ class ClientSession:
         """Deregister the instances of a crashed process. Return False if that has failed."""
         self.desired_state.note_crash(crash_at_exit())
         crashed = [desired for desired in self.desired_state if desired.crash and desired.session]
-        if not self._is_attached:
+        if not self._attachment.is_attached:
             return not crashed
 
         for desired in crashed:
@@ -483,122 +405,82 @@ class ClientSession:
                     await self.ended(desired)
         return all(desired.has_ended for desired in crashed)
 
-    # Lease and attachment
+    # Results of commands
 
-    def _shorten_lease(self, ttl_ms: int, grace_ms: int) -> None:
-        """Lower the lease to these limits. A changed lease requires attaching the session again."""
-        if self._lease is not None:
-            ttl_ms = min(self._lease.ttl_ms, ttl_ms)
-            grace_ms = min(self._lease.grace_ms, grace_ms)
-        self.channel.hurry(ttl_ms // ATTEMPTS_PER_LEASE)
-
-        lease = _Lease(ttl_ms, grace_ms)
-        if lease != self._lease:
-            self._lease = lease
-            self._is_attached = False
-
-    def _attach(self, connection: NodeConnection, lease: _Lease) -> None:
-        self._requested_lease = lease
-        connection.lease_ms = lease.ttl_ms
-
-        request = provider_wire.AttachSession(self._session_id, lease.ttl_ms, lease.grace_ms)
-        body = wire.encode(request)
-        self._attaching = connection.start_request(wire.ATTACH, body)
-        self._attaching.add_done_callback(partial(self._attached, connection))
-
-    def _attached(self, connection: NodeConnection, response: "asyncio.Future[bytes]") -> None:
-        """Handle the response to an ATTACH request."""
-        if response is not self._attaching:
-            response.exception()  # Keep asyncio from logging the error of an earlier connection.
+    def _on_write_done(self, due: Due, future: "asyncio.Future[Written]") -> None:
+        """Handle the end of the write that contained a command."""
+        if future.cancelled():
+            self._make_due_again(due, was_denied=False)
             return
 
-        try:
-            attached = provider_wire.decode_attached(response.result())
-            outcome = attached.outcomes[0]
-            if isinstance(outcome, Refused):
-                raise error_of(outcome)
-        except WaypostError as error:
-            self._attaching = None
-            if isinstance(error, Denied):
-                self._attach_denial = error
-            if connection.is_open:
-                self._retry.later(error)
-            return
+        error = future.exception()
+        if error is None:
+            self._on_outcome(due, future.result())
+        elif isinstance(error, Invalid | Denied):
+            if due is self._sent_alone:
+                self._on_command_rejected(due, error)
+            else:
+                self._on_batch_rejected(due, error)
+        elif isinstance(error, WaypostError):
+            self._make_due_again(due, was_denied=False)
+            self._retry.later(error)
+        else:
+            raise error
 
-        self._attaching = None
-        self._attach_denial = None
-        self._verify_from = 0.0 if attached.can_verify else self._loop.time() + VERIFY_PAUSE_S
-        self._retry.succeeded()
-        # If the lease was shortened during the request, ``push`` must send another one.
-        self._is_attached = self._requested_lease == self._lease
-        self.desired_state.attached(attached.revision, _by_key(attached.holds))
-        self.push()
-
-    # Responses
-
-    def _on_response(self, due: Due, future: "asyncio.Future[Written]") -> None:
-        """Record the result of a command's write, and send what is due as a result."""
-        error = None if future.cancelled() else future.exception()
-        if future.cancelled() or error is not None:
-            self._on_no_response(due, error)
-            return
-
-        # A write has succeeded, so an earlier denial of a write no longer counts as a failure.
-        if isinstance(self._retry.error, Denied) and self._attach_denial is None:
+    def _on_outcome(self, due: Due, written: Written) -> None:
+        """Record the outcome of a command, and send what is due as a result."""
+        # If the retries so far were caused by a denied command, this successful write resets their
+        # count. If they were caused by a denied ATTACH request, only a successful ATTACH does.
+        if isinstance(self._retry.error, Denied) and self._attachment.denial is None:
             self._retry.succeeded()
 
-        written = future.result()
         must_attach = self.desired_state.completed(due, written.outcome, written.revision)
         if must_attach:
-            self._is_attached = False
+            self._attachment.mark_detached()
 
         desired = due.desired
         if desired.error is not None:
             _log_end(desired)
         self._notify_waiters()
-        if must_attach or self._sends_singly or desired.version > desired.acknowledged:
+
+        # The instance may need another command, for example if it changed during the write. While
+        # commands are sent singly, those of other instances have been waiting for this outcome.
+        is_still_due = desired.version > desired.acknowledged
+        if must_attach or is_still_due or self._sends_singly:
             self.push()
 
-    def _on_no_response(self, due: Due, error: BaseException | None) -> None:
-        """Handle a command that has no outcome, because its whole write failed or was canceled."""
-        if error is not None and not isinstance(error, WaypostError):
-            raise error
-        if isinstance(error, Invalid | Denied) and due is self._alone:
-            self._on_rejected(due, error)
-            return
+    def _on_batch_rejected(self, due: Due, error: Invalid | Denied) -> None:
+        """Send the commands one at a time, because any of them may have caused the rejection."""
+        self._make_due_again(due, was_denied=isinstance(error, Denied))
+        self._sends_singly = True
+        self._loop.call_soon(self.push)
 
-        self._note_failed(due, error)
-        if isinstance(error, Invalid | Denied):
-            # Any command of the batch may be the cause.
-            self._sends_singly = True
-            self._loop.call_soon(self.push)
-        elif error is not None:
-            self._retry.later(error)
-
-    def _on_rejected(self, due: Due, error: Invalid | Denied) -> None:
+    def _on_command_rejected(self, due: Due, error: Invalid | Denied) -> None:
         """Handle the rejection of a command that was sent alone."""
         desired = due.desired
         if isinstance(error, Denied) and not desired.is_denial_final:
             # Keep retrying, because an admin may grant the permission later. Move this instance to
             # the back of the queue so that it does not block the others.
-            self._note_failed(due, error)
+            self._make_due_again(due, was_denied=True)
             self.desired_state.postpone(desired)
             desired.denial = error
             self._retry.later(error)
             return
 
-        self.desired_state.refused(due, error)
+        self.desired_state.end_as_refused(due, error)
         if isinstance(error, Invalid):
             log.error("Cannot register %s. %s", desired.instance.id, error)
         self._notify_waiters()
         self.push()
 
-    def _note_failed(self, due: Due, error: WaypostError | None) -> None:
-        self.desired_state.failed(due, is_undone=isinstance(error, Denied))
+    def _make_due_again(self, due: Due, *, was_denied: bool) -> None:
+        # The registry does not apply a denied write. If the instance is leaving and was never
+        # registered, there is then nothing to deregister, and its registration ends here.
+        self.desired_state.failed(due, had_no_effect=was_denied)
         if due.desired.has_ended:
             self._notify_waiters()
 
-    def _why_not(self, desired: DesiredInstance, timeout_s: float) -> Unavailable:
+    def _timeout_error(self, desired: DesiredInstance, timeout_s: float) -> Unavailable:
         """Build the error for a change that the registry has not acknowledged in time."""
         name = f"{desired.instance.service}/{desired.instance.id}"
         if self._connection is None:
@@ -607,29 +489,29 @@ class ClientSession:
                 f"{self.channel.unavailable()}"
             )
 
-        # The session retries attaching and denied commands, and the write sender retries all other
-        # writes. Report the error of the one that is holding up the change.
-        is_denied = isinstance(self._retry.error, Denied)
-        retry = self._writes.retry if self._is_attached and not is_denied else self._retry
-        if retry.error is not None:
-            kind = type(retry.error) if isinstance(retry.error, Unavailable) else Unavailable
-            return kind(f"{retry.error} Tried {retry.failures} times in {timeout_s:g} s.")
-        return TimedOut(
-            f"The registry did not acknowledge the change to {name} within {timeout_s:g} s. The "
-            "change may still be applied."
-        )
+        retry = self._blocking_retry()
+        if retry.error is None:
+            return TimedOut(
+                f"The registry did not acknowledge the change to {name} within {timeout_s:g} s. "
+                "The change may still be applied."
+            )
+
+        message = f"{retry.error} Tried {retry.failures} times in {timeout_s:g} s."
+        if isinstance(retry.error, Unavailable):
+            return type(retry.error)(message)  # Keep the subclass, such as Overloaded.
+        return Unavailable(message)
+
+    def _blocking_retry(self) -> Retry:
+        """Return the scheduler whose retries are holding up the session's changes."""
+        # The session retries ATTACH requests and denied commands. The write sender retries the
+        # writes that have failed temporarily.
+        if not self._attachment.is_attached or isinstance(self._retry.error, Denied):
+            return self._retry
+        return self._writes.retry
 
     def _notify_waiters(self) -> None:
         self._changed.set()
         self._changed.clear()
-
-
-def _is_address_translated(
-    desired: DesiredInstance, host: str, connection: NodeConnection | None, error: WaypostError
-) -> bool:
-    """Return True if ``host`` came from the connection, but the node sees another address."""
-    is_local_address = connection is not None and host == connection.local_host
-    return desired.has_default_host and is_local_address and _SEEN_ELSEWHERE in error.message
 
 
 def _log_end(desired: DesiredInstance) -> None:
@@ -643,7 +525,7 @@ def _log_end(desired: DesiredInstance) -> None:
     )
 
 
-def _by_key(holds: list[wire.Holding] | None) -> dict[tuple[str, str], int] | None:
+def _incarnations_by_key(holds: list[wire.Holding] | None) -> dict[tuple[str, str], int] | None:
     if holds is None:
         return None
     return {(holding.service, holding.id): holding.incarnation for holding in holds}

@@ -13,8 +13,9 @@ from tests.support.ports import free_port
 from tests.support.scripted_node import Peer, ScriptedNode, attaches, registers_all, scripted
 from tests.support.waiting import wait_until
 from waypost._client.link.backoff import Backoff
-from waypost._client.link.channel import RETIRE_S, Channel
+from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
+from waypost._client.link.hand_over import RETIRE_S
 from waypost._client.settings.options import ConnectOptions
 from waypost._protocol.access.addresses import Address
 from waypost._protocol.native import provider_wire, wire
@@ -191,7 +192,7 @@ async def test_searches_back_off_while_no_node_has_a_leader(
     longest_s: float,
 ) -> None:
     caplog.set_level(logging.INFO, "waypost.client")
-    monkeypatch.setattr("waypost._client.link.channel.MOVE_WITHIN_S", 0)
+    monkeypatch.setattr("waypost._client.link.node_search.MOVE_WITHIN_S", 0)
     monkeypatch.setattr("waypost._client.link.failover.SEARCH_BACKOFF", Backoff(100, 400))
     times: list[float] = []
 
@@ -376,7 +377,7 @@ async def test_failover_skips_another_address_of_the_same_node() -> None:
     async with scenario(3, with_same_name) as (channel, _, nodes):
         first = await channel.connected()
 
-        other = await channel.elsewhere(first)
+        other = await channel.node_search.connect_to_other_node(first)
 
         assert other.address == nodes[2].address
         other.abort("done")
@@ -485,17 +486,17 @@ async def test_close_flushes_pending_frames() -> None:
         assert (await nodes[0].expect(wire.UNWATCH))[0] == 5
 
 
-async def test_elsewhere_opens_a_second_connection() -> None:
+async def test_connecting_to_another_node_opens_a_second_connection() -> None:
     async with scenario(2) as (channel, _, nodes):
         current = await channel.connected()
-        other = await channel.elsewhere(current)
+        other = await channel.node_search.connect_to_other_node(current)
         assert other.address == nodes[1].address
         other.abort("done")
         await other.closed
 
         nodes[1].responders.pop(wire.HELLO)
         with pytest.raises(Unavailable, match="No other node is available"):
-            await channel.elsewhere(current)
+            await channel.node_search.connect_to_other_node(current)
         assert channel.connection is current
 
 

@@ -143,8 +143,8 @@ def test_moved_sets_the_current_address() -> None:
     failover.moved(other)
 
     assert failover.next().address == other
-    assert failover.others[0] == other
-    assert set(failover.others) == {A, B, C}
+    assert failover.addresses[0] == other
+    assert set(failover.addresses) == {A, B, C}
 
 
 def test_discovered_addresses_are_tried_along_with_configured_ones() -> None:
@@ -167,7 +167,7 @@ def test_node_that_is_no_longer_advertised_is_tried_last(seed: int) -> None:
 
     failover.learn([A, C])
 
-    assert failover.others == [A, C, B]
+    assert failover.addresses == [A, C, B]
 
 
 def test_discovery_keeps_the_current_address() -> None:
@@ -204,8 +204,8 @@ def test_address_list_is_bounded_and_keeps_the_newest_members(
         members = [Address(f"h{n}", 1) for n in numbers]
         failover.learn(members)
         assert failover.next().address == current
-        assert {A, B, current, *members} <= set(failover.others)
-        assert len(failover.others) == len(set(failover.others)) <= ADDRESSES_MAX
+        assert {A, B, current, *members} <= set(failover.addresses)
+        assert len(failover.addresses) == len(set(failover.addresses)) <= ADDRESSES_MAX
 
 
 def test_unreachable_error_states_each_cause_once() -> None:

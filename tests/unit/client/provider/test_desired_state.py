@@ -30,7 +30,7 @@ def desired(instance_id: str = "o1") -> DesiredInstance:
 def registered(incarnation: int = 5) -> tuple[DesiredState, DesiredInstance]:
     registrations, wanted = DesiredState(), desired()
     registrations.add(wanted)
-    (due,) = registrations.due()
+    (due,) = registrations.take_due()
     registrations.completed(due, incarnation, 1)
     return registrations, wanted
 
@@ -39,17 +39,17 @@ def test_new_registration_is_due_once() -> None:
     registrations = DesiredState()
     registrations.add(desired())
 
-    (due,) = registrations.due()
+    (due,) = registrations.take_due()
 
     assert due.command == Register(due.desired.instance, "session", "passing", "")
-    assert registrations.due() == []
+    assert registrations.take_due() == []
 
 
 def test_updates_carry_the_assigned_incarnation() -> None:
     registrations, wanted = registered(incarnation=5)
 
     registrations.alter(wanted, health="warning", why="slow")
-    (due,) = registrations.due()
+    (due,) = registrations.take_due()
 
     assert wanted.state == "registered"
     assert isinstance(due.command, Register)
@@ -60,12 +60,12 @@ def test_updates_carry_the_assigned_incarnation() -> None:
 def test_change_during_a_write_is_sent_after_its_response() -> None:
     registrations, wanted = DesiredState(), desired()
     registrations.add(wanted)
-    (first,) = registrations.due()
+    (first,) = registrations.take_due()
 
     registrations.alter(wanted, health="critical")
-    assert registrations.due() == []
+    assert registrations.take_due() == []
     registrations.completed(first, 5, 1)
-    (second,) = registrations.due()
+    (second,) = registrations.take_due()
 
     assert isinstance(second.command, Register)
     assert second.command.health == "critical"
@@ -82,7 +82,7 @@ def test_missing_registration_is_resent_with_its_incarnation(
     registrations, wanted = registered(incarnation=5)
 
     registrations.attached(9, holds)
-    (due,) = registrations.due()
+    (due,) = registrations.take_due()
 
     assert isinstance(due.command, Register)
     assert due.command.instance.incarnation == 5
@@ -94,44 +94,44 @@ def test_registration_held_by_the_session_is_not_resent() -> None:
 
     registrations.attached(9, SESSION_HOLDS_O1)
 
-    assert registrations.due() == []
+    assert registrations.take_due() == []
 
 
 def test_permanent_instance_is_resent_only_after_data_loss() -> None:
     registrations = DesiredState()
     registrations.add(DesiredInstance(Instance("orders", "o1", "10.0.0.1", 80), "", "passing"))
-    (due,) = registrations.due()
+    (due,) = registrations.take_due()
     registrations.completed(due, 5, 1)
 
     registrations.attached(9, {})
-    assert registrations.due() == []
-    registrations.forgotten()
-    assert len(registrations.due()) == 1
+    assert registrations.take_due() == []
+    registrations.mark_all_missing()
+    assert len(registrations.take_due()) == 1
 
 
 def test_attach_does_not_resend_an_in_flight_registration() -> None:
     registrations = DesiredState()
     registrations.add(desired())
-    (due,) = registrations.due()
+    (due,) = registrations.take_due()
 
     registrations.attached(9, {})
 
-    assert registrations.due() == []
+    assert registrations.take_due() == []
     registrations.completed(due, 5, 10)
     assert due.desired.state == "registered"
-    assert registrations.due() == []
+    assert registrations.take_due() == []
 
 
 def test_response_older_than_the_attach_is_overruled() -> None:
     registrations = DesiredState()
     registrations.add(desired())
-    (due,) = registrations.due()
+    (due,) = registrations.take_due()
 
     registrations.attached(9, {})
     registrations.completed(due, 5, 8)
 
     assert due.desired.state == "pending"
-    (again,) = registrations.due()
+    (again,) = registrations.take_due()
     assert isinstance(again.command, Register)
     assert again.command.instance.incarnation == 5
 
@@ -139,19 +139,19 @@ def test_response_older_than_the_attach_is_overruled() -> None:
 def test_response_older_than_the_attach_counts_if_confirmed() -> None:
     registrations = DesiredState()
     registrations.add(desired())
-    (due,) = registrations.due()
+    (due,) = registrations.take_due()
 
     registrations.attached(9, SESSION_HOLDS_O1)
     registrations.completed(due, 5, 8)
 
     assert due.desired.state == "registered"
-    assert registrations.due() == []
+    assert registrations.take_due() == []
 
 
 def test_write_refused_as_too_old_is_sent_as_a_new_write() -> None:
     registrations, wanted = registered()
     registrations.alter(wanted, health="warning")
-    (due,) = registrations.due()
+    (due,) = registrations.take_due()
 
     assert (
         registrations.completed(due, Refused("too-old", "the outcome is no longer known"), 9)
@@ -159,20 +159,20 @@ def test_write_refused_as_too_old_is_sent_as_a_new_write() -> None:
     )
 
     assert wanted.state == "registered"
-    assert len(registrations.due()) == 1
+    assert len(registrations.take_due()) == 1
 
 
 def test_response_to_an_abandoned_write_is_ignored() -> None:
     registrations = DesiredState()
     registrations.add(desired())
-    (old,) = registrations.due()
+    (old,) = registrations.take_due()
     registrations.failed(old)
-    (new,) = registrations.due()
+    (new,) = registrations.take_due()
 
     assert registrations.completed(old, 3, 1) is False
     registrations.failed(old)
 
-    assert registrations.due() == [], "the new command is still in flight"
+    assert registrations.take_due() == [], "the new command is still in flight"
     registrations.completed(new, 4, 2)
     assert new.desired.instance.incarnation == 4
 
@@ -180,24 +180,24 @@ def test_response_to_an_abandoned_write_is_ignored() -> None:
 def test_superseded_registration_sends_no_more_commands() -> None:
     registrations, wanted = registered()
     registrations.attached(9, {})
-    (due,) = registrations.due()
+    (due,) = registrations.take_due()
 
     registrations.completed(due, Refused("superseded", "a newer incarnation exists"), 10)
     registrations.attached(11, {})
 
     assert wanted.state == "superseded"
-    assert registrations.due() == []
+    assert registrations.take_due() == []
     assert list(registrations) == []
     with pytest.raises(Superseded):
         registrations.alter(wanted, health="passing")
     registrations.leave(wanted)
-    assert registrations.due() == []
+    assert registrations.take_due() == []
 
 
 def test_early_superseded_notice_applies_on_completion() -> None:
     registrations, wanted = DesiredState(), desired()
     registrations.add(wanted)
-    (due,) = registrations.due()
+    (due,) = registrations.take_due()
 
     assert registrations.superseded(Holding("orders", "o1", 9)) is None
     registrations.completed(due, 5, 1)
@@ -215,18 +215,18 @@ def test_superseded_notice_for_an_older_incarnation_is_ignored() -> None:
 def test_unknown_session_triggers_attach_and_resend() -> None:
     registrations, wanted = registered()
     registrations.alter(wanted, health="warning")
-    (due,) = registrations.due()
+    (due,) = registrations.take_due()
 
     must_attach = registrations.completed(due, Refused("unknown-session", "it ended"), 2)
 
     assert must_attach
-    assert len(registrations.due()) == 1
+    assert len(registrations.take_due()) == 1
 
 
 def test_other_refusal_ends_the_registration_with_its_error() -> None:
     registrations, wanted = DesiredState(), desired()
     registrations.add(wanted)
-    (due,) = registrations.due()
+    (due,) = registrations.take_due()
 
     registrations.completed(due, Refused("rejected", "the service is full"), 1)
 
@@ -238,7 +238,7 @@ def test_leave_deregisters_only_the_own_incarnation() -> None:
     registrations, wanted = registered(incarnation=5)
 
     registrations.leave(wanted)
-    (due,) = registrations.due()
+    (due,) = registrations.take_due()
     registrations.completed(due, 0, 2)
 
     assert due.command == Deregister("orders", "o1", 5)
@@ -250,7 +250,7 @@ def test_leave_deregisters_only_the_own_incarnation() -> None:
 def test_leave_succeeds_if_the_instance_is_already_gone(code: str) -> None:
     registrations, wanted = registered()
     registrations.leave(wanted)
-    (due,) = registrations.due()
+    (due,) = registrations.take_due()
 
     registrations.completed(due, Refused(code, "gone"), 2)
 
@@ -264,7 +264,7 @@ def test_leave_replaces_a_pending_registration() -> None:
 
     registrations.leave(wanted)
 
-    assert [due.command for due in registrations.due()] == [Deregister("orders", "o1", 5)]
+    assert [due.command for due in registrations.take_due()] == [Deregister("orders", "o1", 5)]
 
 
 def test_leave_before_the_first_write_sends_nothing() -> None:
@@ -274,7 +274,7 @@ def test_leave_before_the_first_write_sends_nothing() -> None:
     registrations.leave(wanted)
 
     assert wanted.state == "left"
-    assert registrations.due() == []
+    assert registrations.take_due() == []
 
 
 def test_duplicate_id_in_one_client_is_invalid() -> None:
@@ -318,7 +318,7 @@ def test_registry_converges_to_the_desired_state_despite_failures(data: st.DataO
 
     def send() -> None:
         nonlocal sent_count
-        for due in registrations.due():
+        for due in registrations.take_due():
             sent_count += 1
             in_flight.append((sent_count, due))
 
@@ -362,4 +362,4 @@ def test_registry_converges_to_the_desired_state_despite_failures(data: st.DataO
         assert wanted.state == "registered"
         assert records["o1"].health == wanted.health
         assert records["o1"].instance == wanted.instance
-    assert registrations.due() == []
+    assert registrations.take_due() == []

@@ -1,0 +1,159 @@
+"""Decides when a client pings its node, and when the node counts as silent or dead.
+
+A node can hang, or a network can drop all packets, without closing the TCP connection. The client
+detects this by measuring the node's *silence*, which is the time since it last received data. The
+node chooses the two intervals in the handshake: ``ping_ms`` (1 s) and ``deadline_ms`` (5 s).
+
+A connection is *busy* while the client expects data, and *idle* otherwise. The node pings an idle
+client every 3 s. An idle client waits for those pings instead of sending its own, so that its
+process wakes up less often. If the last data arrives at 0 s, these are the times:
+
+    busy    idle
+    1 s     3.5 s   The client sends a ping.
+    2 s     4.5 s   The node is *silent*, and the client looks for another node.
+    5 s     7.5 s   The node is *dead*, and the client closes the connection.
+
+The client's own process can stall too, and then does not read the node's data. The time by which a
+periodic check runs late therefore does not count as silence.
+
+This module performs no I/O. All times are in seconds on the event loop's clock.
+"""
+
+from typing import Final
+
+from waypost._protocol.native import wire
+
+SILENT_PINGS: Final = 2
+"""The number of ping intervals without incoming data after which a node counts as silent.
+
+The client sends a ping after one interval, and then allows one more interval for the response.
+"""
+IDLE_PINGS: Final = 2.5
+"""The number of ping intervals by which an idle connection delays its ping and its deadlines.
+
+An idle client then pings after 3.5 intervals, which is just after the node's ping should arrive.
+"""
+IDLE_LEASE_DEADLINES: Final = 2
+"""The shortest lease, as a multiple of ``deadline_ms``, with which a connection can become idle.
+
+A shorter lease could expire before an idle client has detected a failure and reconnected.
+"""
+
+
+class Liveness:
+    """Measures the silence of the node at the other end of one connection.
+
+    The connection reports its traffic to this object, and runs a periodic check at the times that
+    ``plan_next_check`` returns.
+    """
+
+    def __init__(self, now: float) -> None:
+        self.last_received_at = now
+        self.last_sent_at = now
+        self.last_ping_at = now
+        self.expects_data = False
+        """Whether the client has asked for something since it last received data."""
+
+        self._ping_ms = wire.PING_MS
+        self._deadline_ms = wire.DEADLINE_MS
+        self._silent_pings = SILENT_PINGS
+
+        self._silent_since = now
+        """The value of ``last_received_at``, moved forward by any time that does not count."""
+        self._idle_allowance_s = 0.0
+        """How much of the silence does not count because the connection is idle. 0 while busy."""
+        self._check_due_at = 0.0
+
+    def start(self, welcome: wire.Welcome, now: float) -> None:
+        """Adopt the intervals from the node's handshake. The first check is due at once."""
+        self._ping_ms = welcome.ping_ms
+        self._deadline_ms = welcome.deadline_ms
+        self._check_due_at = now
+
+    # Silence
+
+    def note_received(self, now: float) -> None:
+        """Record that data has arrived, which ends the silence."""
+        self.last_received_at = now
+        self._silent_since = now
+        self.expects_data = False
+
+    def discount_stall(self, now: float) -> None:
+        """Exclude the time by which the current check is late from the node's silence."""
+        self._silent_since += now - self._check_due_at
+
+    def is_silent(self, now: float) -> bool:
+        """Return True if the response to a ping is overdue."""
+        return self._silence_s(now) >= self._silent_pings * self._ping_ms / 1000
+
+    def is_dead(self, now: float) -> bool:
+        """Return True if the silence has lasted for ``deadline_ms``."""
+        return self._silence_s(now) >= self._deadline_ms / 1000
+
+    def double_silence_limit(self) -> None:
+        """Allow twice as much silence before ``is_silent`` returns True."""
+        self._silent_pings *= 2
+
+    def _silence_s(self, now: float) -> float:
+        return now - self._silent_since - self._idle_allowance_s
+
+    # Busy and idle
+
+    @property
+    def is_idle(self) -> bool:
+        return self._idle_allowance_s != 0
+
+    def become_idle_if_safe(self, lease_ms: int) -> None:
+        """Become idle, unless data is expected or the session's lease is too short for that."""
+        has_short_lease = 0 < lease_ms < IDLE_LEASE_DEADLINES * self._deadline_ms
+        if not self.expects_data and not has_short_lease:
+            self._idle_allowance_s = IDLE_PINGS * self._ping_s
+
+    def become_busy(self, now: float) -> None:
+        """End the idle state, without counting the allowed silence against the node afterwards.
+
+        For example, the client sends a request 2 s after the last data. That is within the
+        allowance of 2.5 s, so the silence starts at 0. After 3 s, it would start at 0.5 s.
+        """
+        stalled_s = max(0.0, now - self._check_due_at)
+        excused_until = self._silent_since + self._idle_allowance_s + stalled_s
+        self._silent_since = min(excused_until, now)
+        self._idle_allowance_s = 0.0
+
+    # Pings and checks
+
+    def needs_ping(self, now: float, lease_ms: int) -> bool:
+        """Return True if the client should send a ping. ``lease_ms`` is 0 without a session."""
+        if now < self._ping_due_at:
+            return False
+
+        was_last_ping_answered = self.last_received_at >= self.last_ping_at
+        if was_last_ping_answered:
+            return True
+
+        # TCP will deliver the unanswered ping, so another ping would only add load to a busy node.
+        if lease_ms == 0:
+            return False
+
+        # However, the node may be alive and only respond late. It would then end the session unless
+        # further pings renew the lease.
+        renewal_s = lease_ms / 1000 / wire.PINGS_PER_LEASE
+        return now - self.last_sent_at >= renewal_s
+
+    def plan_next_check(self, now: float) -> float:
+        """Choose the time of the next periodic check, and return it."""
+        if self.is_idle:
+            self._check_due_at = self._ping_due_at
+        else:
+            self._check_due_at = now + self._ping_s / 2
+        return self._check_due_at
+
+    @property
+    def _ping_due_at(self) -> float:
+        """The time at which one direction of the connection will have been quiet for too long."""
+        quiet_since = min(self.last_received_at, self.last_sent_at)
+        return quiet_since + self._idle_allowance_s + self._ping_s
+
+    @property
+    def _ping_s(self) -> float:
+        return self._ping_ms / 1000
