@@ -16,7 +16,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._client.link.cached_lookups import connect_promptly, unless_silent
 from waypost._balance.explanation import Choice
 from waypost._client.consumer.cached_service import CachedService, as_of_ms_of, outranks_backup
 from waypost._client.consumer.hold_timer import HoldTimer
@@ -26,6 +25,7 @@ from waypost._client.consumer.suspects import Suspects
 from waypost._client.consumer.view import View
 from waypost._client.consumer.view_context import ViewContext
 from waypost._client.consumer.view_subscribers import ViewSubscribers
+from waypost._client.link.cached_lookups import connect_promptly, unless_silent
 from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.routing.rules import RoutingRule

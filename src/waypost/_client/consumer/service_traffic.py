@@ -75,7 +75,7 @@ class ServiceTraffic:
         self.reporter = reporter
         """The client's reporter, or None if reports are off for the client or for this service."""
         self._reported_run = -1
-        """The latest ``TrafficReporter.run`` whose first call has ended, or -1 if there is none."""
+        """The latest ``TrafficReporter.pause_count`` whose first call has ended, or else -1."""
         self._first_call_attempts = 0
         """The number of attempts that the first call of the current run has made."""
 
@@ -168,7 +168,7 @@ class ServiceTraffic:
 
             if not reporter.is_scheduled:
                 reporter.schedule()
-            if self._reported_run != reporter.run:
+            if self._reported_run != reporter.pause_count:
                 self._report_first_call(reporter, has_failed=not is_harmless)
         except Exception:  # noqa: BLE001
             report_fault("the traffic counts")
@@ -228,7 +228,7 @@ class ServiceTraffic:
         with counter_lock:
             reporter.tally.calls[self._live_view.service, result] += 1
         reporter.schedule()
-        if self._reported_run != reporter.run:
+        if self._reported_run != reporter.pause_count:
             self._report_first_call(reporter, has_failed=True)
 
     def _report_first_call(self, reporter: TrafficReporter, *, has_failed: bool) -> None:
@@ -239,7 +239,7 @@ class ServiceTraffic:
         """
         self._first_call_attempts += 1
         if not has_failed or self._first_call_attempts >= FIRST_ATTEMPTS_MAX:
-            self._reported_run = reporter.run
+            self._reported_run = reporter.pause_count
             self._first_call_attempts = 0
         reporter.report_now()
 

@@ -3,11 +3,13 @@
 The first attempt after a report starts the timer for the next one, so an idle client has no timer.
 A report that cannot be sent is dropped, because it would look like a burst of traffic later.
 
-A process may exit without closing its client, or be frozen, as soon as its call has returned. The
-first call to each service is therefore reported before it returns, and so is the first after a
-pause.
+As soon as a call has returned, the process may exit without closing its client, or a serverless
+platform may freeze it. The timer would then never send the report. ``service_traffic`` therefore
+calls ``report_now`` during the first call to each service. It does so again after each *pause*,
+which is a time in which the process was frozen or its machine was asleep.
 
-The client that owns a hooked server's instance makes no calls. It reports that server's requests.
+A client that registers a server on its behalf uses this class too. That client makes no calls, and
+reports the requests that the server has handled, with the source "provider".
 """
 
 import asyncio
@@ -39,15 +41,16 @@ from waypost.model import ServiceName
 log = SafeLogger("waypost.client")
 
 SEND_S: Final = 0.1
-"""How long a first call waits until the client loop has written its report to the socket.
+"""How long ``report_now`` waits until the client loop has written the report to the socket.
 
-That normally takes 0.1 ms, and does not depend on the registry. The limit prevents a deadlock if a
-finalizer ends the call while its thread holds a lock that the loop needs.
+That normally takes 0.1 ms, and does not depend on the registry. The limit prevents a deadlock. The
+garbage collector can end an abandoned call, and so run ``report_now``, at any point of any thread.
+That thread may hold a lock that the client loop needs in order to send the report.
 """
 FIRST_ATTEMPTS_MAX: Final = 10
-"""The number of failed attempts after which a first call is assumed to have ended.
+"""The number of failed attempts after which ``service_traffic`` assumes a first call has ended.
 
-By default, no call makes more attempts.
+Until then, it reports each attempt at once. By default, no call makes more attempts.
 """
 
 
@@ -63,27 +66,33 @@ class TrafficReporter:
     def __init__(
         self, channel: Channel, client_loop: ClientLoop, namespace: DefaultNamespace
     ) -> None:
-        self._namespace = namespace
         self.tally = Tally()
         self.unanswered: set[_OpenAttempt] = set()
         """The attempts that wait for a response, and have not been reported as overdue."""
         self.is_scheduled = False
         """Whether a report will follow, so that ``schedule`` has nothing to do."""
-        self.run = 0
-        """The number of pauses of this process. Each service has one first call per run."""
+        self.pause_count = 0
+        """The number of pauses so far. When it changes, each service reports its next call."""
+        self.source: TrafficSource = "python"
+        """The kind of program that has counted the attempts, which each report names."""
+        self.proxied: dict[ServiceName, TrafficSource] = {}
+        """In a proxy, the source to name for each service instead of ``source``.
+
+        The value is "proxy" if the counts are HTTP requests, and "tcp" if they are connections.
+        """
+
+        self._namespace = namespace
         self._channel = channel
         self._client_loop = client_loop
-        self._pid = os.getpid()
         self._loop = client_loop.loop
+        self._pid = os.getpid()
+        self._is_closed = False
+
         self._timer: asyncio.TimerHandle | None = None
         self._began_s = self._loop.time()
         """The event loop time at which the period of the next report began."""
         self._interval_s = 0.0
         """The time between reports that the node last asked for, or 0 before its first response."""
-        self._is_closed = False
-        self.source: TrafficSource = "python"
-        self.proxied: dict[ServiceName, TrafficSource] = {}
-        """The source for each service that a proxy calls."""
 
     def schedule(self) -> None:
         """Make sure that a report will follow. Any thread may call this method."""
@@ -97,15 +106,14 @@ class TrafficReporter:
 
     def report_now(self) -> None:
         """Send a report, and block until it has left the process. Any thread may call this."""
-        if (
-            self._pid != os.getpid()
-            or self._channel.connection is None
-            or self._client_loop.is_here
-        ):
+        is_forked_child = self._pid != os.getpid()
+        if is_forked_child or self._channel.connection is None:
             return
+        if self._client_loop.is_here:
+            return  # Blocking the client loop would keep it from sending the report.
 
         # Wait on a lock that gevent has not patched. A patched lock would yield to other greenlets,
-        # which is not allowed in every finalizer. The client loop releases the lock.
+        # which is not always allowed if the garbage collector has called this method.
         sent = unpatched("_thread", "allocate_lock")()
         sent.acquire()
 
@@ -115,16 +123,21 @@ class TrafficReporter:
 
         with suppress(RuntimeError):  # The loop may be closed.
             self._loop.call_soon_threadsafe(send)
-            sent.acquire(True, SEND_S)
+            sent.acquire(True, SEND_S)  # This blocks until ``send`` has released the lock.
 
     def start_over(self) -> None:
-        """End the current period after a pause, and treat the next calls as first calls."""
-        self.run += 1
+        """Report the calls from before a pause, and treat the next calls as first calls."""
+        self.pause_count += 1
         self.report()
 
     def discard(self) -> None:
-        """Drop the counts since the last report, because they are stored under wrong names."""
-        self.tally.take_reports("python", "", 0)
+        """Drop the counts since the last report.
+
+        Until its first connection, a client may have to assume its default namespace. If the node
+        then names another one, the counts so far are stored under the wrong service names.
+        """
+        # Taking the reports resets the counts. The reports themselves are thrown away.
+        self.tally.take_reports(self.source, consumer="", period_ms=0)
 
     def close(self) -> None:
         """Send the last report."""
@@ -154,7 +167,7 @@ class TrafficReporter:
 
         self._count_overdue()
         self.tally.count_open_streams(monotonic_ns())
-        if self.tally.uncounted:
+        if self.tally.uncounted:  # Some open streams are too young to count, so report them later.
             self.schedule()
 
         reports = self.tally.take_reports(self.source, own_name(self._namespace.name), period_ms)
@@ -173,6 +186,7 @@ class TrafficReporter:
         for report in reports:
             parts = dict[TrafficSource, TrafficReport]()
             for name in report.services.keys() | report.calls.keys():
+                # Only a proxy fills ``proxied``, so a service without an entry was proxied too.
                 source = self.proxied.get(name, "proxy")
                 empty = replace(report, services={}, calls={}, source=source)
                 part = parts.setdefault(source, empty)
@@ -183,7 +197,7 @@ class TrafficReporter:
             yield from parts.values()
 
     def _count_overdue(self) -> None:
-        """Count each attempt once that has had no response for ``OVERDUE_S``."""
+        """Count the attempts that have had no response for ``OVERDUE_S``, each only once."""
         before_ns = monotonic_ns() - OVERDUE_S * 10**9
         for attempt in self.unanswered.copy():
             if attempt.began_ns < before_ns:

@@ -4,17 +4,18 @@ A view accepts snapshots and changes from any node and any number of connections
 change once and in order, as if there had been one uninterrupted watch. Duplicate and outdated
 changes are ignored.
 
-An in-memory registry restarts with a new cluster id and no instances. Instances that are missing
-from its first snapshot are therefore retained for a while, and are reported as removed only if
-their providers do not register them again. This hides the restart from consumers. After a restore,
-the view also retains its own records in place of unconfirmed ones.
+An in-memory registry restarts with a new cluster id and no instances. To hide the restart from
+consumers, the view keeps the instances that are missing from the first snapshot for a while. These
+instances are *held*. They are reported as removed only if their providers do not register them
+again.
 
-These retained instances are called *held*. A record is *unconfirmed* if it comes from a backup, and
-its provider has not reconnected yet.
+A registry that was restored from a backup lists instances whose providers have not reconnected yet.
+Such a record is *unconfirmed*, and it is *awaited* if the instance could otherwise be called. The
+view prefers its own record of a held instance to an awaited record.
 
 Invariants: Within one cluster, only ``roll_back`` decreases ``revision``. ``held`` is a subset of
 the keys of ``records``. This module reads no clock, so the owner must call ``lapse`` to expire
-retained instances.
+held instances.
 """
 
 from collections.abc import Iterable, Sequence
@@ -33,7 +34,7 @@ class View:
     The copy reflects the state of the cluster ``cluster`` at revision ``revision``.
     """
 
-    __slots__ = ("_deferred", "cluster", "held", "records", "revision", "source")
+    __slots__ = ("_awaited_of_held", "cluster", "held", "records", "revision", "source")
 
     def __init__(self) -> None:
         self.records: dict[Key, Record] = {}
@@ -47,14 +48,14 @@ class View:
         """
         self.held: set[Key] = set()
         """The instances that the view keeps temporarily after the registry has lost its data."""
-        self._deferred: dict[Key, Record] = {}
-        """The registry's unconfirmed records of held instances."""
+        self._awaited_of_held: dict[Key, Record] = {}
+        """The registry's awaited records of held instances, which ``lapse`` will put into use."""
 
     @property
     def awaits_providers(self) -> bool:
         """Whether a restored registry still waits for the provider of a usable instance."""
-        has_deferred = not self.held.isdisjoint(self._deferred)
-        return has_deferred or any(map(is_awaited, self.records.values()))
+        is_held_instance_awaited = not self.held.isdisjoint(self._awaited_of_held)
+        return is_held_instance_awaited or any(map(is_awaited, self.records.values()))
 
     def resume_at(self, cluster: str) -> Revision:
         """Return the revision to resume a watch from, or 0 to request a snapshot."""
@@ -71,10 +72,11 @@ class View:
 
     def replace(self, cluster: str, revision: Revision, records: Sequence[Record]) -> list[Change]:
         """Apply a snapshot that is not older than ``resume_at``, and return the changes."""
-        if self.cluster not in ("", cluster):
+        is_new_cluster = bool(self.cluster) and self.cluster != cluster
+        if is_new_cluster:
             self.held = set(self.records)
 
-        self._deferred = {}
+        self._awaited_of_held = {}
         # A held instance is released once the registry lists it, unless that record is still
         # waiting for its provider. Such a record is set aside for ``lapse``.
         if self.held:
@@ -83,7 +85,7 @@ class View:
                 if not is_awaited(record):
                     self.held.discard(key)
                 elif key in self.held:
-                    self._deferred[key] = record
+                    self._awaited_of_held[key] = record
 
         changes = self._become(records, revision)
         self.cluster = cluster
@@ -137,7 +139,11 @@ class View:
         self.held = set(self.records)
 
     def retain(self, records: Sequence[Record]) -> list[Change]:
-        """Remove all other records without advancing the revision, and return the changes."""
+        """Keep only ``records``, even at the expense of held instances, and return the changes.
+
+        The owner calls this method when it learns outside of a watch that records no longer apply,
+        for example because the view now follows another service. The revision does not change.
+        """
         self.held = set()
         return self._become(records, self.revision)
 
@@ -148,16 +154,16 @@ class View:
         data. If the registry lists it as unconfirmed, that record replaces the view's own.
         """
         held = self.held
-        deferred = self._deferred
+        awaited = self._awaited_of_held
         self.held = set()
-        self._deferred = {}
+        self._awaited_of_held = {}
 
         remaining: list[Record] = []
         for key, record in self.records.items():
             if key not in held:
                 remaining.append(record)
-            elif key in deferred:
-                remaining.append(deferred[key])
+            elif key in awaited:
+                remaining.append(awaited[key])
         return self._become(remaining, self.revision)
 
     def _become(self, records: Sequence[Record], revision: Revision) -> list[Change]:

@@ -17,7 +17,9 @@ class ViewRoles:
         self._rule_of = rule_of
         self.services = defaultdict[ServiceName, Roles](Roles)
         """The roles of each service that has a usable instance."""
-        self.apply(diff({}, view.records, view.revision), ())
+
+        # Load the view's current records as additions. No watch needs the resulting events.
+        self.apply(diff({}, view.records, view.revision), rerouted=())
 
     def apply(self, changes: list[Change], rerouted: Iterable[ServiceName]) -> list[WatchEvent]:
         """Return an event for each change, and then for each other instance with a new role.
@@ -49,8 +51,10 @@ class ViewRoles:
     def _decide(self, service: ServiceName) -> list[Key]:
         """Decide the roles in a service again, and return the instances whose role has changed."""
         roles = self.services[service]
-        groups = [group for group in roles.decide(self._rule_of(service)) if group]
-        return [(service, instance_id) for instance_id in roles.members(groups)]
+        # A group consists of similar instances that always share a role. Between the groups whose
+        # role has changed, ``decide`` yields None to let a caller pause, which is not needed here.
+        changed_groups = [group for group in roles.decide(self._rule_of(service)) if group]
+        return [(service, instance_id) for instance_id in roles.members(changed_groups)]
 
     def since(self, known: dict[Key, WatchEvent]) -> list[WatchEvent]:
         """Return the net changes for a reader, given its last event about each instance."""

@@ -84,7 +84,10 @@ def validate_meta(meta: Mapping[str, str] | None) -> dict[str, str]:
 
 
 class InboundMeta(dict[str, str]):
-    """The metadata of an instance that has an inbound proxy."""
+    """A marker type for the metadata of an instance that has an inbound proxy.
+
+    ``validate_own_meta`` lets only metadata of this type claim mutual TLS.
+    """
 
 
 def validate_own_meta(meta: Mapping[str, str] | None) -> dict[str, str]:

@@ -9,7 +9,10 @@ from waypost.errors import Rejected
 _SERVER_MODULES: Final = ("httptools", "jwt", "prometheus_client", "zstandard")
 """The modules that the server requires. uvloop is not listed because it is optional."""
 _INTEGRATION_EXTRAS: Final = ("aiohttp", "grpc", "httpx", "otel", "requests", "urllib3")
-"""The integrations that have an extra. The others that need a library have that library's name."""
+"""The integrations whose libraries are installed by an extra, such as ``waypost[httpx]``.
+
+Any other integration is named after its library, so the error suggests ``pip install NAME``.
+"""
 
 
 def server_problem() -> str:

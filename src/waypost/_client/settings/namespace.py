@@ -81,17 +81,26 @@ class DefaultNamespace:
         self._remembered = remembered
         self._ignored = ""
         """The changed namespace that the last warning was about, so that it is logged only once."""
+
+        # Call ``recall`` even if a namespace was given, because it also loads the name of the site.
         recalled = remembered.recall(registry)
-        name = recalled if name is None else name
-        self.name = UNKNOWN if name is None else name
+        self.name = UNKNOWN
         """The namespace, "" for none, or ``UNKNOWN``."""
+        if name is not None:
+            self.name = name
+        elif recalled is not None:
+            self.name = recalled
 
     def qualify(self, name: str) -> str:
-        """Return the full name of a service, with its spelling, as far as it is known now."""
+        """Add the namespace that is known now to a service name, and keep the name's case.
+
+        In the namespace "shop", "Orders" becomes "shop/Orders".
+        """
         return qualified(name, self.name)
 
     def full_name(self, name: str) -> ServiceName:
         """Return the canonical result of ``qualify``, or raise ``Invalid`` for a malformed name."""
+        # Validate the short name first. An empty name, for example, would look valid as "shop/".
         validate_service(name)
         return validate_service(self.qualify(name))
 

@@ -77,6 +77,8 @@ def connect_options(
     namespace: str | None = None,
 ) -> ConnectOptions:
     """Validate the arguments of ``connect``, and fill in the defaults from the environment."""
+    # The address may contain a token, and error trackers show the local variables of a traceback.
+    # ``conceal``, ``reveal`` and ``clearing_locals`` keep the token out of those variables.
     address = conceal(address or os.environ.get(ADDRESS_VARIABLE) or ADDRESS_DEFAULT)
     if timeout <= 0 or connect_timeout <= 0:
         raise Invalid(

@@ -1,9 +1,12 @@
 """Stores the facts that a client needs to qualify names if it starts during an outage.
 
-All environments share the files of ``service_cache``, which are stored under full names. One more
-file per registry has the default namespace of each credential. It is written before any service,
-even if no namespace exists yet, so that the first one does not make earlier credentials unknown.
-While the registry has no namespaces, a new token can use the cache too.
+All namespaces share the files of ``service_cache``, which are stored under full names. To find its
+services there, a client must know the default namespace of its credential. One more file per
+registry therefore has the default namespace of each credential.
+
+The file is written before any service, even while the registry has no namespaces. The credentials
+that are already in use then have an entry when the registry gets its first namespace. Until that
+happens, no entry is needed, so a new token can use the cache too.
 """
 
 import os
@@ -45,7 +48,11 @@ class RememberedNames:
         """The name of the local site, or "" if it has linked sites."""
 
     def recall(self, registry: ConnectionString | None) -> str | None:
-        """Return the namespace of a credential's identity, or None if unknown."""
+        """Load ``only_site`` from the file, and return the default namespace of a credential.
+
+        The result is "" for no namespace, which is also assumed if there is no file. It is None if
+        the registry has namespaces, but the file has no entry for the credential.
+        """
         content = self._read()
         if content is None:
             return ""

@@ -1,4 +1,7 @@
-"""The environment variables of a client. ``waypost run`` reads them before it imports one."""
+"""The names of a client's environment variables.
+
+They have their own module, because ``waypost run`` reads them before it imports the client.
+"""
 
 import os
 from typing import Final
@@ -15,7 +18,7 @@ READY_PORT_VARIABLE: Final = "WAYPOST_READY_PORT"
 NO_PATCH_VARIABLE: Final = "WAYPOST_NO_PATCH"
 NAMESPACE_VARIABLE: Final = "WAYPOST_NAMESPACE"
 NO_NAMESPACE: Final = "/"
-"""The value that selects no namespace where an empty text means "not set"."""
+"""The value that selects no namespace. An empty variable cannot, because it counts as unset."""
 VARIABLES: Final = (
     TRAFFIC_VARIABLE,
     ACCESS_LOG_VARIABLE,
