@@ -24,7 +24,11 @@ class Random:
         self._endpoints: Sequence[TrackedEndpoint] = ()
 
     def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
-        """Set the endpoints to pick from."""
+        """Set the endpoints to pick from.
+
+        If their shares differ, as during slow start, pick from a list in which ``lottery`` repeats
+        each endpoint in proportion to its share.
+        """
         shares = [endpoint.share for endpoint in endpoints]
         is_even = min(shares) == max(shares)
         self._endpoints = endpoints if is_even else lottery(endpoints, shares, self._random())

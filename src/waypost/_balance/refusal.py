@@ -38,12 +38,12 @@ def why_none(service: ServiceName, records: Sequence[Record], excluded: int = 0)
         )
 
     counts = ", ".join(f"{count} {kind}" for kind, count in sorted(kinds.items()))
-    worst = next(record for record in records if _kind(record) != "drained")
-    example = f"Instance {worst.instance.id!r} is {worst.health}"
-    reason = f" {with_cause(example, worst.why)}" if worst.why else ""
+    sample = next(record for record in records if _kind(record) != "drained")
+    example = f"Instance {sample.instance.id!r} is {sample.health}"
+    reason = f" {with_cause(example, sample.why)}" if sample.why else ""
     fix = (
         "Check that its provider is running and can reach the registry."
-        if worst.suspect
+        if sample.suspect
         else "Fix the failing health checks, or wait for an instance to recover."
     )
     return f"No instance of {service} is healthy ({counts}).{reason} {fix}"

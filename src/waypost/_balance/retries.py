@@ -7,8 +7,12 @@
 4. If the last instance has just left or begun to refuse connections, the call waits for the next
    one. Once such a wait has expired, no further call of the process waits until a call succeeds.
 
-A pushback is a server's request to delay a retry or to omit it. The view is this process's copy of
-the service's instances, which may lag behind the registry.
+Before a call gives up for lack of instances, it waits once for the registry's latest changes,
+because the process's copy of the instances may lag behind. A *pushback* is a server's request to
+delay a retry or to omit it.
+
+Names that end in ``_at_s``, as well as ``now_s`` and ``ends_s``, are points in time. Other names
+that end in ``_s`` are durations.
 
 Sources: tower's retry policy, gRFC A6 (pushback) and HAProxy's connection retries.
 """
@@ -60,13 +64,14 @@ class CallState(msgspec.Struct, kw_only=True):
 
     is_idempotent: bool
     has_key: bool
+    """Whether the call has an affinity key, which should stay on one instance."""
     max_attempts: int
     wait_s: float
+    """How long the call may wait for the next instance (rule 4). With 0, it never waits."""
     ends_s: float = inf
     """The time at which the caller's timeout or the deadline expires."""
     failures: list[Failure] = []
-    is_view_current: bool = False
-    """Whether the call has already waited for the registry's latest changes."""
+    has_waited_for_registry: bool = False
     waited_s: float = 0.0
     """How long the call has waited for the next instance."""
 
@@ -77,12 +82,16 @@ class ServiceState(msgspec.Struct, frozen=True, kw_only=True):
     instance_ids: Collection[InstanceId]
     """The instances that can get calls."""
     has_untried: bool
+    """Whether any of these instances is one that the call has not tried yet."""
     has_budget: bool
     """Whether the retry budget allows a retry of the latest attempt."""
-    emptied_s: float
+    emptied_at_s: float
     """The time at which the service last lost its only instance."""
-    first_wait_s: float
-    """The start of the process's first wait since a call has succeeded, or infinity."""
+    first_wait_at_s: float
+    """The time at which the process first waited for an instance after its latest success.
+
+    It is infinite if no call has waited since then.
+    """
 
 
 class Return(msgspec.Struct, frozen=True):
@@ -98,7 +107,7 @@ class Retry(msgspec.Struct, frozen=True):
 
 
 class Wait(msgspec.Struct, frozen=True):
-    """Pause, and then decide again. A wait for the registry ends once the view is current."""
+    """Pause, and then decide again. A wait for the registry ends when its changes have arrived."""
 
     seconds: float
     subject: Literal["instance", "pushback", "registry"]
@@ -113,28 +122,44 @@ def decide(call: CallState, service: ServiceState, now_s: float) -> Return | Ret
     if why := _why_final(call, now_s):
         return Return(why)
 
+    # Rule 1: no application has seen the latest attempt, or there has been no attempt.
     last = call.failures[-1] if call.failures else None
     if last is None or last.kind in UNSENT_KINDS:
         return Retry() if service.has_untried else _without_instance(call, service, now_s)
 
-    may_stay = last.instance_id in service.instance_ids and _may_use_same_instance(call)
-    if not (service.has_untried or may_stay):
-        is_gone = last.kind == "reset" and not service.instance_ids
-        return _without_instance(call, service, now_s) if is_gone else NO_OTHER_INSTANCE
+    return _after_sent_attempt(call, service, last, now_s)
+
+
+def _after_sent_attempt(
+    call: CallState, service: ServiceState, last: Failure, now_s: float
+) -> Return | Retry | Wait:
+    """Decide for an idempotent call whose latest attempt has reached its instance (rule 2)."""
+    is_still_listed = last.instance_id in service.instance_ids
+    may_use_same_instance = is_still_listed and _deserves_second_attempt(call, last)
+
+    if not service.has_untried and not may_use_same_instance:
+        # If the connection broke and the service is now empty, its last instance has stopped
+        # during the call. It may be restarting, so rule 4 applies.
+        if last.kind == "reset" and not service.instance_ids:
+            return _without_instance(call, service, now_s)
+        return NO_OTHER_INSTANCE
 
     if not service.has_budget:
         return Return("most instances are failing")
     if last.retry_at_s is not None and last.retry_at_s > now_s:
         return Wait(last.retry_at_s - now_s, "pushback")
 
-    prefers_to_stay = call.has_key or not service.has_untried
-    return Retry(is_same_instance=may_stay and prefers_to_stay)
+    # Another instance is normally the better choice. A call with an affinity key stays, because
+    # only its own instance has the state for that key.
+    prefers_same_instance = call.has_key or not service.has_untried
+    return Retry(is_same_instance=may_use_same_instance and prefers_same_instance)
 
 
-def _may_use_same_instance(call: CallState) -> bool:
-    """Return True if the server has invited a retry, or may only have closed an idle connection."""
-    last = call.failures[-1]
-    return last.retry_at_s is not None or (last.kind == "reset" and _count_sent(call) == 1)
+def _deserves_second_attempt(call: CallState, last: Failure) -> bool:
+    """Return True if the instance that has just failed may succeed when it is tried again."""
+    has_invited_retry = last.retry_at_s is not None
+    may_have_closed_idle_connection = last.kind == "reset" and _count_sent(call) == 1
+    return has_invited_retry or may_have_closed_idle_connection
 
 
 def _count_sent(call: CallState) -> int:
@@ -146,7 +171,6 @@ def _why_final(call: CallState, now_s: float) -> str:
     failures = call.failures
     sent = _count_sent(call)
     unreached = {failure.instance_id for failure in failures if failure.kind in UNSENT_KINDS}
-    latest_retry_s = call.ends_s if call.ends_s < inf else now_s + _PUSHBACK_S_MAX
 
     if now_s + SHORTEST_S >= call.ends_s or any(failure.kind == "timeout" for failure in failures):
         return "the call timed out"
@@ -158,31 +182,30 @@ def _why_final(call: CallState, now_s: float) -> str:
         return "max_attempts was reached"
     if len(unreached) >= UNREACHED_MAX:
         return f"{UNREACHED_MAX} instances were unreachable"
-    if any((failure.retry_at_s or 0) > latest_retry_s for failure in failures):
+    if _is_pushback_too_long(call, now_s):
         return "the server's pushback forbids a retry"
     return ""
 
 
-def _without_instance(call: CallState, service: ServiceState, now_s: float) -> Return | Wait:
-    """Decide for a call that may continue, but has no instance left to try."""
-    if not call.is_view_current:
-        return Wait(call.ends_s - now_s, "registry")
+def _is_pushback_too_long(call: CallState, now_s: float) -> bool:
+    """Return True if a server has asked for a longer pause than the call can wait."""
+    has_timeout = call.ends_s < inf
+    give_up_at_s = call.ends_s if has_timeout else now_s + _PUSHBACK_S_MAX
+    return any((failure.retry_at_s or 0) > give_up_at_s for failure in call.failures)
 
-    latest_kinds = {failure.instance_id: failure.kind for failure in call.failures}
-    do_all_refuse = all(
-        latest_kinds.get(instance_id) == "refused" for instance_id in service.instance_ids
-    )
-    if not do_all_refuse:
+
+def _without_instance(call: CallState, service: ServiceState, now_s: float) -> Return | Wait:
+    """Decide whether a call that has no instance left to try waits for a new one (rule 4)."""
+    if not call.has_waited_for_registry:
+        return Wait(call.ends_s - now_s, "registry")
+    if not _has_no_running_instance(call, service):
         return NO_OTHER_INSTANCE
 
-    # Begin a wait only if the loss is so recent that it may be a restart.
-    if not call.waited_s:
-        # Instances that refuse connections count as lost since the process first waited for them.
-        # Before any wait, that time is infinite, so the loss counts as recent.
-        lost_s = service.first_wait_s if service.instance_ids else service.emptied_s
-        if not call.wait_s or now_s - lost_s > RECENT_S:
+    is_first_pause = call.waited_s == 0
+    if is_first_pause:
+        if call.wait_s == 0 or not _may_be_restarting(service, now_s):
             return NO_OTHER_INSTANCE
-        if now_s + SHORTEST_S >= service.first_wait_s + call.wait_s:
+        if _has_earlier_wait_expired(call, service, now_s):
             return EARLIER_WAIT
 
     # The attempt after the wait needs some time too.
@@ -190,3 +213,31 @@ def _without_instance(call: CallState, service: ServiceState, now_s: float) -> R
     if left_s < SHORTEST_S:
         return Return("no instance appeared in time")
     return Wait(min(left_s, POLL_S), "instance")
+
+
+def _has_no_running_instance(call: CallState, service: ServiceState) -> bool:
+    """Return True if the service is empty, or each instance has refused the latest connection."""
+    if not service.instance_ids:
+        return True
+
+    latest_kinds = {failure.instance_id: failure.kind for failure in call.failures}
+    return all(latest_kinds.get(instance_id) == "refused" for instance_id in service.instance_ids)
+
+
+def _may_be_restarting(service: ServiceState, now_s: float) -> bool:
+    """Return True if the service has lost its last running instance only recently."""
+    if not service.instance_ids:
+        return now_s - service.emptied_at_s <= RECENT_S
+
+    # The instances are still registered, but refuse connections. Nothing records when they stopped,
+    # so they count as lost since the first call waited for them.
+    if service.first_wait_at_s == inf:  # No call has waited yet.
+        return True
+    return now_s - service.first_wait_at_s <= RECENT_S
+
+
+def _has_earlier_wait_expired(call: CallState, service: ServiceState, now_s: float) -> bool:
+    """Return True if the process has already waited for ``wait_s`` without any call succeeding."""
+    if service.first_wait_at_s == inf:  # No call has waited yet.
+        return False
+    return now_s + SHORTEST_S >= service.first_wait_at_s + call.wait_s

@@ -28,6 +28,8 @@ class RoundRobin:
         """Set the endpoints, and continue the rotation after the last pick."""
         shares = [endpoint.share for endpoint in endpoints]
         if min(shares) < max(shares):
+            # Some instances get fewer calls, as during slow start. That needs a weighted schedule,
+            # which starts at a random position instead of after the last pick.
             self._next = rotation(endpoints, slots_of(shares), self._random())
             return
 

@@ -1,24 +1,19 @@
 """Divides a pool's instances into groups by its routing rule, and selects the group for a call.
 
-Invariants:
+A routing rule ranks the versions of a service in *tiers* (see ``_protocol.routing.offers``), and
+may give each version of the best tier a *share* of the calls. For example, with the shares
+``{"v1": 90, "v2": 10}`` and a rejected "v3", the best tier is v1 and v2, and v3 is a lower tier.
 
-- Calls follow the order of ``_protocol.routing.offers``. A first attempt goes to the best tier of
-  versions. A retry leaves a tier only if it has tried all of its instances, and all are suspect.
-- During a rollout, only the registry's health states take a version's share away. Otherwise, a
-  consumer would avoid a bad version, and the rollout would not see its failures. The exception
-  is a rollout that cannot see them, or that has seen enough and has not rolled back.
-- A group is published only after its policy has instances, and a published ``Versions`` object is
-  not changed, so a pick needs no lock.
+A first attempt goes to the best tier. A retry stays there too, unless it has tried all instances of
+that tier and all of them are *suspect*, which means that they have lost contact with the registry.
+A suspect instance that gets only retries is a *reserve*.
 
-This module uses these terms:
+A version loses its share while this consumer has ejected all of its instances. That does not apply
+during a rollout, which must see the failures of a bad version (see ``rollout_trust``).
 
-- A tier is a set of versions that the rule prefers equally. The rejected versions are one tier.
-- A split divides the first attempts between versions, each of which has a share of them.
-- A canary is the new version of a rollout.
-- A suspect instance has lost the registry, but may still work. A reserve is a suspect instance that
-  gets only retries.
-- The usable instances may get calls. The expected ones should be serving, even if they are
-  unhealthy.
+A pick needs no lock, because a group is published only after its policy has instances, and a
+published ``Versions`` object is never changed. In this module, a ``digest`` is the hash of a call's
+affinity key, or None if the call has no key.
 """
 
 from collections import Counter
@@ -28,9 +23,9 @@ from typing import Final
 from waypost._balance.custom import PolicyFunction
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.group import Group
-from waypost._balance.outliers import FAILING
 from waypost._balance.policy import Rng
 from waypost._balance.policy_names import create_policy
+from waypost._balance.rollout_trust import RolloutTrust
 from waypost._balance.split import Split, golden_sequence
 from waypost._protocol.calls.call_settings import PolicyName
 from waypost._protocol.routing.preference import shares_among, tiers_of
@@ -44,16 +39,11 @@ _ATTEMPTS_PER_VERSION: Final = 2
 One failure is usually the instance's fault, and leaving the version then would send all retries to
 a small canary. With the default of three attempts, the last one still escapes a broken version.
 """
-FAILING_SECONDS_MAX: Final = 20
-"""The number of different seconds in which a canary may fail before it is treated like any version.
-
-A rollout needs at most four report intervals and about 20 failures for its verdict. If the rule has
-not changed by then, the registry cannot write, or it ignores or lacks this consumer's reports.
-"""
 
 
 def _may_be_reserve(record: Record) -> bool:
-    # An unconfirmed instance must not make its version count as usable.
+    # An unconfirmed instance comes from a restored registry, and ranks below all tiers. As a
+    # reserve, it would make its version count as usable.
     return is_resolvable(record) and not is_unconfirmed(record)
 
 
@@ -64,6 +54,37 @@ def _is_suspect(group: Group) -> bool:
 
 def _sizes(groups: Mapping[str, Group]) -> dict[str, int]:
     return {version: len(group.endpoints) for version, group in groups.items()}
+
+
+def _ejected_versions(rule: RoutingRule, groups: Mapping[str, Group], now_ns: int) -> list[str]:
+    """Return the versions that lose their share because all of their instances are ejected."""
+    with_share = shares_among(rule, _sizes(groups))
+    ejected = [version for version in with_share if groups[version].is_ejected(now_ns)]
+    # If every version is ejected, all keep their shares, because the calls must go somewhere.
+    return ejected if len(ejected) < len(with_share) else []
+
+
+def _reachable_lower_tiers(
+    rule: RoutingRule | None, groups: Mapping[str, Group], best_tier: Sequence[TrackedEndpoint]
+) -> list[list[Group]]:
+    """Return each tier below the best one that has only suspect instances above it."""
+    lower_tiers: list[list[Group]] = []
+    tier_above = best_tier
+    for versions in tiers_of(rule, groups)[1:]:
+        if not all(endpoint.record.suspect for endpoint in tier_above):
+            break
+        # Within a tier, the versions with healthy instances come first.
+        tier = sorted((groups[version] for version in versions), key=_is_suspect)
+        lower_tiers.append(tier)
+        tier_above = _instances_of(tier)
+    return lower_tiers
+
+
+def _instances_of(groups: Iterable[Group]) -> tuple[TrackedEndpoint, ...]:
+    instances: tuple[TrackedEndpoint, ...] = ()
+    for group in groups:
+        instances += group.endpoints + group.reserves
+    return instances
 
 
 class Versions:
@@ -82,18 +103,13 @@ class Versions:
         self._groups = groups
         self.is_rollout = is_rollout
         """Whether a rollout compares the versions, and can be relied on to roll back."""
-        sizes = _sizes(groups)
-        shares = shares_among(rule, sizes)
-
-        ejected: list[str] = []
-        if not is_rollout:
-            ejected = [version for version in shares if groups[version].is_ejected(now_ns)]
-        # If every version is ejected, all keep their shares, because the calls must go somewhere.
-        self.ejected = ejected if len(ejected) < len(shares) else []
+        self.ejected = [] if is_rollout else _ejected_versions(rule, groups, now_ns)
         """The versions that have lost their share because all of their instances are ejected."""
 
-        sizes = {version: size for version, size in sizes.items() if version not in self.ejected}
-        self.split = Split(shares_among(rule, sizes), points)
+        remaining = {
+            version: group for version, group in groups.items() if version not in self.ejected
+        }
+        self.split = Split(shares_among(rule, _sizes(remaining)), points)
 
     def pick(self) -> TrackedEndpoint:
         """Pick the instance for a first attempt without a key."""
@@ -131,19 +147,12 @@ class Routing:
         self._random = random
 
         self._rule: RoutingRule | None = None
-        self._canary: str | None = None
-        """The new version of the active rollout, if there is one."""
-        self._failing_seconds_left = 0
-        """The remaining seconds of ``FAILING_SECONDS_MAX``."""
-        self._next_second_ns = 0
-        """The time from which a failure of the canary uses up another second."""
-        self._can_report = True
-        """Whether the rollout learns the outcomes of this pool's calls."""
+        self.rollout = RolloutTrust()
         self._points: Iterator[int] | None = None
         """The sequence from which a split draws versions. Each new split continues it."""
 
-        self._whole = self._new_group()
-        """The instances of the best tier. The group is used only if that tier has no shares."""
+        self._common = self._new_group()
+        """All instances of the best tier. Picks use this group only if no version has a share."""
         self.groups: dict[str, Group] = {}
         """The instances of each usable version, if there is a rule."""
         self._next_groups: dict[str, Group] = self.groups
@@ -164,7 +173,7 @@ class Routing:
     def set_policy(self, policy: PolicyName | PolicyFunction) -> None:
         """Set the policy, which takes effect with the next ``share_out``."""
         self._policy = policy
-        for group in (self._whole, *self.groups.values()):
+        for group in (self._common, *self.groups.values()):
             group.next_policy = create_policy(policy, self._random)
 
     def replace(
@@ -175,13 +184,17 @@ class Routing:
         *,
         can_report: bool,
     ) -> None:
-        """Set the instances and the rule, which take effect with the next ``share_out``."""
-        if rule != self._rule:
-            self._failing_seconds_left = FAILING_SECONDS_MAX
-        self._canary = None if rule is None or rule.is_remote else rule.canary
+        """Set the instances and the rule, which take effect with the next ``share_out``.
+
+        Args:
+            usable: The instances that may get calls.
+            expected: The instances that are meant to get calls, including the unhealthy ones.
+            rule: The service's routing rule.
+            can_report: Whether the rule's rollout learns the outcomes of this pool's calls.
+        """
+        self.rollout.set_rule(rule, can_report=can_report)
         self._rule = rule
         self._next_groups = {}
-        self._can_report = can_report
 
         if rule is not None and usable:
             self._next_groups = self._group_by_version(set(usable), expected, rule)
@@ -189,8 +202,8 @@ class Routing:
             usable = tuple(endpoint for endpoint in usable if endpoint.instance.version in best)
             expected = [endpoint for endpoint in expected if endpoint.instance.version in best]
 
-        self._whole.endpoints = usable
-        self._whole.expected = expected
+        self._common.endpoints = usable
+        self._common.expected = expected
 
     def _group_by_version(
         self, usable: set[TrackedEndpoint], expected: Sequence[TrackedEndpoint], rule: RoutingRule
@@ -206,9 +219,11 @@ class Routing:
             unusable = [member for member in members if member not in usable]
             reserves = tuple(member for member in unusable if _may_be_reserve(member.record))
 
-            # Retries can still reach a version that has only reserves, unless it would get a share.
-            would_get_share = bool(rule.canary) and version not in rule.rejected
-            if not endpoints and not would_get_share:
+            # A version that has only reserves needs a group, or retries could not reach it. During
+            # a rollout, however, every group that is not rejected gets a share of the first
+            # attempts, and reserves must not get any.
+            may_promote_reserves = not rule.canary or version in rule.rejected
+            if not endpoints and may_promote_reserves:
                 endpoints = reserves
                 reserves = ()
 
@@ -224,29 +239,24 @@ class Routing:
         """Update the shares, publish the groups, and return the time of the next update."""
         groups = self._next_groups
         rule = self._rule
-        whole = self._whole
+        common = self._common
         dues_ns = [group.share_out(self._zone, now_ns) for group in groups.values()]
 
-        serving = whole.endpoints
+        best_tier = common.endpoints
         shares = shares_among(rule, _sizes(groups)) if rule else {}
         if rule and shares:
             self._publish_split(rule, groups, now_ns)
             for version in shares:
-                serving += groups[version].reserves
-        else:
-            dues_ns.append(whole.share_out(self._zone, now_ns))
+                best_tier += groups[version].reserves
+        else:  # The calls ignore versions.
+            dues_ns.append(common.share_out(self._zone, now_ns))
             self.versions = None
-            self._preferred = whole.preferred
+            self._preferred = common.preferred
 
-        # A retry can reach a lower tier only while all instances above that tier are suspect.
-        lower_tiers: list[list[Group]] = []
-        for tier in tiers_of(rule, groups)[1:]:
-            if not all(endpoint.record.suspect for endpoint in serving):
-                break
-            tier_groups = sorted((groups[version] for version in tier), key=_is_suspect)
-            lower_tiers.append(tier_groups)
-            for group in tier_groups:
-                serving += group.endpoints + group.reserves
+        lower_tiers = _reachable_lower_tiers(rule, groups, best_tier)
+        serving = best_tier
+        for tier in lower_tiers:
+            serving += _instances_of(tier)
 
         self.groups = groups
         self._lower_tiers = lower_tiers
@@ -257,9 +267,7 @@ class Routing:
         """Divide the calls between the versions, at least one of which has a share."""
         if self._points is None:
             self._points = golden_sequence(self._random)
-        is_rollout = (
-            self._canary is not None and self._can_report and self._failing_seconds_left > 0
-        )
+        is_rollout = self.rollout.is_trusted
         versions = Versions(rule, groups, self._points, now_ns, is_rollout=is_rollout)
         self.versions = versions
 
@@ -272,77 +280,69 @@ class Routing:
             preferred += groups[version].preferred
         self._preferred = tuple(preferred)
 
-    def note_failure(self, endpoint: TrackedEndpoint, now_ns: int) -> bool:
-        """Record a failed or rejected call. Return True if ``share_out`` must follow.
-
-        Each second in which the canary fails counts toward ``FAILING_SECONDS_MAX``. After the last
-        one, the pool stops relying on the rollout, so the shares must be computed again.
-        """
-        is_canary = endpoint.instance.version == self._canary
-        is_failing_canary = is_canary and endpoint.error_rate > FAILING
-        is_new_second = now_ns >= self._next_second_ns
-        if not (is_failing_canary and is_new_second and self._failing_seconds_left > 0):
-            return False
-
-        self._failing_seconds_left -= 1
-        self._next_second_ns = now_ns + 1_000_000_000
-        return self._failing_seconds_left == 0
-
     def for_retry(
         self, tried: Iterable[TrackedEndpoint], digest: bytes | None
     ) -> list[list[Group]]:
         """Return the groups that a retry may use, by tier and beginning with the best."""
         versions = self.versions
-        best = versions.for_retry(tried, digest, self._random) if versions else [self._whole]
+        best = versions.for_retry(tried, digest, self._random) if versions else [self._common]
         return [best, *self._lower_tiers]
 
     def called_versions(self) -> frozenset[str]:
         """Return the versions that get first attempts."""
         if self.versions:
             return frozenset(self.versions.split.shares)
-        # An accepted version has no split, but shares the calls until the old instances are gone.
-        return frozenset({endpoint.record.instance.version for endpoint in self._whole.endpoints})
+        # Several versions can get calls without a split. After a rollout has accepted a version,
+        # for example, the old one gets calls until its instances are gone.
+        return frozenset({endpoint.record.instance.version for endpoint in self._common.endpoints})
 
     @property
     def groups_in_use(self) -> Iterable[Group]:
-        return self.groups.values() if self.versions else (self._whole,)
+        return self.groups.values() if self.versions else (self._common,)
 
     @property
     def pick(self) -> Callable[[], TrackedEndpoint] | None:
         """The function that picks for a call without a key, or None if there is no instance."""
         if self.versions:
             return self.versions.pick
-        return self._whole.policy.pick if self._preferred else None
+        return self._common.policy.pick if self._preferred else None
 
     def first(self, digest: bytes | None) -> Group | None:
         """Return the group for a first attempt, or None if there is no instance."""
         if versions := self.versions:
             return versions.first(digest)
-        return self._whole if self._whole.preferred else None
+        return self._common if self._common.preferred else None
 
     def group_of(self, endpoint: TrackedEndpoint) -> Group:
         """Return the group of an instance's version, or the common group if there is no split."""
         group = self.groups.get(endpoint.instance.version) if self.versions else None
-        return group or self._whole
+        return group or self._common
 
-    def accepts_keys(self, endpoint: TrackedEndpoint) -> bool:
-        """Return True if an instance is usable and not ejected, and its version has a share."""
+    def may_keep_affinity(self, endpoint: TrackedEndpoint) -> bool:
+        """Return True if the calls with an affinity key may stay on an instance."""
         versions = self.versions
         has_share = not versions or endpoint.instance.version in versions.split.shares
-        is_usable = endpoint in self.group_of(endpoint).ranking().weights
-        return has_share and is_usable and not (endpoint.is_ejected or endpoint.is_withdrawn)
+        # The ranking has the same instances as the group, in a dict that is faster to search.
+        is_in_group = endpoint in self.group_of(endpoint).ranking().weights
+        return has_share and is_in_group and not (endpoint.is_ejected or endpoint.is_withdrawn)
 
-    def rivals(
-        self, endpoint: TrackedEndpoint
-    ) -> tuple[Sequence[TrackedEndpoint], Sequence[TrackedEndpoint]]:
-        """Return the instances that an instance's failures are compared with, and those in use.
+    def peers_of(self, endpoint: TrackedEndpoint) -> Sequence[TrackedEndpoint]:
+        """Return the instances with which an instance's failures are compared.
 
-        During a rollout, the rollout compares the versions, so the pool does not.
+        Normally, these are all instances of the best tier. During a rollout, they are only those
+        of the same version, so that an instance is not ejected because its whole version is bad.
         """
         if self.versions and self.versions.is_rollout:
             group = self.groups.get(endpoint.instance.version)
-            return (group.endpoints, group.preferred) if group else ((), ())
-        return self._whole.endpoints, self._preferred
+            return group.endpoints if group else ()
+        return self._common.endpoints
+
+    def peers_in_use(self, endpoint: TrackedEndpoint) -> Sequence[TrackedEndpoint]:
+        """Return the part of ``peers_of`` that currently gets first attempts."""
+        if self.versions and self.versions.is_rollout:
+            group = self.groups.get(endpoint.instance.version)
+            return group.preferred if group else ()
+        return self._preferred
 
     def why_unused(self, endpoint: TrackedEndpoint) -> str:
         """Return the reason why a usable instance's version receives no calls, or ""."""

@@ -30,8 +30,9 @@ _OVERPROVISIONING: Final = 1.5
 Envoy's default is 1.4. With 1.5, a zone of two instances keeps its calls beside zones of three.
 """
 _TICKETS_MIN: Final = 256
+"""The minimum size of the table that ``lottery`` builds, which limits the error from rounding."""
 _TICKETS_PER_INSTANCE: Final = 4
-"""The size of the table that ``lottery`` builds, which limits the error from rounding."""
+"""The size of that table per instance, so that the error also stays small in a large pool."""
 _TICKETS_MAX: Final = 16_384
 """The maximum size of the table that ``lottery`` builds. Larger tables cause more cache misses."""
 NEVER: Final = 1 << 63
@@ -79,13 +80,16 @@ def _apply_ejections_and_slow_start(candidates: Sequence[TrackedEndpoint], now_n
     """Give each candidate its initial share, and return the time at which one of them changes."""
     due_ns = NEVER
     # At least half of the candidates keep receiving calls, as with Envoy's panic threshold.
-    # Unhealthy instances do not count, or each of them would keep a broken candidate in use.
+    # The half is taken of the candidates, and not of all registered instances. Otherwise, unhealthy
+    # instances would use up the allowance, and a broken candidate could not be ejected.
     ejections_left = len(candidates) // 2
 
     for endpoint in candidates:
         endpoint.share = 1.0
         endpoint.why = ""
-        if endpoint.joined_ns is None:  # It is neither ejected nor in slow start.
+        # ``joined_ns`` is the start of a slow start. An ejection sets it too, to the time at which
+        # the instance returns, so an instance without it is neither starting nor ejected.
+        if endpoint.joined_ns is None:
             continue
 
         ejection = endpoint.ejection
@@ -158,6 +162,7 @@ def lottery(
     count = max(_TICKETS_MIN, wanted, len(endpoints))
     tickets_per_weight = count / sum(weights)
 
+    # Round the running total instead of each count, so that the rounding errors do not add up.
     tickets: list[TrackedEndpoint] = []
     end = offset
     for endpoint, weight in zip(endpoints, weights, strict=True):

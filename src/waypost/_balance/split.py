@@ -35,7 +35,11 @@ class Split:
     __slots__ = ("_ends", "_points", "_versions", "shares")
 
     def __init__(self, shares: Mapping[str, float], points: Iterator[int]) -> None:
-        """Create a split. ``points`` must outlive it, or frequent changes would add noise."""
+        """Create a split that draws from ``points``, which is a ``golden_sequence``.
+
+        Pass the same iterator to each new split. If the sequence restarted whenever the shares
+        change, the calls would be divided less evenly.
+        """
         self.shares = shares
         self._points = points
         self._versions = sorted(shares)
@@ -48,7 +52,12 @@ class Split:
         return self._versions[bisect_right(self._ends, point)]
 
     def versions_for(self, key: bytes) -> list[str]:
-        """Return the versions in the order in which a key prefers them."""
+        """Return the versions in the order in which a key prefers them.
+
+        This is weighted rendezvous hashing. ``distance`` turns a uniform number u into
+        ``-log(1 - u)``. Divided by the shares, each version's result is the smallest with a
+        probability that equals its share.
+        """
 
         def distance_to(version: str) -> float:
             return distance(fraction_of(key, f"version {version}")) / self.shares[version]

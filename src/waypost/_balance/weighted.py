@@ -51,26 +51,28 @@ This limits the rounding error of that instance to one eighth of its share.
 class Weighted:
     """A policy that picks instances in proportion to their weights."""
 
-    __slots__ = ("_next", "_random", "_shares")
+    __slots__ = ("_next", "_random", "_slot_counts")
 
     _next: Callable[[], TrackedEndpoint]
 
     def __init__(self, random: Rng) -> None:
         self._random = random
-        self._shares: dict[TrackedEndpoint, int] = {}
+        self._slot_counts: dict[TrackedEndpoint, int] = {}
         """The number of slots that each endpoint has in the current schedule."""
 
     def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
         """Compute a new schedule, unless instances and weights are unchanged."""
         slots = slots_of([endpoint.instance.weight for endpoint in endpoints])
+        # Slow start, overload and zone preference lower an endpoint's ``share`` below 1. Scale the
+        # slots by the shares, and convert the results to whole numbers again.
         if any(endpoint.share < 1 for endpoint in endpoints):
             pairs = zip(endpoints, slots, strict=True)
             slots = slots_of([slot_count * endpoint.share for endpoint, slot_count in pairs])
 
-        shares = dict(zip(endpoints, slots, strict=True))
-        if shares != self._shares:
+        slot_counts = dict(zip(endpoints, slots, strict=True))
+        if slot_counts != self._slot_counts:
             next_endpoint = rotation(endpoints, slots, self._random())
-            self._shares = shares
+            self._slot_counts = slot_counts
             self._next = next_endpoint
 
     def pick(self) -> TrackedEndpoint:
@@ -79,7 +81,7 @@ class Weighted:
 
     def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
         """Pick a random endpoint, with a probability proportional to its weight."""
-        totals = list(accumulate(self._shares.get(endpoint, 1) for endpoint in endpoints))
+        totals = list(accumulate(self._slot_counts.get(endpoint, 1) for endpoint in endpoints))
         point = self._random() * totals[-1]
         return endpoints[bisect_right(totals, point)]
 
@@ -97,6 +99,7 @@ def rotation(
 
 def cycle_from(endpoints: Sequence[TrackedEndpoint], start: int) -> Callable[[], TrackedEndpoint]:
     """Return a function that cycles through the endpoints, and that threads can share."""
+    # The n-th call returns ``endpoints[(start + n) % len(endpoints)]``, without any Python code.
     # Unlike ``count``, ``itertools.cycle`` is not thread-safe on a free-threaded CPython 3.14.
     indexes = map(mod, count(start), repeat(len(endpoints)))
     rotating = map(list(endpoints).__getitem__, indexes)

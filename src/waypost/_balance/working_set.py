@@ -1,15 +1,18 @@
 """The working set: the instances that one consumer currently calls, so that it reuses connections.
 
-A consumer keeps its instances in a random order, and calls the first few. The set grows with the
-average number of calls in flight. From time to time, the first instance moves to the end of the
-order.
+A consumer that spread a few calls over hundreds of instances would open a new connection for almost
+every call. It therefore keeps the instances in a random order, and calls only the first few, which
+are the *members* of the set. Every few calls, the set is resized for the rate of calls. From time
+to time it is also *rotated*: the first instance moves to the end, and the next one joins.
 
-Only instances with the same share and weight can stand in for each other, and new instances only
-for new ones. Each such class has its own members, which receive the calls of the whole class. The
-working set therefore does not change the share of a zone, a weight or the new instances.
+The set must not change how the calls are divided between zones, between weights, or between new and
+old instances. The instances are therefore sorted into *buckets* of interchangeable ones, and each
+bucket has its own members, which get the calls of the whole bucket. For example, if 90 instances
+have the weight 1 and 10 have the weight 9, each of the two buckets still gets half of the calls.
 
-The instances in the set are its members. A review computes the size of the set again after some
-calls, and a rotation moves the first instance to the end.
+Three attributes of an endpoint matter here. ``weight`` is the weight that it was registered with.
+``share`` is the fraction of its normal traffic that it gets, as during slow start. ``load_weight``
+comes from the registry, and falls from 1 toward 0 as the instance reports a high load.
 
 Sources: Finagle's aperture, and gRPC's random subsetting (gRFC A68).
 """
@@ -17,7 +20,7 @@ Sources: Finagle's aperture, and gRPC's random subsetting (gRFC A68).
 from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.latency import USUAL_STEP
@@ -32,54 +35,103 @@ Random sets overlap unevenly, which is harmless if one consumer is a small part 
 load. The value was tuned with ``benchmarks/balancing``.
 """
 _IDLE_MAX: Final = 96
-"""The number of members beyond two for each call in flight. Their connections must stay pooled."""
+"""The most members that a set has in addition to two for each call in flight.
+
+Each member needs an open connection, and clients limit the number of their connection pools.
+"""
+_OVERFLOW_MAX: Final = _IDLE_MAX
+"""The most instances of a bucket that may stand in for its busy members."""
 _KEEP_ALIVE_NS: Final = 4_000_000_000
 """How long an idle connection is assumed to stay usable. uvicorn and Node.js close it after 5 s."""
 _REUSE_NS: Final = 600_000_000
 """The mean time between two calls to a member at which its connection almost never expires."""
-_REVIEW_CALLS: Final = 16
-"""The number of calls over which their rate is measured. Fewer would be mostly noise."""
+_RESIZE_CALLS: Final = 16
+"""The calls between two resizes, over which their rate is measured. Fewer would be mostly noise."""
 _ROTATION_CALLS: Final = 96
 """The fewest calls between two rotations, so that 1% of the calls open a connection."""
 _ROTATION_NS: Final = 1_000_000_000
 """The shortest time between two rotations, which limits the unused connections that they leave."""
 _NEW_NS: Final = 60_000_000_000
 """How long an instance counts as new. An operator who adds one watches it for about this long."""
-_OVERLOADED: Final = 0.1
-"""The load weight at which another instance joins the set. Higher weights occur by chance."""
-_DELAYED: Final = 1.5
+_OVERLOADED_WEIGHT: Final = 0.1
+"""The load weight at or below which a member is overloaded, and another instance joins the set.
+
+The value is low because the load weight of a healthy instance also fluctuates.
+"""
+_DELAY_FACTOR: Final = 1.5
 """How many times as long as usual a call must take to count as delayed by its handshake.
 
 Over a slow link, TCP's handshake doubles the time. Chance makes about one call in five this slow.
 """
 
+_BucketKey = tuple[float, bool]
+"""An instance's effective weight, which is ``share * weight``, and whether the instance is new."""
+
+
+class Selection(NamedTuple):
+    """The current members of a working set."""
+
+    weights: dict[TrackedEndpoint, float]
+    """The relative amount of calls for each member."""
+    overflow: dict[TrackedEndpoint, Sequence[TrackedEndpoint]]
+    """For each member, the instances outside the set that may take a call while it is busy."""
+
+
+class _Handshakes:
+    """Estimates whether opening a connection delays a call noticeably.
+
+    The balancer cannot see connections. It assumes that a call had to open one if its instance had
+    been idle for ``_KEEP_ALIVE_NS``, and compares the duration of such calls with that of the rest.
+    """
+
+    def __init__(self) -> None:
+        self._reusing_call_ns = 0.0
+        """The average duration of a call that reused a connection, or 0 before the first one."""
+        self._delayed_fraction = 0.0
+        """Of the calls that had to connect, the fraction that took much longer."""
+
+    @property
+    def are_slow(self) -> bool:
+        return self._delayed_fraction > 0.5
+
+    def note_success(self, idle_ns: float, elapsed_ns: int) -> None:
+        """Record the duration of a call to an instance that had been idle for ``idle_ns``."""
+        if idle_ns < _KEEP_ALIVE_NS:
+            # This is ``_blend``, written out because it runs for most calls.
+            average_ns = self._reusing_call_ns or elapsed_ns
+            self._reusing_call_ns = average_ns + (elapsed_ns - average_ns) * USUAL_STEP
+        elif self._reusing_call_ns:
+            was_delayed = elapsed_ns > _DELAY_FACTOR * self._reusing_call_ns
+            self._delayed_fraction = _blend(self._delayed_fraction, 1 if was_delayed else 0)
+
 
 class WorkingSet:
-    """Decides which instances of a group are in use. Until a call has ended, all of them are."""
+    """Decides which instances of a group are in use.
+
+    At first, all instances are members. The set is formed when the first call ends, unless the
+    group is no larger than ``SIZE_MIN``.
+    """
 
     def __init__(self, random: Rng) -> None:
         self._random = random
         self._order: list[TrackedEndpoint] = []
-        self._classes: dict[tuple[float, bool], list[TrackedEndpoint]] = {}
-        """The instances in their order, by the product of share and weight, and by being new."""
+        self._buckets: dict[_BucketKey, list[TrackedEndpoint]] = {}
+        """The instances of each bucket, in the same order as in ``_order``."""
         self._new_until_ns: dict[TrackedEndpoint, int] = {}
         """The instances that count as new, and the time until which they do."""
+
+        self._is_formed = False
         self._size = inf
         """The number of members that the set should have. Infinity includes all instances."""
-
+        self._resized_ns = 0
         self.calls = 0
-        """The number of calls since the last review. The policy counts them."""
-        self._reviewed_ns: int | None = None
-        """The time of the latest review, or None while no set has been formed."""
+        """The number of calls since the last resize. The policy counts them."""
         self._rotated_ns = 0
         self._calls_since_rotation = 0
 
         self._interval_ns = 0.0
         """The average time from one call to the next."""
-        self._connected_ns = 0.0
-        """The average duration of a call that probably found an open connection."""
-        self._delayed = 0.0
-        """Of the calls that probably had to connect, the fraction that took much longer."""
+        self._handshakes = _Handshakes()
 
     def replace(self, endpoints: Sequence[TrackedEndpoint]) -> None:
         """Set the instances. Known ones keep their order, and new ones get a random place."""
@@ -91,148 +143,167 @@ class WorkingSet:
             if endpoint not in known:
                 place = int(self._random() * (len(self._order) + 1))
                 self._order.insert(place, endpoint)
-                if self._reviewed_ns is not None:
-                    self._new_until_ns[endpoint] = self._reviewed_ns + _NEW_NS
+                if self._is_formed:
+                    # This class has no clock, so the latest resize stands in for the current time.
+                    self._new_until_ns[endpoint] = self._resized_ns + _NEW_NS
 
-        self._classify()
+        self._sort_into_buckets()
 
     def discard(self, endpoint: TrackedEndpoint) -> None:
         """Keep an instance from becoming a member."""
-        # Copy the classes, because picks read them without a lock.
-        classes = {key: endpoints.copy() for key, endpoints in self._classes.items()}
-        for endpoints in (self._order, *classes.values()):
+        # Copy the buckets, because picks read them without a lock.
+        buckets = {key: endpoints.copy() for key, endpoints in self._buckets.items()}
+        for endpoints in (self._order, *buckets.values()):
             with suppress(ValueError):
                 endpoints.remove(endpoint)
-        self._classes = {key: endpoints for key, endpoints in classes.items() if endpoints}
+        self._buckets = {key: endpoints for key, endpoints in buckets.items() if endpoints}
 
     def any_like(self, member: TrackedEndpoint) -> TrackedEndpoint:
-        """Return a random instance of a member's class. This method needs no lock."""
+        """Return a random instance of a member's bucket. This method needs no lock."""
         is_new = member in self._new_until_ns
         key = member.share * member.weight, is_new
-        alike = self._classes.get(key) or [member]
+        alike = self._buckets.get(key) or [member]
 
         other = alike[int(self._random() * len(alike))]
         # An instance with a low load weight is accepted only with that probability.
         return other if self._random() < other.load_weight else member
 
-    def _classify(self) -> None:
-        """Sort the instances into classes, and forget the times of those that are no longer new."""
+    def _sort_into_buckets(self) -> None:
+        """Rebuild the buckets. An instance stays new until the first rotation after its time."""
         new_until_ns = self._new_until_ns
         self._new_until_ns = {}
-        self._classes = {}
+        self._buckets = {}
         for endpoint in self._order:
             is_new = endpoint in new_until_ns and new_until_ns[endpoint] > self._rotated_ns
             if is_new:
                 self._new_until_ns[endpoint] = new_until_ns[endpoint]
             key = endpoint.share * endpoint.weight, is_new
-            self._classes.setdefault(key, []).append(endpoint)
+            self._buckets.setdefault(key, []).append(endpoint)
 
-    def select(
-        self,
-    ) -> tuple[dict[TrackedEndpoint, float], dict[TrackedEndpoint, Sequence[TrackedEndpoint]]]:
-        """Return each member's relative share, and the instances to use if that member is busy."""
-        shares: dict[TrackedEndpoint, float] = {}
+    def select(self) -> Selection:
+        """Choose the members of each bucket, whose number is proportional to the bucket's calls."""
+        total_weight = sum(
+            effective_weight * len(bucket)
+            for (effective_weight, _is_new), bucket in self._buckets.items()
+        )
+        if not total_weight:  # All shares can be 0 in a group that is no longer in use.
+            total_weight = 1
+
+        weights: dict[TrackedEndpoint, float] = {}
         overflow: dict[TrackedEndpoint, Sequence[TrackedEndpoint]] = {}
-        total = sum(share * len(endpoints) for (share, _), endpoints in self._classes.items())
-        if not total:  # All shares can be 0 in a group that is no longer in use.
-            total = 1
+        for (effective_weight, _is_new), bucket in self._buckets.items():
+            bucket_weight = effective_weight * len(bucket)
+            count = _count_members(bucket, self._size * (bucket_weight / total_weight))
+            members = bucket[:count]
+            weights |= dict.fromkeys(members, bucket_weight / count)
 
-        for (share, _), endpoints in self._classes.items():
-            class_share = share * len(endpoints)
-            count = _count_members(endpoints, self._size * (class_share / total))
-            members = endpoints[:count]
-            shares |= dict.fromkeys(members, class_share / count)
-
-            next_in_order = endpoints[count : count + _IDLE_MAX]
+            next_in_order = bucket[count : count + _OVERFLOW_MAX]
             unloaded = [endpoint for endpoint in next_in_order if endpoint.load_weight >= 1]
             if unloaded:
                 overflow |= dict.fromkeys(members, unloaded)
-        return shares, overflow
+        return Selection(weights, overflow)
 
     def note_call(
         self, called: TrackedEndpoint, elapsed_ns: int, usual_ns: float, now_ns: int
     ) -> bool:
-        """Learn from a call that has ended. Return True if the members may have changed."""
-        if len(self._order) <= SIZE_MIN:
-            self._reviewed_ns = None
+        """Learn from a call that has ended. Return True if the members may have changed.
+
+        ``usual_ns`` is the average response time of the service.
+        """
+        if len(self._order) <= SIZE_MIN:  # A group this small uses all of its instances.
+            self._is_formed = False
             self._size = inf
             return False
 
-        # Find out whether handshakes are slow, by comparing the calls that came after a long pause
-        # with those that could reuse a connection.
         idle_ns = now_ns - elapsed_ns - called.used_ns
         called.used_ns = now_ns
-        if not called.is_unmeasured:
-            if idle_ns < _KEEP_ALIVE_NS:
-                self._connected_ns = _blend(self._connected_ns or elapsed_ns, elapsed_ns)
-            elif self._connected_ns:
-                was_delayed = elapsed_ns > _DELAYED * self._connected_ns
-                self._delayed = _blend(self._delayed, 1 if was_delayed else 0)
+        has_succeeded = not called.is_unmeasured
+        if has_succeeded:
+            self._handshakes.note_success(idle_ns, elapsed_ns)
 
-        if self._reviewed_ns is None:
-            self._begin_with(called, now_ns)
+        if not self._is_formed:
+            self._form(called, now_ns)
             return True
-        if self.calls < _REVIEW_CALLS:
+        if self.calls < _RESIZE_CALLS:
             return False
-        return self._review(self._reviewed_ns, usual_ns, now_ns)
 
-    def _begin_with(self, called: TrackedEndpoint, now_ns: int) -> None:
+        old_size = self._size
+        self._resize(usual_ns, now_ns)
+        if self._is_rotation_due(now_ns):
+            self._rotate(now_ns)
+            return True
+        return self._size != old_size
+
+    def _form(self, called: TrackedEndpoint, now_ns: int) -> None:
         """Form the first set. The called instance comes first, because its connection is open."""
-        self._order.sort(key=lambda endpoint: endpoint is not called)
-        self._classify()
-        self._reviewed_ns = now_ns
+        if called in self._order:
+            self._order.remove(called)
+            self._order.insert(0, called)
+        self._sort_into_buckets()
+
+        self._is_formed = True
+        self._resized_ns = now_ns
         self._rotated_ns = now_ns
         self.calls = 0
         self._size = SIZE_MIN
 
-    def _review(self, since_ns: int, usual_ns: float, now_ns: int) -> bool:
-        """Resize the set, and rotate it if that is due. Return True if it may have changed."""
-        interval_ns = max((now_ns - since_ns) / self.calls, 1)
+    def _resize(self, usual_ns: float, now_ns: int) -> None:
+        """Measure the rate of the calls since the last resize, and adapt the size to it."""
+        interval_ns = max((now_ns - self._resized_ns) / self.calls, 1)
         self._interval_ns = _blend(self._interval_ns or interval_ns, interval_ns)
         self._calls_since_rotation += self.calls
-        self._reviewed_ns = now_ns
+        self._resized_ns = now_ns
         self.calls = 0
-
-        before = self._size
         self._size = self._needed_size(usual_ns)
-        is_rotation_due = (
-            self._calls_since_rotation >= _ROTATION_CALLS
-            and now_ns >= self._rotated_ns + _ROTATION_NS
-        )
-        if not is_rotation_due:
-            return self._size != before
-
-        self._rotated_ns = now_ns
-        self._calls_since_rotation = 0
-        self._order.append(self._order.pop(0))
-        self._order[-1].sampled_at_ns = None  # Its next response time will include a handshake.
-        self._classify()
-        return True
 
     def _needed_size(self, usual_ns: float) -> float:
         """Return the number of members for the current rate of calls, or infinity for all."""
-        in_flight = usual_ns / self._interval_ns  # Little's law gives the average.
-        size = _SIZE_PER_CALL * in_flight
-        if self._delayed > 0.5:  # Most handshakes are slow, so reuse comes before an even load.
-            size = min(size, _REUSE_NS / self._interval_ns)
-        elif max(size, 1) * self._interval_ns > _KEEP_ALIVE_NS:
-            return inf  # Calls are so rare that even the connections of a set would expire.
-        return round(min(size, _IDLE_MAX + 2 * in_flight))
+        calls_in_flight = usual_ns / self._interval_ns  # Little's law gives the average.
+        size = _SIZE_PER_CALL * calls_in_flight
+
+        # In a set of n members, each member is idle for n times the interval between two calls.
+        if self._handshakes.are_slow:
+            # Reusing connections now matters more than an even load.
+            largest_size_with_reuse = _REUSE_NS / self._interval_ns
+            size = min(size, largest_size_with_reuse)
+        else:
+            member_idle_ns = max(size, 1) * self._interval_ns
+            if member_idle_ns > _KEEP_ALIVE_NS:
+                return inf  # The connections would expire anyway, so a set has no benefit.
+
+        size_max = _IDLE_MAX + 2 * calls_in_flight
+        return round(min(size, size_max))
+
+    def _is_rotation_due(self, now_ns: int) -> bool:
+        has_enough_calls = self._calls_since_rotation >= _ROTATION_CALLS
+        return has_enough_calls and now_ns >= self._rotated_ns + _ROTATION_NS
+
+    def _rotate(self, now_ns: int) -> None:
+        """Move the first instance to the end of the order."""
+        self._rotated_ns = now_ns
+        self._calls_since_rotation = 0
+
+        leaving = self._order.pop(0)
+        self._order.append(leaving)
+        leaving.sampled_at_ns = None  # Its next response time will include a handshake.
+        self._sort_into_buckets()
 
 
-def _count_members(endpoints: Sequence[TrackedEndpoint], size: float) -> int:
-    """Return how many instances fill a set. Those that are overloaded do not count."""
+def _count_members(bucket: Sequence[TrackedEndpoint], size: float) -> int:
+    """Return how many of a bucket's first instances include ``size`` that are not overloaded."""
     missing = max(size, SIZE_MIN)
-    if missing >= len(endpoints):
-        return len(endpoints)
+    if missing >= len(bucket):
+        return len(bucket)
 
-    for count, endpoint in enumerate(endpoints, start=1):
-        if endpoint.load_weight > _OVERLOADED:
+    for count, endpoint in enumerate(bucket, start=1):
+        is_overloaded = endpoint.load_weight <= _OVERLOADED_WEIGHT
+        if not is_overloaded:
             missing -= 1
         if missing < 0.5:  # The size is rounded to the nearest whole number.
             return count
-    return len(endpoints)
+    return len(bucket)
 
 
 def _blend(average: float, value: float) -> float:
+    """Add a value to an exponential moving average."""
     return average + (value - average) * USUAL_STEP

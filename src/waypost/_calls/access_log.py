@@ -37,7 +37,7 @@ form = ""
 QUEUED_MAX: Final = 10_000
 """The number of lines that wait for a slow reader, which take about 10 MB."""
 _PATH_CHARS_MAX: Final = 500
-"""The length of a path, so that a line fits into one write, which other processes cannot split."""
+"""The maximum length of a path. It keeps a line short enough for one atomic write."""
 _EXIT_S: Final = 1.0
 """How long the end of the process waits for the remaining lines."""
 _STDERR: Final = 2
@@ -144,6 +144,7 @@ class AccessEntry:
         self._attempts[-1].outcome = self.success if is_success else status
 
     def forget(self) -> None:
+        """Remove the current attempt from the line."""
         self._attempts.pop()
 
     def hold(self) -> None:
@@ -151,8 +152,9 @@ class AccessEntry:
         self._holders += 1
 
     def close_body(self, status: str) -> None:
+        """End the attempt whose body was open, and queue the line if the call has ended too."""
         self.end(status)
-        self.finish(prefers_response=self._prefers_response)
+        self._release()
 
     def finish(self, *, prefers_response: bool) -> None:
         """End the call, and queue its line unless a body is still open.
@@ -160,9 +162,13 @@ class AccessEntry:
         ``prefers_response`` is True if the caller got a response. That may be from an earlier
         attempt, if the later ones failed to connect.
         """
+        self._prefers_response = prefers_response
+        self._release()
+
+    def _release(self) -> None:
+        """Record that the call or its body has ended. The later of the two queues the line."""
         with counter_lock:
             self._holders -= 1
-            self._prefers_response = prefers_response
             if not self._holders:
                 _writer.put(partial(self._log, monotonic() - self._began_s))
 
@@ -274,5 +280,6 @@ def read_variable() -> None:
 
 read_variable()
 _writer: Final = _Writer()
-flush: Final = atexit.register(_writer.flush)
+flush: Final = _writer.flush
 """Wait briefly until the queued lines have been written."""
+atexit.register(flush)

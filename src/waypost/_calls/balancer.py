@@ -83,8 +83,8 @@ class Balancer:
             deadline: How long all attempts together wait for a response to start, in seconds.
                 Defaults to ``math.inf``. The library's own timeout always applies too.
             wait: How long a call waits for the next instance if the last one has just left, in
-                seconds. Defaults to 3, and 0 disables the wait. If it is set, calls also wait for
-                the service's first instance.
+                seconds. Defaults to 3, and 0 disables the wait. If you set it explicitly, even to
+                3, calls also wait for the service's first instance.
             idempotent: Glob patterns of additional calls that are safe to retry, such as "POST
                 /search*" for HTTP, "/shop.Orders/Get*" for gRPC, or "*" for all calls.
             server_name: The ``Host`` and the TLS name for all instances. With the default, "", they
@@ -162,7 +162,10 @@ def _validate_number(field: str, number: object) -> None:
 
 
 def _checked_key(policy: PolicyName | PolicyFunction | None, key: object) -> object:
-    """Return a key function, a key as a service would declare it, or None."""
+    """Validate the ``key`` argument and return it.
+
+    A bare name such as "x-user" becomes "header:x-user".
+    """
     if key is not None:
         validate_keyed(policy)
     if isinstance(key, str):
@@ -213,7 +216,7 @@ class CallRouter(ServiceNames):
         _shared.add(self)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave the cached lookups out of a pickle or a copy."""
+        """Leave the two caches of the base class, ``ServiceNames``, out of a pickle or a copy."""
         return {**self.__dict__, "routes": {}, "_ordinary_until_s": {}}
 
     def __setstate__(self, state: dict[str, Any]) -> None:

@@ -5,13 +5,19 @@ Invariants:
 - Every attempt that is started is also ended. It lasts until its response body ends.
 - The call returns the response of one of its attempts, or raises the client library's error.
 
+The result of an attempt is described in three ways, each for another reader:
+
+- Its ``outcome``, such as "overloaded", tells the pool what to learn about the instance.
+- Its ``status``, such as "503" or "reset", is counted in the traffic report for the registry. The
+  status of a success is "".
+- The ``kind`` of a failure, such as "refused", tells the retry rules whether to try again.
+
 This code runs between network waits, when CPU caches are cold and each function call costs about a
 microsecond. A successful first attempt therefore avoids function calls where it can.
 """
 
-import ssl
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from logging import DEBUG, INFO
 from math import inf
 from time import monotonic
@@ -30,12 +36,12 @@ from waypost._balance.retries import (
     FailureKind,
     Return,
 )
-from waypost._balance.shares import NEVER
-from waypost._calls import access_log
+from waypost._calls import access_log, refusals
 from waypost._calls.balancer import CallRouter
 from waypost._calls.failover import Failover, Step
 from waypost._calls.open_body import OpenBody
-from waypost._calls.report import AttemptReport, CallReport, collected, log, observers, publish
+from waypost._calls.recorder import ENDED_BY_CALLER, CallRecorder
+from waypost._calls.report import CallReport, collected, log, observers
 from waypost._calls.request import (
     CallRequest,
     HeaderItems,
@@ -50,7 +56,7 @@ from waypost._net.host_port import join_host_port
 from waypost._os.safe_logging import report_fault
 from waypost._protocol.access.mutual_tls import CHECK_CLOCKS, has_mutual_tls
 from waypost._protocol.calls.call_settings import CALLER_KEY
-from waypost._protocol.calls.call_target import MISDIRECTED, REJECTED_HEADER, target_of
+from waypost._protocol.calls.call_target import MISDIRECTED
 from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
 from waypost._protocol.reports.routes import GRPC
 from waypost._protocol.reports.statuses import (
@@ -64,7 +70,7 @@ from waypost._protocol.reports.statuses import (
 from waypost._protocol.reports.tally import PagePart
 from waypost._protocol.reports.traffic import LONG_POLL_SHARE, PATIENCE_S
 from waypost.errors import NoInstance
-from waypost.model import Instance, InstanceId
+from waypost.model import InstanceId
 
 FINAL_OUTCOMES: Final = frozenset(("success", "client_error"))
 """The outcomes that another instance would not improve on, so they are never retried."""
@@ -74,7 +80,7 @@ _CONNECT_S_MIN: Final = 0.5
 """The lower limit for that timeout in a short call. It allows a TLS handshake between regions."""
 _TIMER_ACCURACY: Final = 0.95
 """The part of a timeout after which a library may report it. Some timers fire slightly early."""
-_ENDED_BY_CALLER: Final = Return("the caller ended the call")
+_ENDED_BY_CALLER: Final = Return(ENDED_BY_CALLER)
 _R = TypeVar("_R")
 
 
@@ -86,12 +92,23 @@ class BalancedCall(ABC, Generic[_R]):
     sends the request, and gets the next step from ``after_response`` or ``after_error``. After a
     wait, it calls ``next_step``. It calls ``finish`` at the end, unless ``needs_finish`` is False.
 
+    Each attempt is ended by one of four methods:
+
+    - ``end`` is the normal way. The pool learns the outcome, and the traffic report counts it.
+    - ``abandon`` calls ``end`` for an attempt that the caller has stopped waiting for.
+    - ``release`` only counts the attempt, because its result says nothing about the instance.
+    - ``forget`` leaves no trace of the attempt.
+
+    If the caller gets a response whose body is still arriving, ``OpenBody`` ends the attempt later.
+
     Attributes:
         ends_s: The time at which the caller's timeout or the deadline expires.
         limit_s: How long the current attempt may wait for its response to start. The library's own
             timeouts apply too.
         checks_age: Whether the call avoids connections that have been idle for long. See ``reuse``.
     """
+
+    # The defaults for the settings that an adapter may override
 
     status_field = ""
     """The response's attribute with the HTTP status. Without one, every response is a success."""
@@ -104,22 +121,30 @@ class BalancedCall(ABC, Generic[_R]):
     """The caller's own timeout for one read, which can be shorter than that of the call."""
     key: AffinityKey | None = None
     """The affinity key. Calls with the same key go to the same instance."""
+    page_part: PagePart | None = None
+    """The web page that the next attempt loads a file for, or None for an ordinary call.
+
+    Only the proxy sets this, so that a rollout can count failed page loads instead of requests.
+    """
+
+    # The initial state of a call, which is here so that ``__init__`` need not assign it
+
     is_unharmed = False
-    """Whether an instance has responded, or the caller has ended the call for its own reasons."""
+    """Whether ``finish`` must not count the call as failed.
+
+    This becomes True once an instance has served the call, or the caller ends it for its own
+    reasons.
+    """
     needs_finish = True
     """Whether ``finish`` has any work to do."""
     tried: tuple[str, ...] = ()
     """The id of the instance of each attempt so far."""
-    page_part: PagePart | None = None
-    """The next attempt's part in a web page, or None if a rollout counts it as a call."""
     _long_poll_until_s = 0.0
     """The time until which the call may be a long poll, or 0 if the request states no deadline."""
     _failover: Failover | None = None
     """The state of the retries, which ``failover`` creates on its first use."""
-    _report: CallReport | None = None
-    """The report for observers and the debug log, or None if nobody would receive it."""
-    _entry: access_log.AccessEntry | None = None
-    """The entry for the access log, or None if that log is off."""
+    _recorder: CallRecorder | None = None
+    """The call's report and access log entry, or None if nobody has asked for either."""
     _result: _R | BaseException | None = None
     """The response or the error that the caller gets if no further attempt succeeds."""
     _is_result_a_response = False
@@ -146,23 +171,30 @@ class BalancedCall(ABC, Generic[_R]):
 
         self.is_idempotent = can_resend and (method in IDEMPOTENT_METHODS or self.may_repeat())
         self._has_retries = self.is_idempotent and settings.max_attempts > 1
+        # A call without retries would fail on a connection that the server is just closing. That
+        # risk comes from spreading the calls over several instances, which leaves connections idle.
         self.checks_age = not self._has_retries and len(service.pool.serving) > 1
         if settings.key is not None and self.key is None:
             self.key = self._affinity_key(settings.key)
 
         # Mark the service as being in use, so that the client keeps watching it.
         service.idle_s = 0.0
+        # Response bodies that have ended since the previous call have only queued their outcomes.
         if route.ended:
             route.record_ended()
 
-        is_observed = observers or collected.get() or log.logger.isEnabledFor(DEBUG)
-        if is_observed:
-            self._report = CallReport(
-                service.name, settings=dict(settings.values), sources=dict(settings.sources)
-            )
-        is_logged = access_log.form or 0 < access_log.logger.level <= INFO
-        if is_logged:
-            self._entry = access_log.AccessEntry(service.name, *self.method_and_target())
+        wants_report = observers or collected.get() or log.logger.isEnabledFor(DEBUG)
+        # A level of 0 is unset. The access log does not inherit the level of the root logger.
+        wants_access_log = access_log.form or 0 < access_log.logger.level <= INFO
+        if wants_report or wants_access_log:
+            recorder = CallRecorder()
+            if wants_report:
+                recorder.report = CallReport(
+                    service.name, settings=dict(settings.values), sources=dict(settings.sources)
+                )
+            if wants_access_log:
+                recorder.entry = access_log.AccessEntry(service.name, *self.method_and_target())
+            self._recorder = recorder
 
     # The methods with which an adapter describes its library
 
@@ -204,7 +236,7 @@ class BalancedCall(ABC, Generic[_R]):
 
     def is_refusal(self, error: Exception) -> bool:
         """Return True if an attempt was not sent because its connection was refused."""
-        return _has_cause(error, lambda cause: isinstance(cause, ConnectionRefusedError))
+        return refusals.is_refused_connection(error)
 
     def is_pool_full(self, _error: Exception, /) -> bool:
         """Return True if an attempt has failed while it waited for a free connection."""
@@ -246,10 +278,11 @@ class BalancedCall(ABC, Generic[_R]):
         """Return the first step, which normally is the instance that the policy picks."""
         pool = self.route.service.pool
         try:
-            without_tls = self.needs_tls and self.route.tls_picker.avoided(pool)
-            # Avoid the instances without TLS. A key keeps its usual instance if that has TLS.
-            if without_tls and (self.key is None or pool.pick(self.key).id in without_tls):
-                return pool.pick_except((), self.key, avoided=without_tls)
+            if self.needs_tls:
+                # Avoid the instances without TLS. A key keeps its usual instance if that has TLS.
+                without_tls = self.route.tls_picker.avoided(pool)
+                if without_tls and (self.key is None or pool.pick(self.key).id in without_tls):
+                    return pool.pick_except((), self.key, avoided=without_tls)
             if self.key is not None:
                 return pool.pick(self.key)
             picked = pool.pick_now()
@@ -268,9 +301,8 @@ class BalancedCall(ABC, Generic[_R]):
         if not service.is_ready and self.route.error is not None:
             cause = self.route.error
 
-        if self._report is not None:
-            attempt = AttemptReport(service.pool.explain(None), self.name_of(cause))
-            self._report.attempts.append(attempt)
+        if self._recorder is not None:
+            self._recorder.note_failed_pick(service, self.name_of(cause))
 
         problem = "" if cause is error else f"Cannot resolve {service.name!r}. "
         self._result = self.no_instance(f"{problem}{cause}")
@@ -306,8 +338,8 @@ class BalancedCall(ABC, Generic[_R]):
 
     def _explain(self, step: Return) -> None:
         """Record why the call gives up, in its report and in a note on its error."""
-        if self._report is not None:
-            self._report.gave_up = step.why
+        if self._recorder is not None:
+            self._recorder.note_gave_up(step.why)
         if isinstance(self._result, Exception) and self.route.service.is_ready:
             notes = " ".join(self._notes_on_settings(step))
             self._result.add_note(
@@ -330,8 +362,8 @@ class BalancedCall(ABC, Generic[_R]):
         for name in applied:
             yield f"The setting {name} is {settings.values[name]:g} s."
 
-        was_never_emptied = service.pool.emptied_ns == -NEVER
-        if was_never_emptied and not self.tried and not state.waited_s:
+        has_never_had_instance = not service.pool.has_been_emptied and not self.tried
+        if has_never_had_instance and not state.waited_s:
             yield "To wait for a service's first instance, set wait in its call settings."
 
     def limit_to_time_left(self) -> None:
@@ -342,17 +374,22 @@ class BalancedCall(ABC, Generic[_R]):
     @property
     def failover(self) -> Failover:
         if self._failover is None:
+            # If the service could not be loaded, its lookup has just waited for the registry in
+            # vain, and the call should not wait a second time.
+            has_failed_to_load = not self.route.service.is_ready
             state = CallState(
                 is_idempotent=self.is_idempotent,
                 has_key=self.key is not None,
                 max_attempts=self.settings.max_attempts,
                 wait_s=self.settings.wait_s,
-                # If the service could not be loaded, its lookup has just waited for the registry.
-                is_view_current=not self.route.service.is_ready,
+                has_waited_for_registry=has_failed_to_load,
             )
-            # By default, a call to a misspelled name must fail at once.
-            is_set = self.settings.sources["wait"] != "default"
-            self._failover = Failover(self.route, state, self.key, waits_for_first=is_set)
+            # A call to a misspelled name should fail at once, so a call waits for the first
+            # instance of a service only if the user has set ``wait``.
+            is_wait_explicit = self.settings.sources["wait"] != "default"
+            self._failover = Failover(
+                self.route, state, self.key, waits_for_first_instance=is_wait_explicit
+            )
         return self._failover
 
     def result(self) -> _R:
@@ -368,16 +405,8 @@ class BalancedCall(ABC, Generic[_R]):
         if not self.is_unharmed:
             self.route.service.count_failed_call("failed" if self.tried else "no_instance")
 
-        if (report := self._report) is not None:
-            report.seconds = monotonic() - self.began_s
-            has_failed = all(attempt.error for attempt in report.attempts)
-            if not has_failed:
-                report.gave_up = ""
-            elif not report.gave_up:
-                report.gave_up = _ENDED_BY_CALLER.why
-            publish(report)
-        if self._entry is not None:
-            self._entry.finish(prefers_response=self._is_result_a_response)
+        if self._recorder is not None:
+            self._recorder.finish(self.began_s, prefers_response=self._is_result_a_response)
 
     # The attempts
 
@@ -413,10 +442,8 @@ class BalancedCall(ABC, Generic[_R]):
         """Record the start of an attempt, and return the record with which it must be ended."""
         self.tried += (endpoint.id,)
         service = self.route.service
-        if self._report is not None:
-            self._report.attempts.append(AttemptReport(service.pool.explain(endpoint)))
-        if self._entry is not None:
-            self._entry.begin(endpoint.instance)
+        if self._recorder is not None:
+            self._recorder.begin_attempt(service, endpoint)
         return service.begin(endpoint, self.is_timed, self._long_poll_until_s, self.page_part)
 
     def end(
@@ -451,87 +478,106 @@ class BalancedCall(ABC, Generic[_R]):
 
         if outcome in FINAL_OUTCOMES:
             self._note_served(started)
-        self._report_attempt(started, error)
-        if self._entry is not None:
-            self._entry.end(status or error)
+        if self._recorder is not None:
+            self._recorder.end_attempt(started, error, logged_status=status or error)
+
+    def abandon(self, started: StartedCall, outcome: Outcome | None = None) -> None:
+        """End the call, because the caller has stopped waiting. The pool learns the ``outcome``."""
+        self.end(started, outcome, CANCELED, "abandoned")
+        # A long poll is expected to stay open, and a caller that stops early has probably lost
+        # interest. Any other caller has given up on a slow service, so its call has failed.
+        self.is_unharmed = started.is_long_poll or monotonic() - self.began_s < PATIENCE_S
 
     def release(self, started: StartedCall, error: str) -> None:
         """End an attempt without recording it as a success or a failure of the instance."""
         started.service.release(started, is_timed=self.is_timed)
-        self._report_attempt(started, error)
-        if self._entry is not None:
-            self._entry.end(CANCELED if error == "abandoned" else error)
+        if self._recorder is not None:
+            logged_status = CANCELED if error == "abandoned" else error
+            self._recorder.end_attempt(started, error, logged_status)
+
+    def forget(self, started: StartedCall) -> None:
+        """End an attempt that says nothing new about its instance, without counting it."""
+        self.tried = self.tried[:-1]
+        started.service.forget(started)
+        if self._recorder is not None:
+            self._recorder.forget_attempt()
 
     def _note_served(self, started: StartedCall) -> None:
         """Record in the route and its retry budget that an instance has served an attempt."""
-        self.route.first_wait_s = inf
+        # The service works again, so later calls may wait for an instance if it loses its last one.
+        self.route.first_wait_at_s = inf
         try:
             self.route.budget.note_response(started.endpoint, monotonic())
         except Exception:  # noqa: BLE001
             report_fault("the statistics of a call")
 
-    def _report_attempt(self, started: StartedCall, error: str) -> AttemptReport | None:
-        """Complete and return the latest attempt's report, if the call has a report."""
-        if self._report is None:
-            return None
-        attempt = self._report.attempts[-1]
-        attempt.error = error
-        attempt.seconds = monotonic() - started.began_ns / 1e9
-        return attempt
+    # Attempts that got a response
 
     def after_response(self, started: StartedCall, response: _R) -> Step | None:
         """Record a response. Return the next step, or None if the caller gets this response."""
         endpoint = started.endpoint
-        status = getattr(response, self.status_field, 200)
+        code = getattr(response, self.status_field, 200)
         now_s = monotonic()
         endpoint.ended_s = now_s
 
         outcome: Outcome = "success"
-        label = ""  # The status for the traffic report, in which "" is a success.
-        if status >= 400:
-            outcome = outcome_of_status(status)
-            label = status_of_http(status)
-            if status == MISDIRECTED and _is_rejection(started.instance, response):
-                if self.can_resend:  # To the caller, this is like a failed connection.
-                    error = self.no_instance(_why_rejected(started.instance))
-                    return self.after_failure(started, error, "failed_before_sending", "unsent")
-                outcome = "failed_after_sending"
+        if code >= 400:
+            outcome = outcome_of_status(code)
+            if code == MISDIRECTED and refusals.is_from_other_service(started.instance, response):
+                return self._after_misdirected(started, response)
             if outcome not in FINAL_OUTCOMES:
-                self.end(started, outcome, label, str(status), has_response=status != MISDIRECTED)
-                failure = Failure("status", endpoint.id, is_rate_limit=label in RATE_LIMITS)
-                self.failover.add(started, failure)
-                return self._after_status(started, response)
-        elif status >= 300:
-            label = status_of_http(status)
+                return self._after_failure_code(started, response, code, outcome)
 
+        # The instance has served the call.
         self.is_unharmed = True
-        self.needs_finish = self._report is not None or self._failover is not None
-        if self._entry is not None:
-            self.needs_finish = True
+        recorder = self._recorder
+        is_ordinary = recorder is None and self._failover is None
+        self.needs_finish = not is_ordinary
+        if recorder is not None:
             is_http = self.status_field and not self.is_grpc
-            self._entry.success = str(status) if is_http else "OK"
+            recorder.note_final_status(str(code) if is_http else "OK")
 
-        # The pool has just measured a fast success of this instance, and needs no other yet.
-        is_known = now_s <= endpoint.known_until_s and not self.needs_finish
-        if self.has_open_body(response):
-            if not is_known:
+        # After a fast success, an instance needs no further statistics for ``KNOWN_S``. A call
+        # takes that shortcut only if it has had no failure, and nobody records it.
+        may_skip_statistics = is_ordinary and now_s <= endpoint.known_until_s
+        status = status_of_http(code) if code >= 300 else ""
+        if self.has_open_body(response):  # The attempt stays open until the body has been read.
+            if not may_skip_statistics:
                 self._note_served(started)
-            report = self._report_attempt(started, "")
+            report = recorder.complete_attempt_report(started, "") if recorder else None
+            entry = recorder.entry if recorder else None
             request = self.method_and_target()
-            body = OpenBody(self.route, started, outcome, label, report, request, self._entry)
+            body = OpenBody(self.route, started, outcome, status, report, request, entry)
             self.follow(response, body)
-        elif is_known and not label and now_s - self.began_s <= KNOWN_S:
-            started.stop()  # The pool would learn nothing from this call. See ``KNOWN_S``.
+        elif may_skip_statistics and not status and now_s - self.began_s <= KNOWN_S:
+            # This is another fast success, so only the traffic report counts it.
+            started.stop()
             started.service.traffic.count(started, outcome, int(now_s * 1e9) - started.began_ns, "")
         else:
-            self.end(started, outcome, label)
+            self.end(started, outcome, status)
         return None
 
-    def _after_status(self, started: StartedCall, response: _R) -> Step | None:
-        """Return the step after a failure status, or None if the caller gets that response.
+    def _after_misdirected(self, started: StartedCall, response: _R) -> Step | None:
+        """Handle the response of a server that belongs to another service."""
+        if not self.can_resend:
+            return self._after_failure_code(started, response, MISDIRECTED, "failed_after_sending")
+
+        # No application has seen the request, so this is like a failed connection.
+        error = self.no_instance(refusals.why_misdirected(started.instance))
+        return self.after_failure(started, error, "failed_before_sending", "unsent")
+
+    def _after_failure_code(
+        self, started: StartedCall, response: _R, code: int, outcome: Outcome
+    ) -> Step | None:
+        """Return the step after a status code such as 503, or None if the caller gets the response.
 
         If the call goes on, a complete response is kept as the result in case no retry succeeds.
         """
+        status = status_of_http(code)
+        self.end(started, outcome, status, str(code), has_response=code != MISDIRECTED)
+        failure = Failure("status", started.endpoint.id, is_rate_limit=status in RATE_LIMITS)
+        self.failover.add(started, failure)
+
         step = self.next_step()
         is_open = self.has_open_body(response)
         if not isinstance(step, Return):
@@ -540,27 +586,40 @@ class BalancedCall(ABC, Generic[_R]):
                 self._is_result_a_response = True
             return step
 
-        if is_open:  # Keep the attempt in flight, or the instance's connections could be closed.
+        if is_open:
+            # The attempt has ended, but the caller has yet to read the body. Count that as a call
+            # in flight, because the connections of an idle instance may be closed.
             reading = started.service.begin(started.endpoint)
-            self.follow(response, OpenBody(self.route, reading, None))
+            self.follow(response, OpenBody(self.route, reading, outcome=None))
         return None
+
+    # Attempts that raised an exception
 
     def after_error(self, started: StartedCall, error: BaseException) -> Step:
         """Record the exception that an attempt raised, and return the next step."""
         if not isinstance(error, Exception):  # The caller was canceled or interrupted.
             self.abandon(started)
-        elif has_mutual_tls(started.instance) and _has_cause(error, _is_refused_certificate):
-            return self._after_refused_certificate(started, error)
-        elif (outcome := self.classify(error)) != "client_error":
-            kind = self.kind_of(error, outcome, monotonic() - started.began_ns / 1e9)
-            return self.after_failure(started, error, outcome, kind)
-        elif self.is_response(error):
-            self.end(started, outcome, self.name_of(error))
-            self.is_unharmed = True
-        else:  # The error is the caller's own, and says nothing about the instance.
-            self.release(started, self.name_of(error))
-            self.is_unharmed = True
+            self._result = error
+            return _ENDED_BY_CALLER
 
+        if has_mutual_tls(started.instance) and refusals.is_refused_certificate(error):
+            return self._after_refused_certificate(started, error)
+
+        outcome = self.classify(error)
+        if outcome == "client_error":
+            return self._after_client_error(started, error)
+
+        elapsed_s = monotonic() - started.began_ns / 1e9
+        return self.after_failure(started, error, outcome, self.kind_of(error, outcome, elapsed_s))
+
+    def _after_client_error(self, started: StartedCall, error: Exception) -> Step:
+        """End the call with an error for which the request is at fault."""
+        if self.is_response(error):
+            self.end(started, "client_error", self.name_of(error))
+        else:  # The error arose in the caller, and says nothing about the instance.
+            self.release(started, self.name_of(error))
+
+        self.is_unharmed = True
         self._result = error
         return _ENDED_BY_CALLER
 
@@ -575,23 +634,23 @@ class BalancedCall(ABC, Generic[_R]):
             started, error, outcome, self.kind_of(error, outcome, elapsed_s=0)
         )
 
-    def abandon(self, started: StartedCall, outcome: Outcome | None = None) -> None:
-        """End the call, because the caller has stopped waiting. The pool learns the ``outcome``."""
-        self.end(started, outcome, CANCELED, "abandoned")
-        self.is_unharmed = started.is_long_poll or monotonic() - self.began_s < PATIENCE_S
-
     def kind_of(self, error: Exception, outcome: Outcome, elapsed_s: float) -> FailureKind:
         """Return the kind of failure that an exception is for the retry rule."""
         if outcome == "failed_before_sending":
             return "refused" if self.is_refusal(error) else "unsent"
         if self.is_timeout(error):
-            # Libraries raise the same error for both timeouts, so the elapsed time decides. It is
-            # the attempt timeout if that has expired and the caller's read timeout has not.
-            expired_s = elapsed_s / _TIMER_ACCURACY
-            read_timeout_s = self.read_timeout_s or inf
-            is_attempt_timeout = self.settings.attempt_timeout_s <= expired_s < read_timeout_s
-            return "attempt_timeout" if is_attempt_timeout else "timeout"
+            return "attempt_timeout" if self._is_attempt_timeout(elapsed_s) else "timeout"
         return "status" if self.is_response(error) else "reset"
+
+    def _is_attempt_timeout(self, elapsed_s: float) -> bool:
+        """Return True if ``attempt_timeout`` has expired, and the caller's read timeout has not.
+
+        Libraries raise the same error for both timeouts, so only the elapsed time shows the cause.
+        """
+        longest_expired_timeout_s = elapsed_s / _TIMER_ACCURACY
+        has_attempt_expired = self.settings.attempt_timeout_s <= longest_expired_timeout_s
+        has_read_expired = (self.read_timeout_s or inf) <= longest_expired_timeout_s
+        return has_attempt_expired and not has_read_expired
 
     def after_failure(
         self, started: StartedCall, error: Exception, outcome: Outcome, kind: FailureKind
@@ -640,42 +699,6 @@ class BalancedCall(ABC, Generic[_R]):
         if self.is_response(error):
             return name
         return RESET if kind == "reset" else TIMEOUT
-
-    def forget(self, started: StartedCall) -> None:
-        """End an attempt that says nothing new about its instance, without counting it."""
-        self.tried = self.tried[:-1]
-        started.service.forget(started)
-        if self._report is not None:
-            self._report.attempts.pop()
-        if self._entry is not None:
-            self._entry.forget()
-
-
-def _has_cause(error: object, matches: Callable[[BaseException], bool], depth: int = 8) -> bool:
-    """Search the errors that a library has wrapped. ``depth`` ends a cycle of causes."""
-    if not (depth and isinstance(error, BaseException)):
-        return False
-    inner = error.__cause__, *error.args, *getattr(error, "exceptions", ())
-    return matches(error) or any(_has_cause(cause, matches, depth - 1) for cause in inner)
-
-
-def _is_refused_certificate(error: BaseException) -> bool:
-    reason = str(getattr(error, "reason", "")) if isinstance(error, ssl.SSLError) else ""
-    return "CERTIFICATE" in reason or "UNKNOWN_CA" in reason
-
-
-def _is_rejection(instance: Instance, response: Any) -> bool:
-    """Return True if a response with status 421 is from the hook of another service."""
-    target = target_of(instance.service, instance.host, instance.port)
-    return bool(response.headers.get(REJECTED_HEADER) == target)
-
-
-def _why_rejected(instance: Instance) -> str:
-    return (
-        f"The server at {join_host_port(instance.host, instance.port)} is not "
-        f"{instance.service!r}, and has rejected the call. Deregister the instance {instance.id}, "
-        "or add a hook for that name to the server."
-    )
 
 
 def shorter(timeout_s: float | None, limit_s: float) -> float | None:

@@ -4,7 +4,7 @@ Only a call whose first attempt has failed, or has found no instance, needs this
 """
 
 from time import monotonic
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._balance.affinity import AffinityKey
 from waypost._balance.endpoint import TrackedEndpoint
@@ -19,7 +19,6 @@ from waypost._balance.retries import (
     Wait,
     decide,
 )
-from waypost._balance.shares import NEVER
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall
 from waypost.errors import NoInstance
@@ -27,26 +26,40 @@ from waypost.model import InstanceId
 
 Step = TrackedEndpoint | Wait | Return
 """The instance for the next attempt, or another decision."""
-_NONE: Final = frozenset[InstanceId]()
+_NO_IDS: Final = frozenset[InstanceId]()
+
+
+class _BudgetVerdict(NamedTuple):
+    """What the service's retry budget says about retrying the latest attempt."""
+
+    allows_retry: bool
+    avoided: frozenset[InstanceId] = _NO_IDS
+    """The instances that the retry should use only if no other is left."""
 
 
 class Failover:
     """The failed attempts and the waits of one call."""
 
     def __init__(
-        self, route: Route, state: CallState, key: AffinityKey | None, *, waits_for_first: bool
+        self,
+        route: Route,
+        state: CallState,
+        key: AffinityKey | None,
+        *,
+        waits_for_first_instance: bool,
     ) -> None:
-        """With ``waits_for_first``, the call also waits for a service's first instance."""
-        self._waits_for_first = waits_for_first
+        self._waits_for_first_instance = waits_for_first_instance
+        """Whether the call also waits for a service that has never had an instance."""
         self._route = route
         self.state = state
         self._key = key
+
         self._tried_ports: dict[TrackedEndpoint, int] = {}
-        """The attempts since the latest wait. An instance with a new port counts as untried."""
-        self._sent: StartedCall | None = None
-        """The latest attempt, if it has reached its instance, so that a retry needs the budget."""
+        """The instances that were tried since the latest wait, and their ports at that time."""
+        self._sent_attempt: StartedCall | None = None
+        """The latest attempt, or None if that attempt has not reached its instance."""
         self._has_retried_status = False
-        """Whether the budget has allowed a retry after a status. That also covers later errors."""
+        """Whether the call has already made a retry after a status such as 503."""
         self._wait_began_s: float | None = None
         """The time at which this call first waited for an instance."""
 
@@ -54,67 +67,78 @@ class Failover:
         """Record a failed attempt."""
         self.state.failures.append(failure)
         self._tried_ports[started.endpoint] = started.instance.port
-        self._sent = None if failure.kind in UNSENT_KINDS else started
-        if self._sent is not None:
+        self._sent_attempt = None if failure.kind in UNSENT_KINDS else started
+        if self._sent_attempt is not None:
             self._route.budget.note_failure(started.endpoint, failure.kind, monotonic())
 
     def next_step(self, last_resorts: frozenset[InstanceId]) -> Step:
         """Decide how the call continues. It avoids the instances in ``last_resorts``."""
-        route = self._route
         now_s = monotonic()
-        serving = route.service.pool.serving
+        serving = self._route.service.pool.serving
         untried = [endpoint for endpoint in serving if self._is_untried(endpoint)]
-        failing = self._to_avoid(untried, now_s)
+        verdict = self._consult_budget(untried, now_s)
 
-        # A service that has never lost an instance counts as just emptied, so that the call waits.
-        is_starting = self._waits_for_first and route.service.pool.emptied_ns == -NEVER
         service = ServiceState(
             instance_ids=[endpoint.id for endpoint in serving],
             has_untried=bool(untried),
-            has_budget=failing is not None,
-            emptied_s=now_s if is_starting else route.service.pool.emptied_ns / 1e9,
-            first_wait_s=route.first_wait_s,
+            has_budget=verdict.allows_retry,
+            emptied_at_s=self._emptied_at_s(now_s),
+            first_wait_at_s=self._route.first_wait_at_s,
         )
-
         decision = decide(self.state, service, now_s)
+
         if isinstance(decision, Retry):
             tried = {endpoint.id for endpoint in self._tried_ports}
-            tried -= {endpoint.id for endpoint in untried}
-            avoided = last_resorts | (failing or _NONE)
-            return self._retry(decision, tried, avoided, now_s)
+            tried -= {endpoint.id for endpoint in untried}  # Some have restarted under the same id.
+            return self._retry(decision, tried, last_resorts | verdict.avoided, now_s)
         if isinstance(decision, Wait):
             self._note_wait(decision, now_s)
         return decision
 
     def _is_untried(self, endpoint: TrackedEndpoint) -> bool:
+        """Return True if the call has not tried an instance, or only on a previous port."""
         return self._tried_ports.get(endpoint) != endpoint.instance.port
 
-    def _to_avoid(
-        self, untried: list[TrackedEndpoint], now_s: float
-    ) -> frozenset[InstanceId] | None:
-        """Return the instances that a retry should avoid, or None if the budget forbids it."""
-        if self._sent is None or not self.state.is_idempotent:
-            return _NONE
+    def _emptied_at_s(self, now_s: float) -> float:
+        """Return the time at which the service lost its last instance, for ``decide``.
 
-        route = self._route
+        ``decide`` lets a call wait only if that loss is recent. To make a call wait for the first
+        instance of a service, report that the loss has happened just now.
+        """
+        pool = self._route.service.pool
+        if self._waits_for_first_instance and not pool.has_been_emptied:
+            return now_s
+        return pool.emptied_ns / 1e9
+
+    def _consult_budget(self, untried: list[TrackedEndpoint], now_s: float) -> _BudgetVerdict:
+        """Ask the retry budget whether the call may be retried, and which instances to avoid."""
+        if self._sent_attempt is None:  # The attempt has added no load, so its retry is free.
+            return _BudgetVerdict(allows_retry=True)
+        if not self.state.is_idempotent:  # ``decide`` ends this call without looking at the budget.
+            return _BudgetVerdict(allows_retry=True)
+
+        # The budget checks whether most of the instances that the retry may use are failing. The
+        # suspect instances that the retry will avoid must not count as working alternatives.
+        suspects = _suspects_to_avoid(untried)
+        serving = self._route.service.pool.serving
+        candidates = [endpoint for endpoint in serving if endpoint.id not in suspects]
+
         kind = self.state.failures[-1].kind
-        # While a healthy instance is untried, the suspect ones say nothing about the retry.
-        suspects = {endpoint.id for endpoint in untried if endpoint.record.suspect}
-        reserves = suspects if len(suspects) < len(untried) else _NONE
-        endpoints = [
-            endpoint for endpoint in route.service.pool.serving if endpoint.id not in reserves
-        ]
-
-        failing = route.budget.to_avoid(endpoints, kind, self._sent.began_ns / 1e9, now_s)
+        began_s = self._sent_attempt.began_ns / 1e9
+        failing = self._route.budget.to_avoid(candidates, kind, began_s, now_s)
         if failing is not None:
-            return failing | reserves
+            return _BudgetVerdict(allows_retry=True, avoided=failing | suspects)
 
-        is_covered = self._has_retried_status and kind != "attempt_timeout"
-        return _NONE if is_covered else None
+        # The budget has refused. However, a call that was allowed to retry one failing status keeps
+        # that permission for its further errors. The permission does not extend to a timeout,
+        # because the budget judges timeouts separately from errors.
+        has_earlier_permission = self._has_retried_status and kind != "attempt_timeout"
+        return _BudgetVerdict(allows_retry=has_earlier_permission)
 
     def _retry(
         self, retry: Retry, tried: set[InstanceId], avoided: frozenset[InstanceId], now_s: float
     ) -> Step:
+        """Pick the instance for a retry, and charge the retry to the budget."""
         pool = self._route.service.pool
         failures = self.state.failures
         endpoint = pool.find(failures[-1].instance_id) if retry.is_same_instance else None
@@ -123,7 +147,7 @@ class Failover:
         except NoInstance:  # The instance has left since the decision.
             return NO_OTHER_INSTANCE
 
-        if self._sent is not None:
+        if self._sent_attempt is not None:
             kind = failures[-1].kind
             if kind == "status":
                 self._has_retried_status = True
@@ -134,11 +158,18 @@ class Failover:
         state = self.state
         route = self._route
         if wait.subject == "registry":
-            state.is_view_current = True
+            state.has_waited_for_registry = True
         elif wait.subject == "instance":
             if not self._wait_began_s:
                 self._wait_began_s = now_s
             # Add the planned time, so that the wait ends even if a test has stopped the clock.
             state.waited_s = max(state.waited_s, now_s - self._wait_began_s) + wait.seconds
-            route.first_wait_s = min(route.first_wait_s, now_s)
-            self._tried_ports.clear()
+            route.first_wait_at_s = min(route.first_wait_at_s, now_s)
+            self._tried_ports.clear()  # After the wait, every instance deserves another attempt.
+
+
+def _suspects_to_avoid(untried: list[TrackedEndpoint]) -> frozenset[InstanceId]:
+    """Return the untried instances that have lost the registry, unless there are no others."""
+    suspects = frozenset(endpoint.id for endpoint in untried if endpoint.record.suspect)
+    has_healthy_untried = len(suspects) < len(untried)
+    return suspects if has_healthy_untried else _NO_IDS

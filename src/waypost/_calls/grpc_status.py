@@ -37,6 +37,7 @@ def retry_time_s(pushback: object, now_s: float) -> float | None:
         return None
 
     delay_ms = str(pushback)
+    # By gRFC A6, a negative or malformed value means that the call must not be retried.
     if not re.fullmatch(r"[0-9]{1,15}", delay_ms):
         return inf
     return now_s + int(delay_ms) / 1_000

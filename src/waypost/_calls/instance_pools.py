@@ -4,6 +4,9 @@ A pool is closed when its instance is draining or gone, when it has not been use
 when its service or the process has too many. It is never closed while it has a call in flight. A
 client closes only its own pools, during its calls, because they may belong to an event loop.
 
+There are two limits. Each service may have a certain number of pools, and all HTTP clients of the
+process together may have a certain number of connections. Each client has one ``InstancePools``.
+
 Pools are also keyed by destination, because a connection is verified for only one name.
 """
 
@@ -28,26 +31,34 @@ SWEEP_S: Final = 1.0
 Scans run on the request path, so the interval keeps them from slowing down every call.
 """
 UNUSED_S: Final = 20.0
-"""How long an unused pool stays open. A working set leaves up to one behind per second."""
-POOLS_MIN: Final = 4
-"""A service's pools that are exempt from all limits, so that rare calls also find a connection."""
-POOLS_MAX: Final = 128
-"""The limit on a service's pools, to which each call in flight adds two.
+"""How long an unused pool stays open.
 
-It exceeds a working set, which is the subset of a large service that a consumer prefers.
+A consumer calls only a subset of a large service, its working set, and replaces up to one instance
+of that subset per second. Each replacement leaves an unused pool behind.
+"""
+POOLS_MIN: Final = 4
+"""The number of pools that a service keeps despite all limits, so that rare calls find one."""
+POOLS_MAX: Final = 128
+"""The base of the limit on a service's pools, which is ``POOLS_MAX + 2 * calls in flight``.
+
+That limit is larger than a working set, so the pools of its instances stay open.
 """
 _CONNECTIONS_MAX: Final = 10
 """The most connections that a pool is assumed to keep, which is the default of requests."""
-_RESERVED: Final = 0.25
-"""The part of an equal share of the process's limit that other clients cannot take from a client.
+_GUARANTEED_FRACTION: Final = 0.25
+"""Each client may keep this fraction of ``limit / clients``, even if the others use up the limit.
 
-It is small because clients that make no more calls keep their connections in addition.
+With a limit of 512 connections and 8 clients, for example, each may keep 16. The fraction is small
+because the process then exceeds its limit: a client closes pools only while it makes calls.
 """
-_counts: Final[dict[int, int]] = {}
+_connections_by_client: Final[dict[int, int]] = {}
 """The connections that count toward the process's limit, by the id of their ``InstancePools``."""
 _P = TypeVar("_P")
-_Call = tuple[TrackedEndpoint, str, WantedPort, bool, str]
-"""The arguments of ``InstancePools.of`` after the service."""
+_Target = tuple[TrackedEndpoint, str, WantedPort, bool, str]
+"""What a call connects to: the endpoint, name, port, needs_tls and server_name passed to ``of``.
+
+It is a plain tuple because every request builds one, and it is only used as a key.
+"""
 
 
 def connections_max() -> int:
@@ -59,19 +70,21 @@ def connections_max() -> int:
 def _connections_allowed(own_count: int) -> float:
     """Return the part of the process's limit for a client that has ``own_count`` connections."""
     limit = connections_max()
-    counts = _counts.copy().values()
+    counts = _connections_by_client.copy().values()  # Other threads may change the dict.
     used_by_others = sum(counts) - own_count
-    reserved = _RESERVED * limit / len(counts)
-    return max(limit - used_by_others, reserved)
+    guaranteed = _GUARANTEED_FRACTION * limit / len(counts)
+    return max(limit - used_by_others, guaranteed)
 
 
 class _Entry(Generic[_P]):
-    """One pool, with the arguments for which it was made and its latest use."""
+    """One pool, with the target for which it was made and its latest use."""
 
-    def __init__(self, pool: _P, call: _Call, destination: Destination) -> None:
+    def __init__(
+        self, pool: _P, endpoint: TrackedEndpoint, target: _Target, destination: Destination
+    ) -> None:
         self.pool = pool
-        self.call = call
-        self.endpoint = call[0]
+        self.endpoint = endpoint
+        self.target = target
         self.destination = destination
         self.used_s = monotonic()
         self.connections = 1
@@ -79,23 +92,34 @@ class _Entry(Generic[_P]):
 
 
 class _Group(Generic[_P]):
-    """The pools of one service."""
+    """The pools of one service, and its recent peak of calls in flight.
+
+    The limit on the pools follows the peak instead of the current number of calls, so that the
+    pools last from one burst of calls to the next. The service counts as busy while it has more
+    than half of ``peak_in_flight``. Once it has not been busy for ``UNUSED_S``, the peak is reset.
+    """
 
     def __init__(self) -> None:
-        self.entries: dict[tuple[_Call, Destination], _Entry[_P]] = {}
-        self.peak = 0
-        """The most calls in flight recently, so that pools last from burst to burst."""
-        self.peak_s = 0.0
-        """The latest time at which more than half as many calls were in flight."""
+        self.entries: dict[tuple[_Target, Destination], _Entry[_P]] = {}
+        self.peak_in_flight = 0
+        self.last_busy_s = 0.0
 
-    def count(self) -> int:
+    def reset_old_peak(self, in_flight: int, cutoff_s: float) -> None:
+        """Lower the peak to ``in_flight`` if the service was last busy before ``cutoff_s``."""
+        if self.last_busy_s < cutoff_s:
+            self.peak_in_flight = in_flight
+
+    def pools_max(self) -> int:
+        return POOLS_MAX + 2 * self.peak_in_flight
+
+    def count_connections(self) -> int:
         """Return the number of connections that count toward the process's limit."""
         connections = [entry.connections for entry in self.entries.values()]
         return sum(connections[POOLS_MIN:])  # The first pools are exempt.
 
 
-class _Latest(Generic[_P]):
-    """The pool that a call has used, which is valid for one registration and one certificate."""
+class _Shortcut(Generic[_P]):
+    """The pool that a target has used last. It is valid for one registration and certificate."""
 
     def __init__(
         self, instance: Instance, certificate: object, entry: _Entry[_P], group: _Group[_P]
@@ -118,14 +142,14 @@ class InstancePools(Generic[_P]):
         self._make = make
         self._is_busy = is_busy
         self._groups: dict[LiveService, _Group[_P]] = {}
-        self._latest: dict[_Call, _Latest[_P]] = {}
-        """The pool for each endpoint's current registration, which is read without the lock."""
+        self._shortcuts: dict[_Target, _Shortcut[_P]] = {}
+        """A cache with which most calls find their pool without taking the lock."""
         self._lock = threading.Lock()
-        self._sweeps_s = 0.0
-        """The time at which the next scan for unused pools is due."""
+        self._next_sweep_s = 0.0
         self._has_grown = False
         """Whether a pool was added since the limits were last applied."""
-        weakref.finalize(self, _counts.pop, id(self), None)
+        # A client that is garbage collected must no longer count toward the process's limit.
+        weakref.finalize(self, _connections_by_client.pop, id(self), None)
 
     def of(
         self,
@@ -137,50 +161,54 @@ class InstancePools(Generic[_P]):
         server_name: str = "",
     ) -> _P:
         """Return the pool for a call. The last arguments are those of ``destination_of``."""
-        call = endpoint, name, port, needs_tls, server_name
+        target = endpoint, name, port, needs_tls, server_name
         instance = endpoint.record.instance
         certificate = service.tls.certificate
 
-        latest = self._latest.get(call)
+        shortcut = self._shortcuts.get(target)
         if (
-            latest is None
-            or latest.instance is not instance
-            or latest.certificate is not certificate
+            shortcut is None
+            or shortcut.instance is not instance
+            or shortcut.certificate is not certificate
         ):
-            to = destination_of(instance, name, port, needs_tls, server_name)
-            to = secured(to, instance, service)
+            destination = destination_of(instance, name, port, needs_tls, server_name)
+            destination = secured(destination, instance, service)
+            key = target, destination
             with self._lock:
                 group = self._groups.setdefault(service, _Group())
-                if (call, to) not in group.entries:
-                    group.entries[call, to] = _Entry(self._make(instance, to), call, to)
+                if key not in group.entries:
+                    pool = self._make(instance, destination)
+                    group.entries[key] = _Entry(pool, endpoint, target, destination)
                     self._has_grown = True
-                latest = _Latest(instance, certificate, group.entries[call, to], group)
-                self._latest[call] = latest
+                shortcut = _Shortcut(instance, certificate, group.entries[key], group)
+                self._shortcuts[target] = shortcut
 
-        # Record the use, on which the limits depend.
-        entry = latest.entry
-        group = latest.group
+        # Record the use, on which the limits depend. This is inline because every request runs it.
         now_s = monotonic()
+        entry = shortcut.entry
         entry.used_s = now_s
         if endpoint.in_flight > entry.connections:
             entry.connections = min(endpoint.in_flight, _CONNECTIONS_MAX)
-        if 2 * service.in_flight > group.peak:
-            group.peak_s = now_s
-            if service.in_flight > group.peak:  # noqa: PLR1730 (``max`` is slower)
-                group.peak = service.in_flight
+
+        group = shortcut.group
+        is_service_busy = 2 * service.in_flight > group.peak_in_flight
+        if is_service_busy:
+            group.last_busy_s = now_s
+            if service.in_flight > group.peak_in_flight:  # noqa: PLR1730 (``max`` is slower)
+                group.peak_in_flight = service.in_flight
         return entry.pool
 
     def take_unused(self) -> Sequence[_P]:
         """Remove and return the pools that are no longer needed. The caller must close them."""
         now_s = monotonic()
-        if now_s < self._sweeps_s and not self._has_grown:
+        if now_s < self._next_sweep_s and not self._has_grown:
             return ()
 
         taken: list[_P] = []
         with self._lock:
             self._has_grown = False
-            if now_s >= self._sweeps_s:
-                self._sweeps_s = now_s + SWEEP_S
+            if now_s >= self._next_sweep_s:
+                self._next_sweep_s = now_s + SWEEP_S
                 self._take_expired(now_s - UNUSED_S, taken)
             self._take_surplus(taken)
         return taken
@@ -189,64 +217,73 @@ class InstancePools(Generic[_P]):
         with self._lock:
             groups = self._groups
             self._groups = {}
-            self._latest = {}
-            _counts.pop(id(self), None)
+            self._shortcuts = {}
+            _connections_by_client.pop(id(self), None)
         return [entry.pool for group in groups.values() for entry in group.entries.values()]
 
-    def _take_expired(self, before_s: float, taken: list[_P]) -> None:
-        """Move the pools to ``taken`` whose instance has left, or that are idle since a time."""
+    def _take_expired(self, cutoff_s: float, taken: list[_P]) -> None:
+        """Take each pool whose instance is leaving, or that was last used before ``cutoff_s``."""
         for service, group in list(self._groups.items()):
             for entry in sorted(group.entries.values(), key=lambda entry: entry.used_s):
                 endpoint = entry.endpoint
                 is_gone = service.is_released or service.pool.find(endpoint.id) is not endpoint
-                # To a server that is stopping, an open connection can look like a request.
+                # A server that is stopping may take an open connection for a request, and wait.
                 is_draining = endpoint.record.health == "draining"
-                is_unused = entry.used_s < before_s and len(group.entries) > POOLS_MIN
+                is_unused = entry.used_s < cutoff_s and len(group.entries) > POOLS_MIN
                 if is_gone or is_draining or is_unused:
                     self._take(group, entry, taken)
 
-            if group.peak_s < before_s:
-                group.peak = service.in_flight
+            group.reset_old_peak(service.in_flight, cutoff_s)
             if not group.entries:
                 del self._groups[service]
 
     def _take_surplus(self, taken: list[_P]) -> None:
-        """Apply the limits, first to the service that has the most pools."""
+        """Take pools until both limits hold, beginning with the service that has the most pools."""
         groups = [group for group in self._groups.values() if len(group.entries) > POOLS_MIN]
         if not groups:
-            _counts.pop(id(self), None)
+            _connections_by_client.pop(id(self), None)
             return
 
-        own_count = sum(group.count() for group in groups)
-        _counts[id(self)] = own_count
-        allowed = _connections_allowed(own_count)
+        # Publish the count first, because the allowance is computed from those of all clients.
+        connections = sum(group.count_connections() for group in groups)
+        _connections_by_client[id(self)] = connections
+        connections_allowed = _connections_allowed(connections)
 
         for group in sorted(groups, key=lambda group: -len(group.entries)):
             candidates = list(group.entries.values())
-            service_limit = POOLS_MAX + 2 * group.peak
-            while candidates:
-                pools_max = POOLS_MIN if own_count > allowed else service_limit
-                if len(group.entries) <= pools_max:
-                    break
+            pools_max = group.pools_max()
 
-                # Choose at random. The least recently used pool would be the worst choice under
-                # round robin, which needs that pool next.
-                entry = candidates.pop(int(random() * len(candidates)))
-                if self._take(group, entry, taken):
-                    own_count -= entry.connections
+            # Apply the process's limit on connections.
+            while (
+                candidates and connections > connections_allowed and len(group.entries) > POOLS_MIN
+            ):
+                connections -= self._take_random(group, candidates, taken)
 
-        _counts[id(self)] = max(own_count, 0)
+            # Apply the service's limit on pools.
+            while candidates and len(group.entries) > pools_max:
+                connections -= self._take_random(group, candidates, taken)
+
+        _connections_by_client[id(self)] = max(connections, 0)
+
+    def _take_random(self, group: _Group[_P], candidates: list[_Entry[_P]], taken: list[_P]) -> int:
+        """Remove a random candidate, and take it unless it is busy. Return the connections freed.
+
+        The least recently used pool would be the worst choice, because round robin needs it next.
+        """
+        entry = candidates.pop(int(random() * len(candidates)))
+        is_taken = self._take(group, entry, taken)
+        return entry.connections if is_taken else 0
 
     def _take(self, group: _Group[_P], entry: _Entry[_P], taken: list[_P]) -> bool:
         """Move a pool to ``taken`` and return True, unless it is busy."""
         # Remove the shortcut before the check, because ``of`` reads it without the lock. An attempt
         # is in flight before it calls ``of``. The check therefore either sees the attempt, or the
         # attempt finds no shortcut and waits for the lock.
-        self._latest.pop(entry.call, None)
+        self._shortcuts.pop(entry.target, None)
         is_busy = self._is_busy(entry.pool) if self._is_busy else entry.endpoint.in_flight > 0
         if is_busy:
             return False
 
-        del group.entries[entry.call, entry.destination]
+        del group.entries[entry.target, entry.destination]
         taken.append(entry.pool)
         return True

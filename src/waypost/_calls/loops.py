@@ -1,4 +1,14 @@
-"""The blocking and the async loop, which carry out the steps of a call and decide nothing."""
+"""The blocking and the async loop, which carry out the steps of a call and decide nothing.
+
+There are three kinds of step:
+
+- A ``TrackedEndpoint`` is the instance for the next attempt.
+- A ``Wait`` is a pause, after which the call decides again.
+- A ``Return`` ends the call, and ``result`` returns its latest response or raises its error.
+
+The loops catch every exception of an attempt, so that the attempt is always ended. After a
+cancellation or a ``KeyboardInterrupt``, the next step is a ``Return``, which raises it again.
+"""
 
 import time
 from abc import abstractmethod

@@ -46,7 +46,10 @@ class MutualTls(StandardContext):
 
     @property  # type: ignore[misc]
     def __class__(self) -> type[Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Pass the libraries' ``isinstance`` checks after truststore has replaced the class."""
+        """Pass ``isinstance(context, ssl.SSLContext)`` in the client libraries.
+
+        truststore replaces ``ssl.SSLContext`` with its own class, which is not a base of this one.
+        """
         return ssl.SSLContext
 
     def _ignore(self, *_args: Any, **_options: Any) -> None:

@@ -30,11 +30,25 @@ _T = TypeVar("_T")
 
 
 class OpenBody:
-    """An attempt whose response headers have arrived, and whose body has not ended yet."""
+    """An attempt whose response headers have arrived, and whose body has not ended yet.
+
+    A library that lets its caller read the body passes the reads through ``read``, ``chunks`` or
+    ``async_chunks``, which time them and end the attempt after an error. The methods below end the
+    attempt directly. Only the first of them has an effect.
+
+    - ``close``: The body is complete, or the caller needs no more of it.
+    - ``arrive``: The library has received the whole body without ``read``, as aiohttp does.
+    - ``fail``: Reading the body has raised an exception.
+    - ``end_with``: The protocol has reported a final status, such as a WebSocket's close code.
+    - ``abandon``: The caller has gone away while it waited for more data.
+    - ``expire``: The deadline of the call has passed.
+    - ``forget``: The connection was never used, and is not counted.
+    """
 
     __slots__ = (
         "_entry",
         "_headers_ns",
+        "_is_already_recorded",
         "_open",
         "_outcome",
         "_report",
@@ -54,12 +68,24 @@ class OpenBody:
         request: tuple[str, str] | None = None,
         entry: AccessEntry | None = None,
     ) -> None:
-        """Take over an attempt. ``outcome`` is that of its status, or None if already recorded."""
+        """Take over an attempt whose response headers have just arrived.
+
+        Args:
+            route: The route of the call, which queues the outcome for the pool.
+            started: The attempt.
+            outcome: The outcome if the body ends normally. Pass None if the call has already
+                recorded the attempt as failed, and this object only keeps it in flight.
+            status: The status for the traffic report if the body ends normally. "" is a success.
+            report: The attempt's report, which gets the error if the body breaks.
+            request: The request's method and target, for the traffic report.
+            entry: The call's entry in the access log, which is written after the body has ended.
+        """
         started.service.traffic.note_response(started)
         self._route = route
         self._status = status
         self._report = report
         self._outcome: Outcome | None = outcome
+        self._is_already_recorded = outcome is None
         self._request = request
         self._entry = entry
 
@@ -72,7 +98,7 @@ class OpenBody:
         """The time that the response headers took to arrive."""
         self._waited_ns = self._headers_ns
         """The time spent waiting for the instance, without the caller's pauses between reads."""
-        if outcome == "success":
+        if outcome == "success":  # Let the traffic report count a long stream before it ends.
             started.service.traffic.open_stream(started, self._headers_ns)
 
     @property
@@ -120,31 +146,34 @@ class OpenBody:
     def _interrupt(self, error: BaseException, silent_ns: int) -> None:
         """End the attempt, because a read raised an exception after ``silent_ns``.
 
-        A cancellation counts against the instance only if the body had stalled for most of the
-        wait. Otherwise, the caller has merely stopped a stream that was still flowing.
+        A cancellation counts against the instance only if the body had stalled, which means that
+        this last read took longer than all earlier waits together. Otherwise, the caller has merely
+        stopped a stream that was still flowing.
         """
+        is_cancellation = not isinstance(error, Exception)
         has_stalled = silent_ns > max(self._waited_ns, _STALLED_NS)
-        if isinstance(error, Exception) or has_stalled:
-            self.fail(error)
-        else:
+        if is_cancellation and not has_stalled:
             self._waited_ns += silent_ns
             self.close()
+        else:
+            self.fail(error)
 
     def abandon(self, silent_s: float) -> None:
-        """End the attempt, because the caller has left ``silent_s`` after the latest data."""
-        for started in self._open[:]:
+        """End the attempt, because the caller has gone after ``silent_s`` seconds without data."""
+        started = self.started
+        if started is not None:
             silent_ns = int(silent_s * 1e9)
             self._waited_ns = monotonic_ns() - started.began_ns - silent_ns
             self._interrupt(CancelledError(), silent_ns)
 
     def arrive(self) -> None:
-        """End the attempt now, for a library that receives the body without the caller's help."""
-        for started in self._open[:]:
+        """End the attempt like ``close``, but count its whole duration as the response time."""
+        for started in self._open[:]:  # The list is empty if the attempt has already ended.
             self._waited_ns = monotonic_ns() - started.began_ns
         self.close()
 
     def close(self) -> None:
-        """End the attempt with the outcome of its status.
+        """End the attempt with the outcome that its response headers have shown.
 
         This also applies if the caller needs no more of the body. Some SDKs close every stream at
         its last event, and their calls must count as successes.
@@ -153,11 +182,12 @@ class OpenBody:
 
     def fail(self, error: BaseException) -> None:
         """End the attempt, because the body broke or the caller stopped waiting for it."""
-        is_broken = isinstance(error, Exception)
+        is_cancellation = not isinstance(error, Exception)
         if self._open and self._report is not None:
-            self._report.error = type(error).__name__ if is_broken else "abandoned"
-        status = status_of_error(error, otherwise=RESET)
-        self._end("failed_after_sending" if is_broken else None, status, waited_ns=None)
+            self._report.error = "abandoned" if is_cancellation else type(error).__name__
+
+        outcome: Outcome | None = None if is_cancellation else "failed_after_sending"
+        self._end(outcome, status_of_error(error, otherwise=RESET), waited_ns=None)
 
     def forget(self) -> None:
         """End the attempt without counting it, because the caller has never used it."""
@@ -166,7 +196,7 @@ class OpenBody:
             started.service.forget(started)
 
     def expire(self) -> None:
-        """End the attempt without an outcome. Only its duration can count against the instance."""
+        """End the attempt at its deadline. Only its duration can count against the instance."""
         self._end(outcome=None, status="", waited_ns=None)
 
     def end_with(self, status: str, outcome: Outcome | None = None) -> None:
@@ -183,10 +213,12 @@ class OpenBody:
         self._end(outcome or outcome_of_error(status), status, self._waited_ns)
 
     def _end(self, outcome: Outcome | None, status: str, waited_ns: int | None) -> None:
-        """Count the attempt and queue its outcome for the pool, unless it has already ended.
+        """End the attempt, unless it has already ended.
 
-        ``outcome`` is None if the caller stopped waiting. ``waited_ns`` is the duration that the
-        pool learns, or None if the body was interrupted.
+        Args:
+            outcome: The outcome for the pool, or None if the caller has stopped waiting.
+            status: The status for the traffic report and the access log.
+            waited_ns: The time spent waiting for the instance, or None if it was not measured.
         """
         try:
             started = self._open.pop()
@@ -195,19 +227,29 @@ class OpenBody:
 
         started.endpoint.ended_s = monotonic_ns() / 1e9
         started.stop()
-        if self._outcome is not None:  # Otherwise, the call has already recorded the attempt.
-            # The reported latency ends with the headers, unless the caller gave up on the body.
-            latency_ns = self._headers_ns if outcome else monotonic_ns() - started.began_ns
-            started.service.traffic.count(started, outcome, latency_ns, status, self._request)
-            is_broken = outcome in ("failed_after_sending", "overloaded")
-            if is_broken and is_early(monotonic_ns() - started.began_ns):
+
+        if self._is_already_recorded:
+            pass  # This object has only kept the attempt in flight.
+        elif outcome is None:
+            self._record_abandoned(started, status)
+        else:
+            # The traffic report gets the latency of the headers, and the pool gets the whole wait.
+            started.service.traffic.count(started, outcome, self._headers_ns, status, self._request)
+            # The caller already has the response, so a failure is not retried and fails the call.
+            # A stream that breaks after a long time is exempt, because every deployment ends some.
+            has_failed = outcome in ("failed_after_sending", "overloaded")
+            if has_failed and is_early(monotonic_ns() - started.began_ns):
                 started.service.count_failed_call()
-            if outcome is None:
-                waited_ns = latency_ns
             self._route.ended.append((started, outcome, waited_ns))
 
         if self._entry is not None:
-            has_timed_out = not status and outcome is None
-            self._entry.close_body(TIMEOUT if has_timed_out else status)
+            has_expired = outcome is None and not status
+            self._entry.close_body(TIMEOUT if has_expired else status)
+
+    def _record_abandoned(self, started: StartedCall, status: str) -> None:
+        """Count and queue an attempt that the caller gave up on, with its whole duration."""
+        elapsed_ns = monotonic_ns() - started.began_ns
+        started.service.traffic.count(started, None, elapsed_ns, status, self._request)
+        self._route.ended.append((started, None, elapsed_ns))
 
     __del__ = close

@@ -15,6 +15,8 @@ from waypost._protocol.reports.statuses import RESET, TIMEOUT, status_of_close
 _CLOSE = 8
 _PING = 9
 _NO_CODE: Final = 1005
+_SUCCESS: Final = ""
+"""The status of an attempt in which nothing went wrong."""
 _LENGTH_BYTES: Final = {126: 2, 127: 8}
 """The lengths that announce a longer length field, and the size of that field."""
 
@@ -36,7 +38,7 @@ class Frames:
 
     def __init__(self) -> None:
         self.close_code: int | None = None
-        self.has_ping = False
+        self.has_unanswered_ping = False
         self._head = b""
         """The start of a frame whose header is incomplete."""
         self._skipped = 0
@@ -72,7 +74,7 @@ class Frames:
                 length = int.from_bytes(data[length_at:mask_at])
 
             if opcode == _PING:
-                self.has_ping = True
+                self.has_unanswered_ping = True
             frame_at = payload_at + length
 
         self._head = bytes(data[frame_at:]) if self.close_code is None else b""
@@ -88,7 +90,7 @@ class OpenWebSocket:
         self._sent = Frames()
 
     def note_received(self, data: bytes) -> None:
-        self._sent.has_ping = False
+        self._sent.has_unanswered_ping = False  # Any data shows that the instance is alive.
         self._received.feed(data)
         if (code := self._received.close_code) is not None:
             self._body.end_with(status_of_close(code))
@@ -96,14 +98,15 @@ class OpenWebSocket:
     def note_sent(self, data: bytes) -> None:
         self._sent.feed(data)
         if (code := self._sent.close_code) is not None:
-            self.note_closed(is_normal=not status_of_close(code))
+            self.note_closed(is_normal=status_of_close(code) == _SUCCESS)
 
     def note_lost(self) -> None:
         self._body.end_with(RESET)
 
     def note_closed(self, *, is_normal: bool = False) -> None:
         """Record the consumer's own close, which is an error only after an unanswered ping."""
-        self._body.end_with(TIMEOUT if self._sent.has_ping and not is_normal else "")
+        has_timed_out = self._sent.has_unanswered_ping and not is_normal
+        self._body.end_with(TIMEOUT if has_timed_out else _SUCCESS)
 
 
 class SocketProxy:

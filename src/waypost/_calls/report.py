@@ -66,6 +66,7 @@ class CallReport(msgspec.Struct):
 observers: Final[list[Callable[[CallReport], None]]] = []
 """Callbacks that receive the report of every call in this process."""
 collected: Final[ContextVar[tuple[list[CallReport], ...]]] = ContextVar("explain", default=())
+"""The list of reports of each ``explain`` block that the current thread or task is inside."""
 
 
 @contextmanager

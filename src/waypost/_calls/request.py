@@ -31,7 +31,7 @@ HeaderItems = Iterable[tuple[str | bytes, str | bytes]]
 
 
 def values_in(headers: HeaderItems, name: str) -> list[str]:
-    """Return the values of all headers with a lowercase name."""
+    """Return the values of all headers called ``name``, which must be given in lowercase."""
     size = len(name)  # The length is faster to compare.
     return [
         text_of(value)

@@ -1,17 +1,20 @@
 """The rules that keep a request off a connection that the server is closing.
 
-Servers close idle connections, and balancing leaves connections idle that one address would keep
-busy. If a service has several instances, a call that cannot be retried therefore does not use a
-connection whose latest response began more than ``FRESH_S`` ago, unless the instance has kept a
-connection open for longer.
+A request that is sent while the server closes the connection is lost. A POST then cannot be
+retried, because the client cannot know whether the server has read it. This module guards against
+two separate causes.
 
-llama.cpp's server closes the connection just after each stream, without ``Connection: close``. A
-request that is sent in that moment is lost, and a POST cannot be retried, because the client cannot
-know whether the server read it.
+Idle timeouts (``is_too_old``)
+    Servers close a connection that has been idle for a few seconds. Balancing makes that more
+    likely, because it spreads the calls over many connections. If a service has several instances,
+    a call that cannot be retried therefore avoids connections that have been idle for ``FRESH_S``.
+    The limit rises for an instance that is seen to keep its connections open for longer.
 
-A connection that carried an event stream is therefore watched before it is reused, until the
-instance has kept one open. If an instance closes a watched connection, or loses a request that
-follows any chunked response, its connections are closed after such responses.
+Closing after a stream (``Reuse``)
+    llama.cpp's server closes the connection just after each streamed response, without sending
+    ``Connection: close``. After an event stream from an unknown server, the client therefore
+    watches the connection briefly before it reuses it. If the server turns out to close its
+    connections, the client stops reusing them after chunked responses.
 """
 
 import time
@@ -34,9 +37,9 @@ gunicorn's 2 seconds are the shortest common timeout.
 WATCH_S: Final = 0.05
 """How long a connection must stay open after a stream to show that reuse is safe.
 
-llama.cpp closes it within about a millisecond, and the rest allows for a busy machine. One call
-waits this long for each well-behaved instance that streams events. The time must be well below the
-0.1 seconds after which the OpenAI SDK stops waiting for the end of a stream, or else no watch
+llama.cpp closes it within about a millisecond, and the rest allows for a busy machine. A server
+that passes is not watched again, so only its first streams are delayed. The time must be well below
+the 0.1 seconds after which the OpenAI SDK stops waiting for the end of a stream, or else no watch
 would finish.
 """
 _POLL_S: Final = 0.005
@@ -54,35 +57,62 @@ def is_event_stream(content_type: str) -> bool:
 
 
 def is_too_old(endpoint: TrackedEndpoint, responded_s: float, is_open: Callable[[], bool]) -> bool:
-    """Return True if the server may be closing an idle connection. Learn from one that is open."""
+    """Return True if a connection has been idle for so long that the server may be closing it.
+
+    If such a connection is still open, this function also raises ``endpoint.keep_alive_s``. That
+    helps only later calls, because the server may close this connection at any moment.
+
+    Args:
+        endpoint: The instance, whose ``in_flight`` includes the current call.
+        responded_s: The time at which the latest response on the connection began.
+        is_open: Returns whether the connection is still open.
+    """
     now_s = monotonic()
-    if now_s - responded_s <= max(FRESH_S, endpoint.keep_alive_s - _MARGIN_S):
+    safe_idle_s = max(FRESH_S, endpoint.keep_alive_s - _MARGIN_S)
+    if now_s - responded_s <= safe_idle_s:
         return False
 
-    # The server's timer starts at the end of the body. Another call may not have recorded that yet.
-    if endpoint.in_flight == 1 and is_open():
-        idle_s = now_s - max(responded_s, endpoint.ended_s)
-        # Timeouts are whole seconds, and gunicorn applies them up to a second late.
-        endpoint.keep_alive_s = max(endpoint.keep_alive_s, floor(idle_s - _MARGIN_S))
+    # The server's timer starts when a response body ends. If another call is in flight, its body
+    # may have just ended on this connection without being recorded, so the idle time is unknown.
+    is_only_call = endpoint.in_flight == 1
+    if is_only_call and is_open():
+        _learn_keep_alive(endpoint, idle_s=now_s - max(responded_s, endpoint.ended_s))
     return True
 
 
+def _learn_keep_alive(endpoint: TrackedEndpoint, idle_s: float) -> None:
+    """Record that an instance has kept a connection open for ``idle_s``."""
+    # Round down, because timeouts are whole seconds, and gunicorn applies them up to a second late.
+    proven_s = floor(idle_s - _MARGIN_S)
+    endpoint.keep_alive_s = max(endpoint.keep_alive_s, proven_s)
+
+
 class Reuse:
-    """The observed keep-alive behavior of one address. Threads may update it without a lock."""
+    """Tracks whether the server at one address closes its connections after chunked responses.
+
+    The server is in one of three states:
+
+    - Unknown, at first: The connection of each event stream is watched for ``WATCH_S``.
+    - Trusted, once a watched connection has stayed open: Connections are reused at once.
+    - Distrusted, after ``note_closed``: No connection is reused after a chunked response. After
+      ``_DISTRUST_S``, the state is unknown again.
+
+    Threads may update this object without a lock.
+    """
 
     def __init__(self) -> None:
-        self._is_trusted = False
-        self._closes_until_s = 0.0
+        self._has_passed_watch = False
+        self._distrusted_until_s = 0.0
 
     @property
     def is_distrusted(self) -> bool:
         """Whether the server is known to close connections after chunked responses."""
-        return monotonic() < self._closes_until_s
+        return monotonic() < self._distrusted_until_s
 
     def note_closed(self) -> None:
-        """Record that the server closed a connection after a chunked response."""
-        self._is_trusted = False
-        self._closes_until_s = monotonic() + _DISTRUST_S
+        """Record that a connection was closed or a request was lost after a chunked response."""
+        self._has_passed_watch = False
+        self._distrusted_until_s = monotonic() + _DISTRUST_S
 
     def allows(self, content_type: str, is_closed: Callable[[], object]) -> bool:
         """Return True if a connection may be reused after a chunked response. This may block."""
@@ -98,7 +128,7 @@ class Reuse:
 
     def _watch(self, content_type: str, is_closed: Callable[[], object]) -> Iterator[float]:
         """Yield the pauses that are needed to learn the server's behavior, if it is unknown."""
-        if self._is_trusted or not is_event_stream(content_type):
+        if self._has_passed_watch or not is_event_stream(content_type):
             return
 
         # Count pauses instead of time, so that a stalled event loop still gets to read the socket.
@@ -109,10 +139,10 @@ class Reuse:
                 self.note_closed()
                 return
             yield _POLL_S
-        self._is_trusted = True
+        self._has_passed_watch = True
 
 
-@lru_cache(1_024)  # Several working sets fit. An evicted address is only watched again.
+@lru_cache(1_024)  # An address that is evicted from the cache is merely watched again.
 def reuse_of(host: str, port: int) -> Reuse:  # noqa: ARG001
     """Return the observations about an address, which all clients in the process share."""
     return Reuse()

@@ -40,6 +40,7 @@ class Route:
     def __init__(self, service: LiveService) -> None:
         self.service = service
         self.has_had_instances = False
+        """Whether a lookup has ever found instances, which proves that the name is a service."""
         self.tls_picker = TlsPicker()
         self.is_host = False
         """Whether the service name also resolves as a host name in DNS.
@@ -48,26 +49,31 @@ class Route:
         """
         self.error: WaypostError | None = None
         """The error that prevented loading the service, if any."""
-        self.looks_again_s = 0.0
+        self.next_lookup_at_s = 0.0
+        """The time from which a service without instances is looked up again."""
         self.budget = RetryBudget(monotonic())
-        self.first_wait_s = inf
-        """The start of the first wait for an instance since a call has succeeded."""
+        self.first_wait_at_s = inf
+        """The start of the first wait for an instance since the latest success, or infinity."""
         self.ended: deque[tuple[StartedCall, Outcome | None, int | None]] = deque()
-        """Attempts whose bodies have ended, with their outcomes and times. See ``OpenBody``."""
+        """The attempts whose bodies have ended, and that the pool has yet to learn from.
 
-    def look(self, host: str) -> None:
+        ``OpenBody`` appends the attempt, its outcome, and the nanoseconds that it waited for the
+        instance. The outcome is None if the caller gave up, and the time if it was not measured.
+        """
+
+    def load(self, *, dns_name: str | None = None) -> None:
         """Block until the service's instances are loaded.
 
-        If the service has no instances, also check whether ``host`` resolves in DNS.
+        If the service has no instances, and ``dns_name`` is given, also set ``is_host`` from DNS.
         """
         try:
             client_loop_of(self.service).wait(self.service.ready())
         except WaypostError as error:
             self.error = error
 
-        if host and not self.service.records:
-            self.is_host = is_machine(host)
-        self.looks_again_s = float("inf") if self.is_host else monotonic() + LOOKUP_LASTS_S
+        if dns_name and not self.service.records:
+            self.is_host = is_machine(dns_name)
+        self.next_lookup_at_s = inf if self.is_host else monotonic() + LOOKUP_LASTS_S
 
     async def catch_up(self, time_left_s: float = 0.0) -> None:
         """Wait for ``LiveService.catch_up``, on asyncio or on Trio."""

@@ -8,9 +8,9 @@
   if DNS does not know the name and an instance has that port. SDKs such as Elasticsearch's require
   such URLs, and nginx writes them in its redirects.
 
-A route is the state that the calls to one service share. A candidate is a service and a tag that a
-host may refer to. A host can have several, because its first label may be a tag or a part of the
-name. To look is to wait for the registry to load a service.
+A *short name* is a host without a dot, such as ``orders``. A *route* is the state that the calls to
+one service share. A *candidate* is a service and a tag that a host may refer to. For example,
+``v2.orders.service.consul`` has two: the service "v2.orders", and "orders" with the tag "v2".
 """
 
 import re
@@ -31,9 +31,13 @@ from waypost.errors import Unavailable
 
 SUFFIX: Final = ".waypost"
 LITERAL: Final = "/"
-"""The suffix that turns any service name into a host for ``find``. No URL has such a host."""
+"""A suffix that makes ``find`` use the rest of a host as a service name, without parsing it.
+
+The gRPC channels append it to a name that is known to be a service. No URL's host has a slash.
+"""
 DEFAULT_PORTS: Final = {"http": 80, "https": 443, "ws": 80, "wss": 443}
 _SHORT_NAME: Final = re.compile(r"(?!localhost$|\d+$)[a-z0-9_-]{1,63}|.+\.consul")
+"""Matches a single label other than "localhost" or a number, and any name under ".consul"."""
 _MAY_NAME_SITE: Final = re.compile(r"(?:[a-z0-9_-]{1,63}\.){1,2}(?![a-z]{2,3}$|\d+$)([a-z0-9-]+)")
 """Matches hosts that may end in a site name, such as ``orders.b`` or ``add.rpc.west``.
 
@@ -48,8 +52,10 @@ The wait is short because the call may be for an external host that does not nee
 _ORDINARY_MAX: Final = 1_024
 """The number of cached ordinary hosts at which the cache is cleared, to bound memory use."""
 
-_Lookup = Route | Callable[[], Route | None] | None
-"""The result of ``ServiceNames.find``, or a blocking function that returns it."""
+_BlockingLookup = Callable[[], Route | None]
+"""The part of a lookup that waits for the registry or DNS. ``find_async`` runs it in a thread."""
+_Lookup = Route | _BlockingLookup | None
+"""A service's route, None for an ordinary host, or the blocking lookup that decides which it is."""
 
 
 def host_header(host: str, port: int | None, scheme: str) -> str:
@@ -60,7 +66,9 @@ def host_header(host: str, port: int | None, scheme: str) -> str:
 def candidates_of(host: str, only_site: str = "") -> list[Candidate]:
     """Return the services that a lowercase host may refer to, in order of precedence.
 
-    A registry without linked sites accepts no site suffix, so ``only_site`` is omitted.
+    A site in the host becomes a suffix of the service name, as in "orders.west". A registry without
+    linked sites accepts no such suffix. For such a registry, pass the name of its own site as
+    ``only_site``, and that name is left out of the results.
     """
     labels, _, domain = host.rpartition(".")
     if not labels or domain not in DOMAINS:
@@ -72,7 +80,10 @@ def candidates_of(host: str, only_site: str = "") -> list[Candidate]:
 
 
 class ServiceNames(ABC):
-    """Maps the hosts of URLs to routes."""
+    """Maps the hosts of URLs to routes.
+
+    The methods named ``_find_cached...`` never block, and the methods named ``_look_up...`` may.
+    """
 
     def __init__(self, services: Collection[str] | None) -> None:
         self._services = None if services is None else {name.lower() for name in services}
@@ -125,9 +136,9 @@ class ServiceNames(ABC):
         if route := self.routes.get(host):
             return route
         if self._is_explicit(host) or self._is_short_name(host):
-            return self._find_by_name(host)
+            return self._find_cached_by_name(host)
         if self._may_name_site(host):
-            return partial(self._find_at_site, host)
+            return partial(self._look_up_at_site, host)
         return None
 
     def _find_cached_with_port(self, host: str, port: int) -> _Lookup:
@@ -138,86 +149,101 @@ class ServiceNames(ABC):
         key = f"{host}:{port}"
         if monotonic() < self._ordinary_until_s.get(key, 0):
             return None
-        return self.routes.get(key) or partial(self._find_by_port, host, port)
+        return self.routes.get(key) or partial(self._look_up_with_port, host, port)
 
-    def _find_by_name(self, host: str) -> _Lookup:
-        """Return the route of a host's first candidate, or a function that must look first."""
+    def _find_cached_by_name(self, host: str) -> _Lookup:
+        """Do the work of ``_find_cached`` for a host that has no cached route."""
         candidates = self.candidates(host)
         if not candidates:
             return None
 
         route = self.route_to(*candidates[0])
         may_be_other_candidate = len(candidates) > 1 and not route.service.records
-        if _must_look(route) or may_be_other_candidate:
-            return partial(self._look, host, route, candidates)
-        return self._decide(host, route)
+        if _needs_loading(route) or may_be_other_candidate:
+            return partial(self._look_up_by_name, host, route, candidates)
+        return self._route_if_service(host, route)
 
     def _is_short_name(self, host: str) -> bool:
         """Return True if the host may be a service, although the user has not listed it."""
         return self._services is None and _SHORT_NAME.fullmatch(host) is not None
 
     def candidates(self, host: str) -> list[Candidate]:
-        """Return ``candidates_of`` a host. The first connection can change the result."""
+        """Return the services that a host may refer to.
+
+        The result depends on the registry's site name, which the client learns when it connects.
+        A lookup that makes the first connection must therefore check the candidates again.
+        """
         return candidates_of(host, self._client().cache.names.only_site)
 
     def _is_explicit(self, host: str) -> bool:
         """Return True if the host can only be a service name."""
         return host.endswith((SUFFIX, LITERAL)) or host in (self._services or ())
 
-    def _look(self, host: str, route: Route, assumed: list[Candidate]) -> Route | None:
-        """Load a host's first candidate, and the others if it has no instance. This blocks."""
-        if _must_look(route):
-            route.look("" if self._is_explicit(host) else host)
+    def _look_up_by_name(self, host: str, route: Route, assumed: list[Candidate]) -> Route | None:
+        """Load ``route``, which is the first ``assumed`` candidate, and the others if necessary."""
+        if _needs_loading(route):
+            may_be_machine = not self._is_explicit(host)
+            route.load(dns_name=host if may_be_machine else None)
 
         candidates = self.candidates(host)
-        if candidates != assumed:  # The first connection has changed them.
-            return self._look(host, self.route_to(*candidates[0]), candidates)
+        if candidates != assumed:  # The first connection has changed them, so start again.
+            return self._look_up_by_name(host, self.route_to(*candidates[0]), candidates)
 
-        if route.service.records or route.has_had_instances or len(candidates) <= 1:
-            return self._decide(host, route)
-        return self._decide(host, self._likeliest_route(route, candidates[1:]))
+        if len(candidates) > 1 and not _is_proven_service(route):
+            route = self._look_up_other_candidates(route, candidates[1:])
+        return self._route_if_service(host, route)
 
-    def _likeliest_route(self, first: Route, other_candidates: list[Candidate]) -> Route:
-        """Choose among the services that a host may refer to, and mark the others as guesses."""
-        routes = [first]
-        for candidate in other_candidates:
+    def _look_up_other_candidates(self, first: Route, others: list[Candidate]) -> Route:
+        """Load further candidates until one has instances, and return the likeliest route."""
+        loaded: list[Route] = []
+        for candidate in others:
             route = self.route_to(*candidate)
-            routes.append(route)
-            if _must_look(route):
-                route.look("")
+            loaded.append(route)
+            if _needs_loading(route):
+                route.load()
             if route.service.records:
                 break
 
-        # Without any instance, the first label is taken for a tag, as in a file's upstreams. That
-        # route comes first here, so that it wins a tie.
-        with_tag = routes[1]
-        chosen = max((with_tag, *routes), key=_likelihood)
-        for route in routes:
+        # ``max`` returns the first of equally likely routes. If none has instances, that should be
+        # the second candidate, which reads the host's first label as a tag.
+        with_tag, *rest = loaded
+        chosen = max((with_tag, first, *rest), key=_likelihood)
+
+        for route in (first, *loaded):
             _set_guess(route, is_guess=route is not chosen)
         return chosen
 
-    def _find_by_port(self, host: str, port: int) -> Route | None:
-        """Return the route for a short name with a port, such as ``search:9200``. This blocks."""
+    def _look_up_with_port(self, host: str, port: int) -> Route | None:
+        """Return the route for a short name with a port, such as ``search:9200``, or None."""
         key = f"{host}:{port}"
-        route = self.routes.get(host)
+
         # Query DNS before the registry, so that calls to real hosts never depend on the registry.
-        is_host = (route is None or _has_port(route, port)) and is_machine(host)
-        assumed = [] if is_host else self.candidates(host)  # A real host has no candidates.
+        # If a known service lacks the port, DNS is not needed to rule the service out.
+        known = self.routes.get(host)
+        is_known_without_port = known is not None and not _has_port(known, port)
+        if not is_known_without_port and is_machine(host):
+            self._remember_ordinary(key, until_s=inf)
+            return None
 
-        for candidate in assumed:
+        candidates = self.candidates(host)
+        for candidate in candidates:
             route = self.route_to(*candidate)
-            if _must_look(route) and route.error is None:
-                route.look(host)
-            if self.candidates(host) != assumed:  # The first connection has changed them.
-                return self._find_by_port(host, port)
+            if _needs_loading(route) and route.error is None:
+                route.load(dns_name=host)
+            if self.candidates(host) != candidates:  # The first connection has changed them.
+                return self._look_up_with_port(host, port)
             if _has_port(route, port):
-                return self._decide(key, route)
+                return self._route_if_service(key, route)
 
-        # The URL names no service. For a real host that is final, and any other is checked again.
+        # An instance with this port may register later, so the result expires.
+        self._remember_ordinary(key, until_s=monotonic() + LOOKUP_LASTS_S)
+        return None
+
+    def _remember_ordinary(self, key: str, until_s: float) -> None:
+        """Record that a "host:port" is not a service."""
         if len(self._ordinary_until_s) >= _ORDINARY_MAX:
             self._ordinary_until_s.clear()
-        self._ordinary_until_s[key] = inf if is_host else monotonic() + LOOKUP_LASTS_S
-        return None
+        self._ordinary_until_s[key] = until_s
 
     def _may_name_site(self, host: str) -> bool:
         """Return True if a host's last label is a linked site, or that cannot be ruled out yet."""
@@ -228,52 +254,74 @@ class ServiceNames(ABC):
         client = self._client()
         site = match[1]
         known_sites = client.site_names
-        return known_sites is None or site in known_sites or client.is_only_cached(host)
+        if known_sites is None or site in known_sites:
+            return True
+        # A client that has never reached the registry may still have the service in its disk cache.
+        return client.is_only_cached(host)
 
-    def _find_at_site(self, host: str) -> Route | None:
+    def _look_up_at_site(self, host: str) -> Route | None:
         """Return the route for a host such as ``orders.west``, whose last label is a site name.
 
-        Return None if the site is unknown, or if DNS resolves the host to a real machine. This
-        method blocks.
+        Return None if the site is unknown, or if DNS resolves the host to a real machine.
         """
         client = self._client()
         if client.site_names is None and not client.is_only_cached(host):
             client_loop_of(client).wait(client.learn_site_names(_SITE_NAMES_WAIT_S))
+        # Check the host again, because the names of the sites may have arrived in the meantime.
         if not self._may_name_site(host) or is_machine(host):
             return None
 
         route = self.route_to(host)
-        if _must_look(route):
-            route.look("")
-        return self._decide(host, route)
+        if _needs_loading(route):
+            route.load()
+        return self._route_if_service(host, route)
 
-    def _decide(self, host: str, route: Route) -> Route | None:
-        """Return the route unless the host is a real machine. Cache it once it has instances."""
-        if route.service.records or route.has_had_instances:
-            route.has_had_instances = True
-            _set_guess(route, is_guess=False)
-            self.routes[host] = route
-            if route.service.is_released:  # The client thread has just released the service.
-                self.routes.pop(host, None)
+    def _route_if_service(self, key: str, route: Route) -> Route | None:
+        """Return a loaded route, or None if ``key`` ("host" or "host:port") is a real machine."""
+        if _is_proven_service(route):
+            self._remember_service(key, route)
             return route
-        return None if route.is_host and not self._is_explicit(host) else route
+
+        # Without instances, the name is still taken for a service unless DNS knows it.
+        is_real_machine = route.is_host and not self._is_explicit(key)
+        return None if is_real_machine else route
+
+    def _remember_service(self, key: str, route: Route) -> None:
+        route.has_had_instances = True
+        _set_guess(route, is_guess=False)
+
+        # The client thread releases an unused service, and then removes its routes. Check for that
+        # only after adding the route, or a release between the two steps would leave it behind.
+        self.routes[key] = route
+        if route.service.is_released:
+            self.routes.pop(key, None)
+
+
+def _is_proven_service(route: Route) -> bool:
+    return bool(route.service.records) or route.has_had_instances
 
 
 def _likelihood(route: Route) -> tuple[bool, bool]:
     """Prefer a route that has instances, and then one whose instances only lack the tag."""
-    return bool(route.service.records), bool(route.service.live_view.view.records)
+    has_matching_instances = bool(route.service.records)
+    has_instances_with_any_tags = bool(route.service.live_view.view.records)
+    return has_matching_instances, has_instances_with_any_tags
 
 
 def _set_guess(route: Route, *, is_guess: bool) -> None:
+    """Mark a service as a guess, which was loaded as a candidate for a host but was not chosen.
+
+    The registry does not list this process as a consumer of such a service.
+    """
     view = route.service.live_view
     if view.is_guess != is_guess:
         with suppress(Unavailable):  # The client may be closed.
             client_loop_of(route.service).soon(partial(view.set_guess, is_guess))
 
 
-def _must_look(route: Route) -> bool:
+def _needs_loading(route: Route) -> bool:
     """Return True if a service has no instances, and its previous lookup has expired."""
-    return not route.service.records and monotonic() >= route.looks_again_s
+    return not route.service.records and monotonic() >= route.next_lookup_at_s
 
 
 def _has_port(route: Route, port: int) -> bool:

@@ -260,7 +260,7 @@ async def client(
 
 def _is_waiting(name: str) -> bool:
     routes = _shared._routes.copy().values()
-    return any(each.service.name == name and each.first_wait_s < inf for each in routes)
+    return any(each.service.name == name and each.first_wait_at_s < inf for each in routes)
 
 
 def _blocking_sender(

@@ -303,6 +303,8 @@ async def test_only_a_chosen_wait_covers_the_first_instance(
     async with replicas(count=1) as group, proxy_url(balancer) as url:
         route = await balancer._router.find_async("orders.waypost")
         call = asyncio.ensure_future(client.get(url))
-        await wait_until(lambda: call.done() or route.first_wait_s < inf, "the call waits or ends")
+        await wait_until(
+            lambda: call.done() or route.first_wait_at_s < inf, "the call waits or ends"
+        )
         await server.register("orders", "a", host="127.0.0.1", port=group.ports[0])
         assert (await call).status_code == status

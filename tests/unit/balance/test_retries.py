@@ -19,7 +19,7 @@ from waypost._balance.retries import (
 NOW_S = 100.0
 WAIT = Wait(POLL_S, "instance")
 ALONE = {"instance_ids": "a", "has_untried": False}
-EMPTY = {"instance_ids": "", "has_untried": False, "emptied_s": NOW_S - 9}
+EMPTY = {"instance_ids": "", "has_untried": False, "emptied_at_s": NOW_S - 9}
 
 
 @pytest.mark.parametrize(
@@ -37,25 +37,28 @@ EMPTY = {"instance_ids": "", "has_untried": False, "emptied_s": NOW_S - 9}
         ("timeout", {}, "timed out"),
         ("attempt_timeout", {}, Retry()),
         ("attempt_timeout", {"ends_s": NOW_S}, "timed out"),
-        ("", EMPTY | {"is_view_current": False}, Wait(inf, "registry")),
+        ("", EMPTY | {"has_waited_for_registry": False}, Wait(inf, "registry")),
         ("", EMPTY, WAIT),
         ("reset", EMPTY, WAIT),
-        ("", EMPTY | {"emptied_s": NOW_S - 11}, "no other instance"),
+        ("", EMPTY | {"emptied_at_s": NOW_S - 11}, "no other instance"),
         ("", EMPTY | {"wait_s": 0}, "no other instance"),
         ("", EMPTY | {"waited_s": 3}, "in time"),
         ("", EMPTY | {"ends_s": NOW_S + POLL_S / 2}, "in time"),
-        ("", EMPTY | {"first_wait_s": NOW_S - 3}, "earlier wait"),
-        ("", EMPTY | {"first_wait_s": NOW_S - 3, "waited_s": 1}, WAIT),
+        ("", EMPTY | {"first_wait_at_s": NOW_S - 3}, "earlier wait"),
+        ("", EMPTY | {"first_wait_at_s": NOW_S - 3, "waited_s": 1}, WAIT),
         ("refused " * 20, ALONE, WAIT),
-        ("refused", ALONE | {"first_wait_s": NOW_S - 11, "wait_s": 30}, "no other instance"),
+        ("refused", ALONE | {"first_wait_at_s": NOW_S - 11, "wait_s": 30}, "no other instance"),
         ("unsent", ALONE, "no other instance"),
     ],
 )
 def test_next_step(kinds: Any, facts: dict[str, Any], expected: object) -> None:
     call = {"is_idempotent": True, "has_key": False, "max_attempts": 3, "wait_s": 3}
-    call |= {"is_view_current": True, "failures": [Failure(each, "a") for each in kinds.split()]}
+    call |= {
+        "has_waited_for_registry": True,
+        "failures": [Failure(each, "a") for each in kinds.split()],
+    }
     service = {"instance_ids": "ab", "has_untried": True, "has_budget": True}
-    service |= {"emptied_s": -inf, "first_wait_s": inf}
+    service |= {"emptied_at_s": -inf, "first_wait_at_s": inf}
     for name, value in facts.items():
         (service if name in service else call)[name] = value
 

@@ -29,7 +29,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     now_s = [0.0]
     monkeypatch.setattr(instance_pools, "monotonic", lambda: now_s[0])
     monkeypatch.setattr(instance_pools, "random", Random(0).random)
-    monkeypatch.setattr(instance_pools, "_counts", {})
+    monkeypatch.setattr(instance_pools, "_connections_by_client", {})
     monkeypatch.setattr(instance_pools, "connections_max", lambda: 512)
     return now_s
 
@@ -40,7 +40,7 @@ class Client:
     def __init__(self, size: int) -> None:
         addresses = ",".join(f"127.0.0.1:{port + 1}" for port in range(size))
         route = router_of(waypost.Balancer(f"static:orders={addresses}")).route_to("orders")
-        route.look("")
+        route.load()
         numbers: Iterator[int] = count()
         self.service, self.pools = route.service, InstancePools(lambda *_: next(numbers))
         self.open: set[int] = set()
@@ -116,9 +116,9 @@ async def test_closed_client_frees_its_part_of_the_limit(name: str) -> None:
     ):
         for _ in range(8):
             await call("POST", URL)
-        assert instance_pools._counts
+        assert instance_pools._connections_by_client
 
-    assert not instance_pools._counts
+    assert not instance_pools._connections_by_client
 
 
 @EVERY_CHANNEL

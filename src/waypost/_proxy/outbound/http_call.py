@@ -443,8 +443,9 @@ class HttpCall(ProxyCall[Attempt]):
             attempt = self.result()
         except ProxyError as error:
             is_repeated = self._caller_may_repeat and self.forwarder.let_caller_repeat()
-            if self._entry is not None and not is_repeated:
-                self._entry.own_status = error.grpc_code if self.is_grpc else str(error.status)
+            entry = self._recorder.entry if self._recorder else None
+            if entry is not None and not is_repeated:
+                entry.own_status = error.grpc_code if self.is_grpc else str(error.status)
             self.finish()
 
             if is_repeated:

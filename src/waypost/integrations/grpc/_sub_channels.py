@@ -438,7 +438,7 @@ class GrpcCall(BalancedCall[Any]):
         if not (self.is_timed or self._has_given_up):
             # Forget earlier waits for an instance. That normally happens when a call succeeds, but
             # a stream may never end with a success.
-            self.route.first_wait_s = inf
+            self.route.first_wait_at_s = inf
             self._opened.service.traffic.open_stream(self._opened, None)
         return call
 
