@@ -45,6 +45,8 @@ VERSION = 2
 
 _MAGIC = b"WPSNAP\r\n"
 _HEADER = struct.Struct("<8sIIQIIQQQIIII")
+_HEADER_CRC = slice(12, 16)
+"""The position of the checksum in the header, after the magic and the version."""
 _CHUNK = struct.Struct("<II")
 _FOOTER = struct.Struct("<IIQQ32s")
 _SYNC_EVERY_BYTES = 8 << 20
@@ -387,7 +389,8 @@ def _read_any_header(disk: Disk, file: File, name: str) -> _Head:
     _, version, crc, cluster, node, kind, index, *ballot, chain, epoch_bytes, epoch_crc = (
         _HEADER.unpack(data)
     )
-    without_crc = data[:12] + bytes(4) + data[16:]  # The checksum covers its own field as zeros.
+    without_crc = bytearray(data)
+    without_crc[_HEADER_CRC] = bytes(4)  # The checksum was computed with its own field set to 0.
     if zlib.crc32(without_crc) != crc:
         raise _damaged(name, 0, "the header does not match its checksum")
     if version != VERSION:

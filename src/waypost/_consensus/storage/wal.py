@@ -63,26 +63,26 @@ def random_id() -> int:
 class Wal:
     """A node's write-ahead log."""
 
-    def __init__(self, segments: Segments, found: RecoveredDirectory) -> None:
+    def __init__(self, segments: Segments, recovered: RecoveredDirectory) -> None:
         """Initialize the log from recovered state. Use ``Wal.open`` to create an instance."""
-        log = found.log
-        self.notes = found.notes
+        log = recovered.log
+        self.notes = recovered.notes
         """Warnings from recovery. The caller should write them to the server log."""
         self._segments = segments
-        self._uncopied = None if segments.is_open else found
+        self._uncopied = None if segments.is_open else recovered
         """The recovered state while no segment is writable. The next write retries the copy."""
 
         # The state of the log after the last batch
         self._last = log.last
         self._chain = log.chain_at(log.last)  # The last entry's checksum, or 0 if unknown.
-        self._hard = log.hard
+        self._hard = log.hard  # The promised and accepted ballots, and the commit index.
         self._mark = log.mark  # The latest recorded snapshot.
-        self._epoch = found.boot.epoch
-        self._left = found.boot.left  # A newer epoch that this node has not started yet.
+        self._epoch = recovered.boot.epoch
+        self._left = recovered.boot.left  # A newer epoch that this node has not started yet.
 
         self._durable_mark: Index = log.mark.index  # The index of ``_mark`` at the last sync.
         self._durable_seq: Seq = 0
-        self._is_commit_synced = True
+        self._is_commit_synced = True  # False after ``mark`` has stored a commit index unsynced.
 
     @classmethod
     def open(
@@ -111,7 +111,7 @@ class Wal:
             disk, cluster=cluster, node=node, segment_bytes=segment_bytes, generate_id=generate_id
         )
         try:
-            found = recover_directory(
+            recovered = recover_directory(
                 disk,
                 cluster=cluster,
                 node=node,
@@ -120,10 +120,10 @@ class Wal:
                 has_peers=has_peers,
                 accept_data_loss=accept_data_loss,
             )
-            _start(segments, found)
+            _start(segments, recovered)
         except OSError as error:
             raise segments.failed("opening the log", error) from error
-        return cls(segments, found), found.boot
+        return cls(segments, recovered), recovered.boot
 
     @property
     def durable_seq(self) -> Seq:
@@ -297,45 +297,49 @@ class Wal:
         self._segments.close()
 
 
-def _start(segments: Segments, found: RecoveredDirectory) -> None:
+def _start(segments: Segments, recovered: RecoveredDirectory) -> None:
     """Open a segment for writing, if the disk allows it.
 
     This first tries to copy the newest segment to a new file of the normal size. On a full disk, it
     tries to continue that segment in place if the log is intact, and then to copy it to a small
     file. If all of these fail, the log can only be read.
     """
-    log = found.log
-    segments.marker = found.marker
+    log = recovered.log
+    segments.marker = recovered.marker
     with contextlib.suppress(ReadOnly):
-        _copy_newest(segments, found)
+        _copy_newest(segments, recovered)
 
-    is_intact = not found.notes and not log.is_restarted
+    is_intact = not recovered.notes and not log.is_restarted
     if not segments.is_open and is_intact and log.tail is not None:
-        segments.sealed = list(found.chain[:-1])
-        name, head = found.chain[-1]
+        segments.sealed = list(recovered.chain[:-1])
+        name, head = recovered.chain[-1]
         segments.resume(name, head, log.tail)
 
     try:
         if not segments.is_open:
-            _copy_newest(segments, found, is_small=True)
+            _copy_newest(segments, recovered, is_small=True)
     except ReadOnly:
-        if not found.chain:
+        if not recovered.chain:
             raise
-        name, _ = found.chain[-1]
+        name, _ = recovered.chain[-1]
         segments.sync_unused(name)
 
 
-def _copy_newest(segments: Segments, found: RecoveredDirectory, *, is_small: bool = False) -> None:
+def _copy_newest(
+    segments: Segments, recovered: RecoveredDirectory, *, is_small: bool = False
+) -> None:
     """Copy the newest segment to a new file and delete the files that the copy replaces."""
-    log = found.log
-    if log.is_restarted or not found.chain:
+    log = recovered.log
+    if log.is_restarted or not recovered.chain:
+        # No older segment is kept, so the new one has no predecessor.
         first = log.first
         chain = log.chain_at(log.first - 1)
         previous = 0
         previous_end = 0
     else:
-        segments.sealed = list(found.chain[:-1])
-        _, head = found.chain[-1]
+        # ``recovered.chain`` lists the log's segments, oldest first. The copy replaces the last.
+        segments.sealed = list(recovered.chain[:-1])
+        _, head = recovered.chain[-1]
         first = head.first
         chain = head.chain
         previous = head.previous
@@ -343,15 +347,15 @@ def _copy_newest(segments: Segments, found: RecoveredDirectory, *, is_small: boo
 
     segments.begin(
         LogPosition(first, chain, log.hard, log.mark),
-        number=found.number + 1,
+        number=recovered.number + 1,
         previous=previous,
         previous_end=previous_end,
         batches=[
-            *epochs_of(found.boot.epoch, found.boot.left, first - 1),
+            *epochs_of(recovered.boot.epoch, recovered.boot.left, first - 1),
             *batches_of(log, first),
         ],
         is_small=is_small,
     )
 
-    replaced = [name for name, _ in found.chain[len(segments.sealed) :]]
-    segments.delete((*found.stale, *replaced))
+    replaced = [name for name, _ in recovered.chain[len(segments.sealed) :]]
+    segments.delete((*recovered.stale, *replaced))
