@@ -1,8 +1,13 @@
 """The messages that ``waypost exec`` and ``waypost logs`` exchange with a process on a machine.
 
 A deploy makes calls (``connection.py``), whereas these commands stream in both directions. Each
-message is a length followed by MessagePack. The machine speaks first, and lists its programs. It
-ends its work when the command's heartbeats stop.
+message is a length followed by MessagePack. The machine first sends its ``Inventory``. Then:
+
+- ``waypost exec`` sends ``Enter``, waits for ``Ready``, and sends ``Start``. ``Input`` and
+  ``Output`` flow until the machine sends ``Exit``.
+- ``waypost logs`` sends a ``LogQuery``, and receives ``LogLine`` messages and ``CaughtUp``.
+
+The machine ends its work when the command's heartbeats stop.
 """
 
 import io
@@ -57,7 +62,7 @@ class Inventory(Message, frozen=True):
 
 
 class Enter(Message, frozen=True):
-    """Asks a machine for a unit of this program, which then exchanges all further messages."""
+    """Asks a machine to start a systemd unit of a program, which handles all later messages."""
 
     program: DeployedProgram
 
@@ -84,7 +89,7 @@ class Input(Message, frozen=True):
 
 
 class InputTaken(Message, frozen=True):
-    """One ``Input`` has been passed on. Unread input must never hold up the heartbeats."""
+    """Acknowledges one ``Input``, so that unread input cannot pile up ahead of the heartbeats."""
 
 
 class Output(Message, frozen=True):
@@ -244,10 +249,12 @@ def open_channel(target: str, subcommand: str) -> Generator[Channel]:
 
 
 def serve_standard_streams(serve: Callable[[Channel], None]) -> None:
-    """Be the process of this machine: greet, list the programs, and leave the rest to ``serve``."""
+    """Run the machine's side: send the greeting and the inventory, and then call ``serve``."""
     assert sys.platform != "win32"
     with suppress(OSError):
-        os.setsid()  # Ctrl-C must not interrupt the cleanup. It ends this process's input.
+        # Leave the terminal's session, so that Ctrl-C cannot interrupt the cleanup. This process
+        # notices the end of its input instead.
+        os.setsid()
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 

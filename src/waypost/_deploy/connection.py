@@ -2,7 +2,8 @@
 
 The command writes one line of JSON for each request to that process's input, and reads one line
 for its response. When the input ends, or stays silent because the network is cut, the process
-withdraws its trials. Even a killed command therefore leaves only accepted versions running.
+removes the new versions that the deploy has not accepted. Even a killed command therefore leaves
+only accepted versions running.
 """
 
 import io
@@ -27,7 +28,7 @@ from waypost.errors import Invalid, Rejected, Unavailable, WaypostError
 
 SERVE_OPTION: Final = "--as-machine"
 _HEARTBEAT_S: Final = 0.5
-"""The time between two empty lines. A second deploy waits for a few of them before it gives up."""
+"""The time between two heartbeats, which are empty lines that show that the command still runs."""
 SILENCE_S: Final = 60.0
 """How long a machine waits for a heartbeat. A laptop that changes its network needs less."""
 GREETING: Final = f"waypost deploy {waypost.__version__}\n".encode()
@@ -88,7 +89,10 @@ def await_greeting(target: str, responses: IO[bytes]) -> None:
 def explaining_ssh_failure(
     target: str, process: subprocess.Popen[bytes], advice: str = ""
 ) -> Generator[None]:
-    """Replace a block's ``Lost`` with one that ends with the advice, if ``ssh`` itself failed."""
+    """Catch ``Lost`` in a block, and raise a more precise one if ``ssh`` itself has failed.
+
+    ``advice`` is appended to the new message.
+    """
     try:
         yield
     except Lost:
@@ -155,7 +159,8 @@ class _Remote:
         return msgspec.convert(response.result, result_type)
 
     def _write(self, line: bytes) -> None:
-        with self._lock, suppress(OSError, ValueError):  # The missing response reports the failure.
+        # A failed write is ignored here. ``_call`` raises ``Lost`` when no response arrives.
+        with self._lock, suppress(OSError, ValueError):
             self._requests.write(line + b"\n")
             self._requests.flush()
 
@@ -179,7 +184,10 @@ def serve(machine: Machine, requests: IO[bytes], responses: IO[bytes]) -> None:
     try:
         with suppress(queue.Empty, BrokenPipeError):
             _send(responses, GREETING)
-            while (line := lines.get(timeout=SILENCE_S)) is not None:
+            while True:
+                line = lines.get(timeout=SILENCE_S)
+                if line is None:
+                    break
                 if line:  # An empty line is a heartbeat.
                     response = _respond(machine, line)
                     _send(responses, msgspec.json.encode(response) + b"\n")
@@ -191,7 +199,9 @@ def serve_standard_streams() -> None:
     """Serve a deploy's requests for this machine, on the standard input and output."""
     assert sys.platform != "win32"
     with suppress(OSError):
-        os.setsid()  # Ctrl-C must not kill systemctl. It ends this process's input.
+        # Leave the terminal's session, so that Ctrl-C cannot kill systemctl. This process notices
+        # the end of its input instead.
+        os.setsid()
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     os.umask(0o022)

@@ -3,39 +3,29 @@
 A *step* changes one program on all machines. If all steps succeed, the deploy applies the
 application's file to the registry. Otherwise, it *withdraws*: it removes the new versions that are
 not accepted yet. The *record* is the registry's account of the application's deploys, of which each
-machine with a node keeps a copy.
+machine with a node keeps a copy. The *lead* is the machine that talks to the registry.
 """
 
-import re
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
-from functools import partial
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from waypost._deploy import safeguards
+from waypost._deploy.absent_machines import check_absent_machines
+from waypost._deploy.context import Clock, DeployContext
 from waypost._deploy.fleet import survey_fleet
 from waypost._deploy.machine import Machine
 from waypost._deploy.messages import Beginning
-from waypost._deploy.plan import Step, listed, make_plan
-from waypost._deploy.record import machines_of, repaired
+from waypost._deploy.plan import listed, make_plan
+from waypost._deploy.record import repaired
 from waypost._deploy.record_writer import RecordWriter
-from waypost._deploy.release import Clock, Failed, Releaser
-from waypost._deploy.reporting import (
-    Reporter,
-    describe_removal,
-    describe_withdrawal,
-    report_intention,
-    report_step,
-)
+from waypost._deploy.release import Releaser
+from waypost._deploy.reporting import ProgressLines, Reporter, describe_removal, report_intention
 from waypost._deploy.schedule import Schedule
+from waypost._deploy.trials import Failed
+from waypost._deploy.withdrawal import Withdrawal
 from waypost._protocol.native.applications import ApplicationRecord
-from waypost.errors import Rejected, WaypostError
-
-_SILENCE_S: Final = 30.0
-"""How long a lost machine's programs may take to fall silent, which is three default leases."""
-_POLL_S: Final = 1.0
-"""The pause between two looks during that wait."""
-_READ_ONLY: Final = re.compile(r"read-only file ?system|\bEROFS\b", re.IGNORECASE)
+from waypost.errors import WaypostError
 
 
 class DeployOptions(NamedTuple):
@@ -75,10 +65,9 @@ class Deploy:
         clock: Clock = Clock(),  # noqa: B008  (it is immutable)
     ) -> None:
         self._reporter = reporter
-        self._clock = clock
         self._anyway = options.anyway
 
-        holder = None if options.is_dry else options.holder
+        holder = None if options.is_dry else options.holder  # A dry run takes no locks.
         self._fleet = survey_fleet(
             machines,
             folder,
@@ -108,18 +97,23 @@ class Deploy:
         self._check_callers()
         self._differences = self._check_registry(retries_rejected=options.skips_canaries)
 
-        stopping = self._check_absent_machines(options.without)
-        self._writer = RecordWriter(self._fleet, self._plan, stored.deploy, stopping, clock.now)
-        self._releaser = Releaser(
-            self._fleet,
-            self._plan,
-            self._writer,
-            reporter,
-            options.timeout_s,
-            clock,
-            options.ssh_targets,
+        stopping = check_absent_machines(
+            self._fleet, self._plan.record, options.without, reporter, clock
         )
+        self._writer = RecordWriter(self._fleet, self._plan, stored.deploy, stopping, clock.now)
+        context = DeployContext(
+            fleet=self._fleet,
+            plan=self._plan,
+            writer=self._writer,
+            reporter=reporter,
+            progress=ProgressLines(reporter, clock.now),
+            clock=clock,
+            timeout_s=options.timeout_s,
+            ssh_targets=options.ssh_targets,
+        )
+        self._releaser = Releaser(context)
         self._schedule = Schedule(self._plan, self._releaser.pause)
+        self._withdrawal = Withdrawal(context, self._releaser, self._schedule)
 
         self._announce(options.environment, is_record_outdated=record.deploy > stored.deploy)
 
@@ -143,7 +137,7 @@ class Deploy:
                 return False
             return self._finish_removal() if self._fleet.is_removal else self._finish()
         finally:
-            with suppress(WaypostError):  # The registry also notices the end of the writes.
+            with suppress(WaypostError):  # The registry also notices when the writes stop.
                 self._writer.close()
 
     # Before the first change
@@ -191,54 +185,6 @@ class Deploy:
 
         return self._fleet.lead.check_registry({} if retries_rejected else rejected, without_mtls)
 
-    def _check_absent_machines(self, without: Collection[str]) -> set[str]:
-        """Return the machines that are left out on purpose and still run, or raise ``Rejected``.
-
-        A machine is absent if it has programs of the application, but is not in this deploy. Unless
-        ``without`` names it, its programs must fall silent within ``_SILENCE_S``.
-        """
-        if named := self._fleet.machines.keys() & without:
-            raise Rejected(f"{listed(named)} is in this deploy. Remove it from --ssh or --without.")
-
-        alive = self._alive_elsewhere()
-        programs = machines_of(self._plan.record)
-        is_last_deploy_incomplete = self._plan.record.completed < self._plan.record.deploy
-        if is_last_deploy_incomplete:
-            # That deploy may have lost a machine just before it could record an acceptance. The
-            # record then lacks the machine, so also count those whose programs are alive.
-            programs = alive | programs
-        absent = programs.keys() - self._fleet.machines.keys()
-        unexpected = absent.difference(without)
-
-        deadline_s = self._clock.now() + _SILENCE_S
-        if unconfirmed := unexpected.intersection(alive):
-            self._reporter.progress(
-                f"{listed(unconfirmed)} is not in this deploy. Waiting up to {_SILENCE_S:g} s to "
-                "see whether its programs still run."
-            )
-
-        while unconfirmed := unexpected.intersection(alive):
-            if self._clock.now() > deadline_s:
-                machine = min(unconfirmed)
-                raise Rejected(
-                    f"{machine} still runs {listed(programs[machine])}, but is not in this deploy. "
-                    f"Add it to --ssh. To stop its programs instead, add --without {machine}."
-                )
-            self._clock.sleep(_POLL_S)
-            alive = self._alive_elsewhere()
-
-        for machine in sorted(absent):
-            self._reporter.warning(
-                f"{machine} is left out, so it will no longer run {listed(programs[machine])}. To "
-                "bring it back later, deploy with it."
-            )
-        return set(alive)
-
-    def _alive_elsewhere(self) -> dict[str, list[str]]:
-        """Return the programs that run on other machines, including those that must stop."""
-        alive = self._fleet.lead.read_record().alive
-        return {name: list(alive[name]) for name in alive if name not in self._fleet.machines}
-
     # The steps
 
     def _perform_steps(self) -> bool:
@@ -254,21 +200,17 @@ class Deploy:
         except Failed as failure:
             step = self._schedule.current
             assert step is not None
-            self._report_failure(step, failure)
-            self._abort_rollout(step, failure)
-            self._withdraw(step)
-
-            if failure.result == "rejected":
-                self._reporter.note("To deploy this release anyway, without canaries, add --now.")
+            self._withdrawal.after_failed_version(step, failure)
             return False
         except WaypostError as error:
             self._reporter.warning(error.message)
-            self._withdraw(self._schedule.current)
+            self._withdrawal.withdraw(self._schedule.current)
             return False
         return True
 
     def _begin(self) -> None:
         """Let each machine undo an interrupted deploy, and confirm the programs that stay."""
+        # The sort is stable, so the latest accepted release ends up last.
         releases = sorted(self._writer.record.releases, key=lambda release: release.is_accepted)
 
         for name, machine in self._fleet.machines.items():
@@ -284,112 +226,23 @@ class Deploy:
         self._writer.adopt()
 
     def _await_unrecorded_runs(self) -> None:
-        """Let the jobs of an interrupted deploy end. They may have no step in a removal."""
+        """Wait for the jobs that an interrupted deploy has started.
+
+        A removal may have no step for such a job, because no machine has accepted it.
+        """
         for survey in self._fleet.surveys.values():
             for name in survey.unrecorded_runs:
                 self._schedule.wait_for(self._releaser.await_runs(name))
 
-    def _report_failure(self, step: Step, failure: Failed) -> None:
-        self._reporter.result(step.name, failure.version, failure.result, failure.why)
-        if not failure.machine:
-            return
-
-        with suppress(WaypostError):
-            lines = self._fleet.machines[failure.machine].last_output(step.name)
-            if lines:
-                self._reporter.note("\n    ".join(("Its last output was:", *lines)))
-            if any(_READ_ONLY.search(line) for line in lines):
-                self._reporter.note(
-                    "The release is read-only. Name the folders to which the program writes in "
-                    'its table, as in volumes = ["storage"] or temporary = ["tmp", "log"].'
-                )
-
-        unused = self._fleet.surveys[failure.machine].unused_variables
-        if unused:
-            self._reporter.note(
-                f"No program gets these variables of {self._fleet.env_file}, because no table "
-                f"names them under env: {', '.join(unused)}."
-            )
-
-    def _abort_rollout(self, step: Step, failure: Failed) -> None:
-        """Tell the registry about a failure that only a machine has seen."""
-        if step.kind == "service" and failure.machine:
-            self._attempt(lambda: self._fleet.lead.abort(step.name, failure.version))
-
-    def _withdraw(self, failed: Step | None) -> None:
-        """Return to the accepted versions on every machine that can still be reached."""
-        machines = self._fleet.machines.values()
-        done = self._releaser.done
-
-        unjudged = [step for step in self._schedule.ongoing if step.batches and step not in done]
-        for step in unjudged:
-            if step is not failed:
-                report_step(self._reporter, step, "canceled", "It is removed without a verdict.")
-
-        self._schedule.wait_for(self._releaser.end_trials())
-        results = [self._attempt(machine.withdraw) for machine in machines]
-        is_complete = all(results)
-
-        # A machine that could not withdraw may still run a new version. That version needs its
-        # grants and its canary, so the registry is restored only if all machines have withdrawn.
-        if is_complete:
-            for step in unjudged:
-                self._attempt(partial(self._cancel_rollout, step))
-            for step in self._plan.steps:
-                self._attempt(partial(self._resume, step))
-            self._attempt(lambda: self._fleet.lead.restore_registry([step.name for step in done]))
-
-        log = self._releaser.logs_command(failed.name) if failed else ""
-        suspended = self._releaser.suspended
-        sentences = describe_withdrawal(failed, done, suspended, log, is_complete=is_complete)
-        self._reporter.note(" ".join(sentences))
-
-        if failed is not None:
-            self._warn_if_stopped(failed)
-
-    def _warn_if_stopped(self, failed: Step) -> None:
-        """Warn if a program with data has left its old machines, and has no new one."""
-        recorded = self._writer.record.programs.get(failed.name)
-        if recorded and recorded.data and not recorded.machines:
-            self._reporter.warning(
-                f"{failed.name} stays stopped, so that it cannot run on two machines. Deploy "
-                "again to start it."
-            )
-
-    def _cancel_rollout(self, step: Step) -> None:
-        """Let the next deploy judge the versions of a service that were removed."""
-        if step.kind != "service":
-            return
-
-        for version in sorted(set(step.versions.values()) - step.old_versions):
-            self._fleet.lead.cancel(step.name, version)
-
-    def _resume(self, step: Step) -> None:
-        """Run a program with data on its old machines again, unless it has left them."""
-        if step.name in self._releaser.removed:
-            return
-
-        for machine in step.leaving:
-            if step.old[machine].has_data and machine not in step.superseded:
-                self._fleet.machines[machine].resume([step.name])
-                self._writer.put_back(step, machine)
-
-    def _attempt(self, action: Callable[[], None]) -> bool:
-        """Return True if an action succeeds. Otherwise, show its error."""
-        try:
-            action()
-        except WaypostError as error:
-            self._reporter.warning(error.message)
-            return False
-        return True
+    # After the last step
 
     def _finish(self) -> bool:
         """Accept the release, and return True if everything is as its file says."""
         try:
             self._writer.complete()
             self._end_absent_machines()
-            are_healthy = self._schedule.wait_for(self._releaser.check_doubtful())
-            have_stayed_up = self._releaser.check_started()
+            are_healthy = self._schedule.wait_for(self._releaser.health.check_doubtful())
+            have_stayed_up = self._releaser.health.check_started()
             is_applied = self._apply_file()
             return is_applied and are_healthy and have_stayed_up
         except WaypostError as error:
@@ -456,7 +309,8 @@ class Deploy:
             # A one-time job has succeeded by now, even if the registry has missed its report.
             versions = set[str]() if step.runs_once else set(step.versions.values())
 
-            # A timer's failure stays until a run succeeds, unless its release is abandoned.
+            # A scheduled job's failure in an earlier version stays a problem until a run succeeds,
+            # except after a rollback.
             if step.spec.is_scheduled and not self._plan.attempt.is_rollback:
                 versions.update(self._writer.record.programs[step.name].history)
             jobs[step.name] = sorted(versions)

@@ -1,4 +1,8 @@
-"""Refuses a deploy that would separate programs from their data. This module performs no I/O."""
+"""Refuses a deploy that would separate programs from their data. This module performs no I/O.
+
+A program keeps files on a machine in its *data folder* (``data = true``) or in *volumes*, which are
+writable paths of the release that several programs can share. Waypost never moves these files.
+"""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
@@ -88,6 +92,7 @@ def volume_warnings(fleet: Fleet, record: ApplicationRecord) -> Iterator[str]:
 
 
 def _change_of(before: set[str], after: set[str], *, is_removed: bool) -> str:
+    """Return the words that complete "The program has data on ..., and would"."""
     if is_removed:
         return "be removed while its folder stays"
     if not after:
@@ -98,14 +103,17 @@ def _change_of(before: set[str], after: set[str], *, is_removed: bool) -> str:
 
 
 def _volume_problem(fleet: Fleet, name: str, machine: str, path: str) -> str:
+    """Return a sentence if a program would lose a volume that it has on a machine, or else ""."""
     survey = fleet.surveys.get(machine)
     folder = units.volume_folder(fleet.lead_survey.source, path)
 
-    if survey is not None and name in survey.local:
+    if survey is not None and name in survey.local:  # The program stays on this machine.
         if path in survey.local[name].missing_volumes:
             return f"{machine}: {name} had its volume {path} in {folder}, which does not exist."
         return ""
 
+    # The program leaves. That is harmless only if it no longer needs the volume, and another
+    # program keeps using the volume on that machine.
     spec = fleet.lead_survey.specs.get(name)
     still_needs_it = spec is not None and path in spec.volumes
     stays_in_use = machine in _machines_by_path(fleet).get(path, ())

@@ -1,10 +1,14 @@
-"""The files with the variables of a release's environments, which only root may read.
+"""Protects the ``.env`` files in a release folder, which hold the secrets of its environments.
 
-A deploy cannot know which ``.env.NAME`` belongs to an environment, so it protects all of them. In
-place of each, a program sees only its own variables, and a library such as dotenv keeps working.
+Production reads ``.env``, and an environment such as staging reads ``.env.staging``. A deploy
+cannot know which ``.env.NAME`` files belong to an environment, so it treats all of them alike:
 
-The exception is the files in which frameworks keep committed settings, such as ``.env.production``.
-Production sees those as they are. No other environment does, because they may name its database.
+- Only the file's owner may read it.
+- A program that opens it sees a copy with only its own variables, so dotenv libraries keep working.
+
+The exception is a world-readable file in which a framework keeps committed settings, such as
+``.env.production``. Programs in production see it unchanged. Those of other environments do not,
+because it may name the production database.
 """
 
 import re
@@ -16,7 +20,11 @@ from waypost._application.variables import ENV_FILE, env_file_name
 from waypost.errors import Invalid
 
 _REPLACEABLE: Final = re.compile(r"[\w.-]+(?<!\.php)", re.ASCII)
-"""Matches a name that a unit can contain. PHP would print variables in place of its code."""
+"""Matches the names of the files that can be replaced with a program's variables.
+
+The name must be safe to write into a systemd unit. A ``.php`` file is never replaced, because PHP
+would print the variables when it loads the file.
+"""
 _OF_FRAMEWORK: Final = re.compile(
     r"\.env\.(production|prod|local|defaults|example|sample|dist|schema)(\.local)?(\.php)?"
 )
@@ -53,6 +61,7 @@ def replaced_in(folder: Path, environment: str) -> list[Path]:
 
 
 def _has_public_settings(file: Path) -> bool:
+    """Return True if a file has a framework's name, and every user may read it."""
     return bool(_OF_FRAMEWORK.fullmatch(file.name) and file.stat().st_mode & stat.S_IROTH)
 
 
@@ -62,6 +71,7 @@ def stored_below(folder: Path, path: str) -> list[Path]:
 
 
 def _files_in(folder: Path) -> list[Path]:
+    """Return the ``.env`` and ``.env.*`` files of a release folder."""
     candidates = folder / ENV_FILE, *sorted(folder.glob(f"{ENV_FILE}.*"))
     # A link must not make root change a file outside the release.
     return [file for file in candidates if file.is_file() and file.resolve().is_relative_to(folder)]

@@ -61,15 +61,19 @@ def title_of(namespace: str, name: str) -> str:
 
 
 def selection_of(title: str, namespace: str | None) -> Selection:
-    """Combine the argument PROGRAM with ``--namespace``, or raise ``Invalid`` if they disagree."""
+    """Combine the argument PROGRAM with ``--namespace``, or raise ``Invalid`` if they disagree.
+
+    PROGRAM is ``api`` or ``shop/api``. ``--namespace`` may also name an environment, so ``staging``
+    agrees with both ``staging/api`` and ``shop-staging/api``.
+    """
     prefix, slash, name = title.rpartition("/")
     if namespace is None:
         return Selection(prefix, name)
     if not slash:
         return Selection(namespace, name, environment=namespace)
 
-    is_counterpart = prefix.endswith(f"-{namespace}")
-    if prefix != namespace and not is_counterpart:
+    is_of_environment = prefix.endswith(f"-{namespace}")
+    if prefix != namespace and not is_of_environment:
         raise Invalid(f"{title} is not in the namespace {namespace or '/'}. Remove --namespace.")
     return Selection(prefix, name)
 
@@ -93,6 +97,8 @@ def not_found(
 
 def programs_on(root: Path) -> list[DeployedProgram]:
     """Return every program that a deploy has ever started on the machine below ``root``."""
+    # Every program has an owner file. Only an accepted one also has a systemd target, whose mark
+    # names the version and therefore replaces the earlier entry.
     programs = dict[str, DeployedProgram]()
     for mark in *stored_owners(root), *_marks_of_targets(root):
         version = mark.accepted.version if mark.accepted else ""

@@ -82,8 +82,8 @@ class LineFilter:
 def serve(channel: Channel) -> None:
     """Respond to one query, until the command ends or falls silent."""
     query = channel.expect(LogQuery)
-    ended = queue.SimpleQueue[None]()
-    readers = ExitStack()
+    ended = queue.SimpleQueue[None]()  # Each of the two threads puts an item here when it ends.
+    readers = ExitStack()  # Kills the journalctl processes, even while a thread reads from them.
 
     def respond() -> None:
         try:
@@ -94,10 +94,12 @@ def serve(channel: Channel) -> None:
             ended.put(None)
 
     def await_silence() -> None:
+        """Discard the command's heartbeats, until they stop or the input ends."""
         commands = channel.incoming.fileno()
         with suppress(OSError):
-            while select.select([commands], [], [], connection.SILENCE_S)[0]:
-                if not os.read(commands, CHUNK_BYTES):
+            while True:
+                readable, _, _ = select.select([commands], [], [], connection.SILENCE_S)
+                if not readable or not os.read(commands, CHUNK_BYTES):
                     break
         ended.put(None)
 
@@ -117,7 +119,8 @@ def _send_lines(channel: Channel, query: LogQuery, readers: ExitStack) -> None:
     channel.send(CaughtUp())
 
     if query.follows:
-        # journalctl expands a pattern of units only once, so it would miss the next version.
+        # Follow all units, and filter them here. journalctl expands a --unit pattern only once, so
+        # it would miss the units of the next version.
         options = "--follow", "--no-tail", f"--since={_timestamp(now_us + 1)}"
         entries = readers.enter_context(_journal(*options))
         for line in line_filter.lines_in(entries):
@@ -173,6 +176,7 @@ def entries_in(output: IO[bytes]) -> Iterator[_Entry]:
     Through journald's socket, a program can log hundreds of megabytes at once. That must neither
     fill root's memory nor end the log of the other programs.
     """
+    # A huge entry is read in several parts, none of which both starts and ends a line.
     is_at_start = True
     while part := output.readline(_ENTRY_BYTES_MAX):
         is_at_end = part.endswith(b"\n")

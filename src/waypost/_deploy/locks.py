@@ -18,15 +18,24 @@ _DIRECTORY: Final = "run/waypost-deploy"
 _POLL_S: Final = 0.25
 """The pause between two attempts, which is shorter than the interval of the heartbeats."""
 _HEARTBEATS: Final = 2
-"""The number of heartbeats that shows a running command. A killed one may have sent one more."""
+"""The number of different modification times that a lock file can show if its deploy has ended.
+
+One is the time that a waiting deploy sees first, and one is from a heartbeat that was still on its
+way. Any further time proves that the holder's command still runs.
+"""
 _CLEANUP_S: Final = 600.0
 """How long to wait for the cleanup of an interrupted deploy, whose trials may drain for minutes."""
 _WARN_S: Final = 3.0
-"""The wait after which it is announced. A running deploy is refused before that."""
+"""How long to wait before saying so. Heartbeats would have ended the wait by then."""
 
 
 class ApplicationLock:
-    """The lock of one application. Its file names the holder, and has its latest heartbeat."""
+    """The lock of one application on this machine.
+
+    The file's text names the holder. Each heartbeat of the holder's command updates the file's
+    modification time. A second deploy fails if it sees heartbeats. Otherwise, the holder is only
+    cleaning up after an interruption, and the second deploy waits for it.
+    """
 
     def __init__(self, root: Path, source: str) -> None:
         self._root = root

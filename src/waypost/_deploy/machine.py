@@ -1,4 +1,8 @@
-"""The operations that the command can request from a machine, where they run as root."""
+"""The operations that ``waypost deploy`` can request from a machine, where they run as root.
+
+A machine that runs a registry node has an admin's access to the registry. Any other machine uses
+the token in ``TOKEN_FILE``, which normally only lets it obtain the tokens of its own programs.
+"""
 
 import asyncio
 import hashlib
@@ -9,7 +13,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from waypost._client import machine_tokens
-from waypost._deploy import systemd_host
+from waypost._deploy import systemd_host, unit_health
 from waypost._deploy.installation import Installation
 from waypost._deploy.locks import ApplicationLock
 from waypost._deploy.messages import (
@@ -37,6 +41,8 @@ TOKEN_FILE: Final = Path("/etc/waypost.token")
 
 
 class _Access(NamedTuple):
+    """This machine's rights in the registry."""
+
     is_admin: bool = False
     holder: str = ""
     """The identity with which the machine obtains its programs' tokens, or "" for an admin."""
@@ -47,7 +53,7 @@ class Machine:
 
     ``open_release`` sets ``_release`` and ``_installation``. ``survey`` sets ``_registry``, but
     only on a machine with an admin's access. Most other methods pass a request on to
-    ``Installation`` or ``DeployRegistry``, which document it.
+    ``Installation``, ``unit_health`` or ``DeployRegistry``, which document it.
     """
 
     _release: ReleaseFolder
@@ -98,7 +104,7 @@ class Machine:
             accepted=installation.accepted(),
             confirmed=installation.confirmed(),
             damaged=installation.damaged(),
-            unrecorded_runs=installation.unrecorded_runs(),
+            unrecorded_runs=installation.leftovers.unrecorded_runs(),
             holder=access.holder,
             namespace=release.namespace,
         )
@@ -140,10 +146,10 @@ class Machine:
         self._installation.start(name, version, job_key)
 
     def fault(self, name: str) -> str:
-        return self._installation.fault(name)
+        return unit_health.fault(self._installation.files, name)
 
     def is_starting(self, name: str) -> bool:
-        return self._installation.is_starting(name)
+        return unit_health.is_starting(self._installation.files, name)
 
     def crash(self, name: str) -> str:
         return self._installation.crash(name)
@@ -152,7 +158,7 @@ class Machine:
         return self._installation.trial(name)
 
     def ongoing_runs(self, name: str) -> list[OngoingRun]:
-        return self._installation.ongoing_runs(name)
+        return unit_health.ongoing_runs(self._installation.files, name)
 
     def last_output(self, name: str) -> list[str]:
         return self._installation.last_output(name)
@@ -205,7 +211,7 @@ class Machine:
             if self._lock is not None:
                 self._lock.release()
 
-    # Requests for the first machine, which applies the file
+    # Requests that only the first machine of a deploy gets, and passes on to the registry
 
     def read_record(self) -> ApplicationState:
         return asyncio.run(self._registry.read_record())
@@ -297,7 +303,8 @@ class Machine:
             )
 
         status = TOKEN_FILE.stat()
-        if status.st_mode & 0o077 or status.st_uid != 0:
+        is_open_to_others = bool(status.st_mode & 0o077)
+        if is_open_to_others or status.st_uid != 0:
             raise Rejected(f"The programs might read {TOKEN_FILE}. Give it to root, with mode 600.")
 
 

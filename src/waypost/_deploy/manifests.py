@@ -3,6 +3,8 @@
 A manifest has the hash of each file. It also has the file's *stamp*, which is its size and times.
 A file is read again only if its stamp differs. No link is followed, so root reads nothing outside
 the folder.
+
+A folder's *revision* is a number that grows whenever a deploy finds its files changed.
 """
 
 import hashlib
@@ -28,7 +30,7 @@ _DIGEST_BYTES: Final = 8
 _SETTLED_NS: Final = 2_000_000_000
 """The age from which a file's times are trusted. File systems round them by up to this much."""
 _DELETED_FOLDERS_MAX: Final = 10
-"""The number of latest releases whose manifests outlive their folders, for a new copy of one."""
+"""How many of the latest releases keep a manifest after their deletion, in case they return."""
 _PROGRESS_S: Final = 10.0
 """The longest time without a line, after which a pipeline's log would look stuck."""
 
@@ -93,9 +95,13 @@ class Manifests:
         return not comparison.changed_file and revision >= manifest.intact_since
 
     def store(self, folder: Path, revision: int) -> None:
-        """Give a folder a manifest of a revision, and save the times that have become known."""
+        """Give a folder a manifest of ``revision`` if needed, and save all manifests read so far.
+
+        The other manifests are saved too, because comparing them has updated their stamps.
+        """
         comparison = self.compare(folder)
         if comparison is None or comparison.revision != revision:
+            # If files were only added, the folder still holds its earlier revisions.
             is_intact = comparison is not None and not comparison.changed_file
             intact_since = self._scans[folder].manifest.intact_since if is_intact else revision
 
@@ -128,7 +134,8 @@ class Manifests:
 
 
 def _is_deleted(folder: Path) -> bool:
-    # At the start of a unit, systemd creates the folder again, with empty files as mount points.
+    # An empty file also counts. When a unit starts, systemd creates a deleted folder again, with
+    # empty files as mount points.
     file = folder / DEFAULT_FILE
     return not file.is_file() or file.stat().st_size == 0
 

@@ -1,4 +1,9 @@
-"""The values that the command and its machines exchange. Programs are named as in the record."""
+"""The values that ``waypost deploy`` and its processes on the machines exchange.
+
+A *program* is a service, a worker or a job, and is described by a *table* in the application's
+file. A *release* is a folder with that file and the code. Its *revision* grows when a deploy finds
+its files changed. The *record* is the registry's account of the application's deploys.
+"""
 
 from typing import Annotated, Final, Literal
 
@@ -54,6 +59,7 @@ class ProgramSpec(msgspec.Struct, frozen=True, kw_only=True):
     version: str | None
     """The table's version or "", or None if this machine's ``.env`` lacks one of its variables."""
     machines: tuple[str, ...] | Literal["all"] | None
+    """The host names on which the program runs, or None if the table does not say."""
     has_data: bool
     is_scheduled: bool
     prerequisites: tuple[str, ...]
@@ -118,7 +124,7 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     unrecorded_runs: dict[str, dict[str, _Text]]
     """The runs of each one-time job that an interrupted deploy has left, as versions by job key."""
     holder: _Text
-    """As in ``Placement``."""
+    """The identity with which the machine obtains its programs' tokens, or "" for an admin."""
     namespace: str = ""
     """The namespace of the application, or "" for the default one."""
 

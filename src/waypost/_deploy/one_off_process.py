@@ -46,6 +46,8 @@ class OneOffProcess:
         self._channel = channel
         self._inputs = queue.SimpleQueue[bytes]()
 
+        # This process writes to ``_input``, and reads from the descriptors in ``_outputs``. The
+        # command gets the other ends, which are three pipes or one pseudo-terminal.
         if start.window is None:
             stdin, self._input = os.pipe()
             self._output, stdout = os.pipe()
@@ -87,8 +89,8 @@ class OneOffProcess:
             os.close(exit_signal)
 
         in_background(await_exit)
-        in_background(self._receive)
-        in_background(self._feed)
+        in_background(self._receive_messages)
+        in_background(self._write_input)
 
         while True:
             readable, _, _ = select.select([has_exited, *self._outputs], [], [])
@@ -96,11 +98,14 @@ class OneOffProcess:
                 break
             self._send_output()
 
+        # Send the output that the command has written just before its exit.
         for _ in range(_LAST_READS_MAX):
             self._send_output()
 
         status = self._process.wait()
-        return status if status >= 0 else _SIGNAL_CODE - status
+        if status < 0:  # Popen reports a kill as the negated number of the signal.
+            return _SIGNAL_CODE + abs(status)
+        return status
 
     def _send_output(self) -> None:
         """Send one chunk of each output that has one."""
@@ -115,7 +120,8 @@ class OneOffProcess:
             else:
                 self._outputs.remove(descriptor)
 
-    def _receive(self) -> None:
+    def _receive_messages(self) -> None:
+        """Handle the user's messages. When the connection ends, stop the command and exit."""
         with suppress(WaypostError):
             while True:
                 message = self._channel.receive()
@@ -124,14 +130,15 @@ class OneOffProcess:
                 elif isinstance(message, WindowSize):
                     self._resize(message)
 
-        # The command must not take a broken connection for the end of its input, and commit half
-        # of a dump. It therefore gets the signal before this process's exit closes the pipe.
+        # Send the signal before this process's exit closes the pipe. Otherwise, the command would
+        # see a normal end of its input, and might for example commit half of a database dump.
         assert sys.platform != "win32"
         with suppress(OSError):
             os.killpg(self._process.pid, signal.SIGTERM)
         os._exit(0)
 
-    def _feed(self) -> None:
+    def _write_input(self) -> None:
+        """Pass the queued input to the command. An empty chunk marks its end."""
         with suppress(OSError), io.FileIO(self._input, "w") as stream:
             while data := self._inputs.get():
                 write_all(stream, data)

@@ -67,6 +67,7 @@ def start_command(root: Path, program: DeployedProgram, unit: str, socket_path: 
         Rejected: The accepted version's unit or its release folder is gone.
     """
     [replica] = units.replica_names(program.account, program.version, 1)
+    # systemd expands "%n" to the unit's name only in a file, so do that here.
     text = _unit_text(root, program, replica).replace("%n", unit)
 
     options = ["--quiet", "--collect", f"--unit={unit}"]
@@ -95,7 +96,11 @@ def start_command(root: Path, program: DeployedProgram, unit: str, socket_path: 
 
 
 def _temporary_mount(binding: str) -> str:
-    """Share a temporary path with the first replica. A finished job's folder is gone."""
+    """Return the setting that gives the command one of the program's temporary paths.
+
+    The command shares the first replica's folder. If that is gone, as after a finished job, it gets
+    an empty file system instead.
+    """
     folder, _, path = binding.partition(":")
     if Path(folder).is_dir():
         return f"BindPaths={binding}"
@@ -103,6 +108,7 @@ def _temporary_mount(binding: str) -> str:
 
 
 def _unit_text(root: Path, program: DeployedProgram, replica: str) -> str:
+    """Return a replica's unit file, or the copy that a deploy has saved for a finished job."""
     saved_job_unit = MachineState(root, program.source).saved_file(
         program.name, program.version, "unit"
     )
@@ -141,11 +147,11 @@ def _relay(channel: Channel, unit_socket: socket.socket) -> None:
     """Copy both ways, until the unit has ended, or the command has ended or fallen silent."""
     ended = queue.SimpleQueue[None]()
     commands = channel.incoming.fileno()
-    unit_socket.settimeout(connection.SILENCE_S)  # A unit that does not read must not stay.
+    unit_socket.settimeout(connection.SILENCE_S)  # Give up on a unit that stops reading.
 
     def to_unit() -> None:
         with suppress(OSError):
-            while select.select([commands], [], [], connection.SILENCE_S)[0]:
+            while _wait_readable(commands, connection.SILENCE_S):
                 data = os.read(commands, CHUNK_BYTES)
                 if not data:
                     break
@@ -155,7 +161,8 @@ def _relay(channel: Channel, unit_socket: socket.socket) -> None:
 
     def from_unit() -> None:
         with suppress(OSError, ValueError):
-            while select.select([unit_socket], [], [])[0]:  # The timeout is only for sending.
+            # Wait here and not in ``recv``, because the socket's timeout is meant for sending.
+            while _wait_readable(unit_socket, timeout_s=None):
                 data = unit_socket.recv(CHUNK_BYTES)
                 if not data:
                     break
@@ -167,3 +174,9 @@ def _relay(channel: Channel, unit_socket: socket.socket) -> None:
     ended.get()
     with suppress(OSError):  # A close would not reach the unit while a thread waits for it.
         unit_socket.shutdown(socket.SHUT_RDWR)
+
+
+def _wait_readable(source: int | socket.socket, timeout_s: float | None) -> bool:
+    """Wait for data or for the end of the input, and return False after a timeout."""
+    readable, _, _ = select.select([source], [], [], timeout_s)
+    return bool(readable)

@@ -2,14 +2,17 @@
 
 A *survey* is a machine's description of the release and of its installed versions. The *record* is
 the registry's account of the application's earlier deploys. A *step* changes one program on all
-machines.
+machines. The *lead* is the deploy's first machine, whose survey describes the application's file.
+
+A version's name is a label and a hash, as in "r2-67607c". A machine starts a program anew whenever
+that name changes. To force that for an unchanged program, the planner changes the name: through the
+hash if the program's folder is damaged (a *relocation*), or through the label for ``--restart``.
 """
 
 import hmac
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
-from waypost._application.programs import ProgramKind
 from waypost._deploy import data_checks, restarts
 from waypost._deploy.fleet import Fleet
 from waypost._deploy.messages import AcceptedVersion, LocalSpec, ProgramSpec
@@ -20,6 +23,8 @@ from waypost._deploy.record import (
     namespace_change,
     with_success,
 )
+from waypost._deploy.step import Step
+from waypost._deploy.step_order import release_order, rollback_order
 from waypost._protocol.native.applications import (
     VERSION_DIGITS,
     ApplicationRecord,
@@ -30,96 +35,9 @@ from waypost.errors import Invalid, did_you_mean
 from waypost.model import namespace_of, qualified
 
 
-class Step(NamedTuple):
-    """The change of one program on all machines."""
-
-    name: str
-    service: str
-    """The name under which the program is declared."""
-    kind: ProgramKind
-    spec: ProgramSpec | None
-    """The program in the file, or None if it is to be removed."""
-    old: dict[str, AcceptedVersion]
-    """The program as each machine has it now."""
-    superseded: list[str]
-    """The machines in ``old`` on which an earlier deploy has stopped the program."""
-    leaving: list[str]
-    """The machines from which the program is removed."""
-    versions: dict[str, str]
-    """The version that each of its machines should have."""
-    batches: list[list[str]]
-    """The machines that change. Those of one batch start their replicas together."""
-    job_key: str = ""
-    """The key of a one-time job's success, which is its version or else the folder."""
-    is_canary: bool = False
-    why_no_canary: str = ""
-    """A sentence about a service that replaces an old version without a canary, or ""."""
-    stops_first: bool = False
-    """Whether a machine must stop the old version before it starts the new one."""
-    relocations: int = 0
-    """How often the program got a new version because its release folder was damaged."""
-
-    @property
-    def changing(self) -> list[str]:
-        """The machines of all batches."""
-        machines = list[str]()
-        for batch in self.batches:
-            machines += batch
-        return machines
-
-    @property
-    def unchanged(self) -> list[str]:
-        """The machines that already have the right version."""
-        return [machine for machine in self.versions if machine not in self.changing]
-
-    @property
-    def is_restart(self) -> bool:
-        """Whether the step only replaces the processes of the versions that run."""
-        has_new_machine = any(machine not in self.old for machine in self.changing)
-        if not self.batches or has_new_machine:
-            return False
-        return all(
-            restarts.is_restart(self.old[name].version, self.versions[name])
-            for name in self.changing
-        )
-
-    @property
-    def confirmed(self) -> list[str]:
-        """The machines that keep running their old version, until it is replaced."""
-        stopped = *self.superseded, *self.leaving
-        return [machine for machine in self.old if machine not in stopped]
-
-    @property
-    def runs_once(self) -> bool:
-        """Whether the deploy itself runs the program to its end."""
-        return self.spec is not None and self.spec.runs_once
-
-    @property
-    def has_data(self) -> bool:
-        return self.spec is not None and self.spec.has_data
-
-    @property
-    def volumes(self) -> tuple[str, ...]:
-        return () if self.spec is None else self.spec.volumes
-
-    @property
-    def prerequisites(self) -> tuple[str, ...]:
-        return () if self.spec is None else self.spec.prerequisites
-
-    @property
-    def old_prerequisites(self) -> list[str]:
-        names = list[str]()
-        for accepted in self.old.values():
-            names += accepted.prerequisites
-        return names
-
-    @property
-    def old_versions(self) -> set[str]:
-        """The versions that run now."""
-        return {self.old[name].version for name in self.old if name not in self.superseded}
-
-
 class Plan(NamedTuple):
+    """Everything that a deploy intends to do, with its steps in their order."""
+
     record: ApplicationRecord
     """The record before the deploy, with the successes that only a machine knew."""
     attempt: Attempt
@@ -163,7 +81,7 @@ def make_plan(
     data_checks.require_consent(problems, leaves_data)
     planner.warnings += data_checks.volume_warnings(fleet, record)
 
-    order = _rollback_order(steps) if attempt.is_rollback else _release_order(steps)
+    order = rollback_order(steps) if attempt.is_rollback else release_order(steps)
     return Plan(planner.record, attempt, [steps[name] for name in order], planner.warnings)
 
 
@@ -173,6 +91,7 @@ def listed(names: Iterable[str]) -> str:
 
 
 def _check_namespace(record: ApplicationRecord, namespace: str) -> None:
+    """Raise ``Invalid`` if the record has a deployed program in another namespace."""
     for name, program in record.programs.items():
         is_deployed = bool(program.machines or program.data or program.volumes)
         if is_deployed and identity_of(program.service) != identity_of(qualified(name, namespace)):
@@ -180,6 +99,7 @@ def _check_namespace(record: ApplicationRecord, namespace: str) -> None:
 
 
 def _check_placement(fleet: Fleet) -> None:
+    """Raise ``Invalid`` if a program's ``machines`` are needed but missing, or are unknown."""
     machines = list(fleet.machines)
 
     for name, spec in fleet.lead_survey.specs.items():
@@ -220,11 +140,11 @@ class _Planner:
         self._attempt = attempt
         self._restarted = restarted
         self._skips_canaries = skips_canaries
-        self._is_rollback = attempt.is_rollback
         self.record = record
         self.warnings = list[str]()
 
     def step_of(self, name: str) -> Step:
+        """Return a program's step. Each ``_with_...`` method fills in some of its fields."""
         spec = self._fleet.lead_survey.specs.get(name)
         step = self._base_step(name, spec)
         if spec is None:
@@ -244,7 +164,7 @@ class _Planner:
                 "scripts."
             )
         if spec.runs_once:
-            return self._with_runs(step)
+            return self._with_pending_runs(step)
 
         step = self._with_batches(self._with_restarts(step))
         if name in self._restarted:
@@ -281,27 +201,31 @@ class _Planner:
         )
 
     def _with_versions(self, step: Step) -> Step:
-        """Name the versions. One that would stay in a damaged folder gets a new name."""
+        """Set the version for each machine.
+
+        If an unchanged version runs from a folder whose files have changed, it gets a new name, so
+        that it starts again from this release's folder.
+        """
         recorded = self.record.programs.get(step.name)
         relocations = recorded.relocations if recorded else 0
         versions = self._versions_of(step.name, relocations)
 
-        damaged = set[str]()
+        damaged_folders = set[str]()
         for machine, accepted in step.old.items():
             would_stay = versions.get(machine) == restarts.original_of(accepted.version)
             if would_stay and step.name in self._fleet.surveys[machine].damaged:
-                damaged.add(accepted.folder)
+                damaged_folders.add(accepted.folder)
 
         folder = self._attempt.release.folder
-        if damaged == {folder}:
+        if damaged_folders == {folder}:
             self.warnings.append(f"The files in {folder} have changed, so {step.name} restarts.")
-        elif damaged:
+        elif damaged_folders:
             self.warnings.append(
-                f"{listed(damaged)} no longer holds the release from which {step.name} runs, so "
-                f"{step.name} starts again from {folder}."
+                f"{listed(damaged_folders)} no longer holds the release from which {step.name} "
+                f"runs, so {step.name} starts again from {folder}."
             )
 
-        if damaged:
+        if damaged_folders:
             relocations += 1
         return step._replace(
             versions=self._versions_of(step.name, relocations), relocations=relocations
@@ -315,14 +239,18 @@ class _Planner:
         for machine, local in self._local_specs(name).items():
             # The code is not hashed, because each machine may have built its own. A counter takes
             # its place: the folder's revision, or the relocations if the table sets a version.
-            edition = relocations if local.is_pinned else self._attempt.release.revision
-            digest = hmac.digest(key, f"{local.digest} {edition}".encode(), "sha256")
+            counter = relocations if local.is_pinned else self._attempt.release.revision
+            digest = hmac.digest(key, f"{local.digest} {counter}".encode(), "sha256")
             version = f"{local.label}-{digest.hex()[:VERSION_DIGITS]}"
             versions[machine] = restarts.original_of(version)
         return versions
 
     def _with_restarts(self, step: Step) -> Step:
-        """Keep each version's latest restart, or name the next one if the user wants it."""
+        """Add the restart number to each version, as in "r2.restart1-67607c".
+
+        A version that was restarted before keeps its latest number. ``--restart`` takes the next
+        one.
+        """
         known = self._known_versions(step)
         rejected = self.record.rejections.get(step.name, ())
         installed = {restarts.original_of(accepted.version) for accepted in step.old.values()}
@@ -362,9 +290,10 @@ class _Planner:
             version = step.versions[machine]
             before = step.old.get(machine)
             if before and before.version == version and before.replicas == local.replicas:
-                continue
+                continue  # Nothing changes on this machine.
 
-            # Two canaries at once would end each other's rollout, so a batch has only one version.
+            # A job, or a program that must stop first, changes on one machine at a time. Other
+            # machines form one batch per version, because two canaries would end each other.
             is_alone = local.stops_first or step.kind == "job"
             batch_key = machine if is_alone else version
             batches.setdefault(batch_key, []).append(machine)
@@ -372,11 +301,7 @@ class _Planner:
             if local.stops_first and before is not None:
                 stops_first = True
 
-        judged = {restarts.original_of(version) for version in self._known_versions(step)}
-        wanted = {restarts.original_of(version) for version in step.versions.values()}
-        is_new = any(version not in judged for version in wanted)
-        wants_canary = any(local.is_canary for local in local_specs.values())
-        why_no_canary = self._why_no_canary(wants_canary=wants_canary, is_new=is_new)
+        why_no_canary = self._why_no_canary(step)
 
         return step._replace(
             batches=list(batches.values()),
@@ -385,9 +310,14 @@ class _Planner:
             stops_first=stops_first,
         )
 
-    def _why_no_canary(self, *, wants_canary: bool, is_new: bool) -> str:
+    def _why_no_canary(self, step: Step) -> str:
         """Return the reason why a version starts without a canary, or "" if it has one."""
-        if self._is_rollback:
+        judged = {restarts.original_of(version) for version in self._known_versions(step)}
+        wanted = {restarts.original_of(version) for version in step.versions.values()}
+        is_new = any(version not in judged for version in wanted)
+        wants_canary = any(local.is_canary for local in self._local_specs(step.name).values())
+
+        if self._attempt.is_rollback:
             return "A rollback has no canary."
         if not wants_canary:
             return "A service with 'data' or 'rollout.automatic = false' has no canary."
@@ -397,8 +327,13 @@ class _Planner:
             return "Its canary was skipped (--now)."
         return ""
 
-    def _with_runs(self, step: Step) -> Step:
-        """Choose the machines on which a one-time job must still run."""
+    def _with_pending_runs(self, step: Step) -> Step:
+        """Choose the machines on which a one-time job must still run.
+
+        The job runs once for each version that its table sets, or else once for each release
+        folder. A job for a single machine is done if it has succeeded anywhere. Otherwise, each
+        machine needs its own run.
+        """
         assert step.spec is not None
         key = f"version {step.spec.version}" if step.spec.version else self._attempt.release.folder
         self._adopt_successes(step, key)
@@ -430,8 +365,8 @@ class _Planner:
     def _adopt_successes(self, step: Step, key: str) -> None:
         """Add the successes that an interrupted deploy has not recorded."""
         for machine, accepted in step.old.items():
-            # A machine without a node is believed only about the run that it should perform now.
-            # Otherwise, it could claim a success that makes another machine skip its job.
+            # A machine without a registry node is not trusted, and could claim a success to make
+            # another machine skip the job. Believe it only about the run that it must perform now.
             is_own_run = machine in step.versions and accepted.job_key == key
             is_credible = is_own_run or machine in self._fleet.trusted
             if accepted.job_key and is_credible:
@@ -457,56 +392,3 @@ def _data_problems(step: Step, fleet: Fleet, record: ApplicationRecord) -> list[
         *data_checks.data_problems(fleet, step.name, before, after, is_removed=step.spec is None),
         *data_checks.volume_problems(fleet, record, step.name),
     ]
-
-
-def _release_order(steps: Mapping[str, Step]) -> list[str]:
-    """Put callees before their callers, workers and timers after both, and removals last."""
-
-    def rank(name: str) -> int:
-        if steps[name].runs_once:
-            return 0
-        return 1 if steps[name].kind == "service" else 2
-
-    remaining = {name: step.prerequisites for name, step in steps.items() if step.spec}
-    removed = {name: step.old_prerequisites for name, step in steps.items() if not step.spec}
-
-    callees_first = _prerequisites_first(sorted(remaining, key=rank), remaining)
-    callers_first = reversed(_prerequisites_first(removed, removed))
-    return [*callees_first, *callers_first]
-
-
-def _rollback_order(steps: Mapping[str, Step]) -> list[str]:
-    """Put callers first, also those that only the later release has."""
-    release_order = _release_order(steps)
-
-    # The earlier callers need the services that the later release has removed.
-    first = list[str]()
-    for name in release_order:
-        is_restored_service = steps[name].kind == "service" and not steps[name].old
-        if steps[name].runs_once or is_restored_service:
-            first.append(name)
-
-    graph = {name: (*step.prerequisites, *step.old_prerequisites) for name, step in steps.items()}
-    callers_first = reversed(_prerequisites_first(release_order, graph))
-    others = [name for name in callers_first if name not in first]
-
-    replaced = [name for name in others if steps[name].old]
-    restored = [name for name in others if not steps[name].old]
-    return [*first, *replaced, *restored]
-
-
-def _prerequisites_first(names: Iterable[str], graph: Mapping[str, Iterable[str]]) -> list[str]:
-    """Sort topologically, and otherwise keep the order. Two releases together may have a cycle."""
-    seen = set[str]()
-    order = list[str]()
-
-    def visit(name: str) -> None:
-        if name in graph and name not in seen:
-            seen.add(name)
-            for prerequisite in graph[name]:
-                visit(prerequisite)
-            order.append(name)
-
-    for name in names:
-        visit(name)
-    return order

@@ -2,7 +2,9 @@
 
 The *record* is the registry's account of an application's deploys. Each machine with a node keeps a
 *copy* of it. A *release* is a folder, whose *revision* grows when a deploy finds its files changed.
-A *success* says on which machines a one-time job has run for a folder or a version.
+
+A *one-time job*, such as a migration, runs once for each *key*, which is its version or else the
+release folder. ``record.successes[job][key]`` lists the machines on which it has succeeded.
 """
 
 from collections.abc import Iterable, Mapping
@@ -82,7 +84,7 @@ def with_success(
     earlier = record.successes.get(name, {})
     all_machines = tuple(sorted({*earlier.get(key, ()), *machines}))
 
-    # The job moves to the end, because the first ones are forgotten first.
+    # Move the job to the end of the dictionary, because ``bounded`` drops the first entries.
     successes = dict(record.successes)
     successes.pop(name, None)
     successes[name] = earlier | {key: all_machines}
@@ -136,7 +138,9 @@ def attempt_of(
     anyway: bool,
     is_removal: bool = False,
 ) -> Attempt:
-    """Find a folder's place among the releases.
+    """Return a folder's revision, and whether its deploy is a rollback or has changed files.
+
+    Each machine's survey compares the folder's files with those of its previous deploy there.
 
     Raises:
         Rejected: The folder was accepted with other files, and ``anyway`` is not set.
@@ -149,7 +153,7 @@ def attempt_of(
         revision = lead_comparison.revision if lead_comparison else 0
         release = RecordedRelease(folder=folder, revision=revision)
 
-    if is_removal:  # It runs none of the folder's files.
+    if is_removal:  # A removal runs none of the folder's files.
         return Attempt(release, is_rollback=False, is_changed=False)
 
     is_changed = False
@@ -187,13 +191,14 @@ def _is_rollback(record: ApplicationRecord, folder: str) -> bool:
     if folder not in accepted:
         return False
 
-    not_later = accepted[: accepted.index(folder) + 1]
-    running = filter(None, (record.current, *record.unfinished))
-    return any(other not in not_later for other in running)
+    # Programs run from the current folder, if any, and from those of unfinished deploys.
+    running = [other for other in (record.current, *record.unfinished) if other]
+    up_to_folder = accepted[: accepted.index(folder) + 1]
+    return any(other not in up_to_folder for other in running)
 
 
 def bounded(record: ApplicationRecord) -> ApplicationRecord:
-    """Forget the oldest facts, so that the record stays below its limits."""
+    """Forget the oldest facts, halving the length of the histories until the record fits."""
     count = _HISTORY_MAX
     while True:
         shortened = _with_history(record, count)

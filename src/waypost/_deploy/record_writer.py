@@ -1,12 +1,18 @@
 """Writes an application's record during a deploy, to the registry and to the machines with a node.
 
-A machine always changes first, and the record follows. If the power fails in between, a program is
-newer than the record, which never stops it. The one exception is a program with data, which the
-record takes off its old machines before it starts on a new one.
+The *record* says which version of each program may run on which machine. Running programs compare
+themselves with it, and stop if a later deploy has replaced or moved them.
 
-A *placement* says which version of a program a machine runs. It is *retired* when the program must
-stop there. A *departure* tells the registry to end the token of such a program. A machine is
-*absent*, or left out, if the record has it but this deploy does not.
+A deploy changes a machine first, and the record afterwards. If the power fails in between, the
+program is newer than the record, and therefore keeps running. Only a program with data is handled
+the other way round: the record forbids it on its old machines before it starts on a new one.
+
+Terms:
+
+- A *placement* says which version of a program a machine runs. It is *retired* when the program
+  must stop there.
+- A *departure* tells the registry to revoke the token of a program on a machine.
+- A machine is *absent*, or left out, if the record has it but this deploy does not.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -16,8 +22,9 @@ from msgspec.structs import replace
 
 from waypost._deploy.fleet import Fleet
 from waypost._deploy.messages import AcceptedVersion
-from waypost._deploy.plan import Plan, Step
+from waypost._deploy.plan import Plan
 from waypost._deploy.record import bounded, with_success
+from waypost._deploy.step import Step
 from waypost._protocol.native.application_requests import validate_put_application
 from waypost._protocol.native.applications import (
     WRITE_INTERVAL_S,
@@ -76,12 +83,13 @@ class RecordWriter:
         """Claim this deploy's number. Raise an error if another deploy has begun meanwhile."""
         release = self._plan.attempt.release
         releases = {earlier.folder: earlier for earlier in self.record.releases}
-        if not release.is_accepted:  # It is now the latest attempt.
+        if not release.is_accepted:  # Move it to the end, because it is now the latest attempt.
             releases.pop(release.folder, None)
         releases[release.folder] = release
         self.record = bounded(replace(self.record, releases=tuple(releases.values())))
 
-        # Write no copy yet. If another deploy has begun, that copy would later replace its record.
+        # The registry refuses this write if another deploy has begun. The machines get no copy yet,
+        # because that copy would later replace the other deploy's record.
         self._write_to_registry()
 
     def adopt(self) -> None:
@@ -123,10 +131,11 @@ class RecordWriter:
         for name in sorted(self.record.programs.keys() & names):
             for machine, placement in self.record.programs[name].retired.items():
                 if machine not in self._fleet.machines:
-                    self._depart(name, machine, placement)
+                    self._queue_departure(name, machine, placement)
         self._write()
 
     def close(self) -> None:
+        """Record that the deploy has ended, whether or not it has succeeded."""
         self.record = replace(self.record, is_deploying=False)
         self._write()
 
@@ -135,11 +144,11 @@ class RecordWriter:
     def accept(self, step: Step, machine: str, accepted: AcceptedVersion) -> None:
         """Record that a machine has accepted a version, or that a job has succeeded there."""
         before = self._ensure_program(step).machines.get(machine)
-        is_successor = before is None or before.version != accepted.version
+        is_new_version = before is None or before.version != accepted.version
         self._place(step, machine, accepted)
-        self._change(step.name, relocations=step.relocations)
+        self._update_program(step.name, relocations=step.relocations)
 
-        if is_successor:
+        if is_new_version:
             self._supersede(step.name, self._absent_machines(step.name))
 
         folder = self._plan.attempt.release.folder
@@ -150,6 +159,7 @@ class RecordWriter:
         self._write()
 
     def reject(self, name: str, version: str) -> None:
+        """Record that the registry has rejected a version of a service."""
         rejections = dict(self.record.rejections)
         earlier = rejections.pop(name, ())  # The service moves to the end, as the latest one.
         rejections[name] = (*earlier, version)
@@ -162,7 +172,8 @@ class RecordWriter:
             name for name in self._ensure_program(step).machines if name not in step.versions
         ]
 
-        # Even if none leaves, a machine may have accepted the program without the record's write.
+        # Do this even if ``leaving`` is empty. A machine may run the program without a placement,
+        # if an earlier deploy was interrupted before it could record the acceptance.
         self._supersede(step.name, leaving)
         self._write()
 
@@ -180,12 +191,12 @@ class RecordWriter:
 
         for machine, placement in (program.retired | program.machines).items():
             if machine in self._fleet.machines and machine not in step.versions:
-                self._forget(step.name, machine)
-                self._depart(step.name, machine, placement)
+                self._drop_placement(step.name, machine)
+                self._queue_departure(step.name, machine, placement)
 
         data = tuple(sorted(step.versions)) if step.has_data else ()
         volumes = dict.fromkeys(step.versions, step.volumes) if step.volumes else {}
-        self._change(step.name, data=data, volumes=volumes)
+        self._update_program(step.name, data=data, volumes=volumes)
 
         if bounded(self.record) != before:
             self._write()
@@ -199,7 +210,7 @@ class RecordWriter:
             self.record = replace(self.record, programs=self.record.programs | {step.name: program})
         return self.record.programs[step.name]
 
-    def _change(self, name: str, **fields: object) -> None:
+    def _update_program(self, name: str, **fields: object) -> None:
         program = replace(self.record.programs[name], **fields)
         self.record = replace(self.record, programs=self.record.programs | {name: program})
 
@@ -224,8 +235,8 @@ class RecordWriter:
         if step.volumes and accepted.version == step.versions.get(machine):
             volumes[machine] = step.volumes
 
-        self._forget(step.name, machine)
-        self._change(
+        self._drop_placement(step.name, machine)
+        self._update_program(
             step.name,
             service=step.service,
             kind=step.kind,
@@ -236,37 +247,47 @@ class RecordWriter:
             history=(*history, accepted.version),
         )
 
-    def _forget(self, name: str, machine: str) -> None:
+    def _drop_placement(self, name: str, machine: str) -> None:
         """Remove a program's placement on a machine, whether it is current or retired."""
         machines = dict(self.record.programs[name].machines)
         machines.pop(machine, None)
         retired = dict(self.record.programs[name].retired)
         retired.pop(machine, None)
-        self._change(name, machines=machines, retired=retired)
+        self._update_program(name, machines=machines, retired=retired)
 
     def _absent_machines(self, name: str) -> list[str]:
         machines = self.record.programs[name].machines
         return [machine for machine in machines if machine not in self._fleet.machines]
 
     def _supersede(self, name: str, machines: Collection[str]) -> None:
-        """Retire a program on some machines, and stop it wherever the record does not place it."""
-        self._change(name, deploy=self.number)
+        """Retire a program on some machines, and stop it wherever the record does not place it.
+
+        The program's entry gets this deploy's number. A replica without a placement stops when it
+        sees a higher number than that of the deploy that last confirmed it.
+        """
+        self._update_program(name, deploy=self.number)
         self._retire(name, machines)
 
     def _retire(self, name: str, machines: Collection[str]) -> None:
         """Retire some placements, and end the tokens on absent machines that need not drain."""
         for machine in machines:
             placement = self.record.programs[name].machines[machine]
-            self._forget(name, machine)
-            self._change(name, retired=self.record.programs[name].retired | {machine: placement})
+            self._drop_placement(name, machine)
+            self._update_program(
+                name, retired=self.record.programs[name].retired | {machine: placement}
+            )
 
             if machine not in self._fleet.machines and machine not in self.stopping:
-                self._depart(name, machine, placement)
+                self._queue_departure(name, machine, placement)
 
-    def _depart(self, name: str, machine: str, placement: Placement) -> None:
-        """Let the next write end a machine's token, unless that is now another machine's."""
+    def _queue_departure(self, name: str, machine: str, placement: Placement) -> None:
+        """Let the next write revoke a program's token on a machine.
+
+        A placement's ``holder`` is the identity that has obtained the token. Nothing is revoked if
+        a machine that runs the program, or is about to, uses the same identity.
+        """
         program = self.record.programs[name]
-        holders = {self._fleet.surveys[other].holder for other in self._machines_in_file(name)}
+        holders = {self._fleet.surveys[other].holder for other in self._wanted_machines(name)}
         holders |= {other.holder for other in program.machines.values()}
         if placement.holder and placement.holder in holders:
             return
@@ -280,16 +301,20 @@ class RecordWriter:
             )
         )
 
-    def _machines_in_file(self, name: str) -> list[str]:
+    def _wanted_machines(self, name: str) -> list[str]:
+        """Return the machines on which the application's file places a program."""
         return [machine for machine, survey in self._fleet.surveys.items() if name in survey.local]
 
     # Writing
 
     def _write(self) -> None:
-        """Write the copies first, so that a success is not lost with the registry's quorum."""
+        """Store the record on each machine with a node, and then write it to the registry.
+
+        The copies come first, so that a job's success is saved even if the registry is unavailable.
+        """
         self.record = bounded(replace(self.record, serial=self.record.serial + 1))
 
-        # A copy that the registry refuses would block every later deploy.
+        # Validate first, because a stored copy that the registry refuses would block later deploys.
         validate_put_application(PutApplication(self.record, self._stored_number, ()))
 
         for name in self._fleet.trusted:

@@ -29,12 +29,11 @@ from waypost._client.admin import (
 )
 from waypost._client.registry import core_of
 from waypost._client.service_details import details_of, forget_crash
-from waypost._deploy import stages
+from waypost._deploy import rollouts, stages, verdicts
 from waypost._deploy.enforcement import CONFIRM_S, confirmed, report_confirmation
 from waypost._deploy.messages import Outcome, Verdict
 from waypost._deploy.stages import Entries
 from waypost._deploy.survey import ReleaseFolder
-from waypost._net.ip import is_loopback
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.access.mutual_tls import ProtectionRequest
 from waypost._protocol.native.applications import (
@@ -48,23 +47,22 @@ from waypost._protocol.native.applications import (
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
 from waypost._protocol.native.declarations import NAMED_KINDS, DeclaredService
-from waypost._protocol.overrides import is_maintenance
 from waypost._protocol.routing.readiness import ReadyRequest
-from waypost._protocol.routing.rollouts import RolloutRequest, RolloutStatus
 from waypost.errors import Denied, Invalid, Rejected, Unavailable, UnknownRollout, UnknownService
-from waypost.model import Instance
 from waypost.model._names import qualified
 
-_LEASE_S: Final = 30.0
-"""How long to wait for the instances of a lost machine to expire, which is three default leases."""
 _IN_USE_S: Final = 5.0
 """How long a removal is retried, because the registry may still count a program that has ended."""
 _POLL_S: Final = 1.0
-"""The pause between two requests during these waits, which last several seconds."""
+"""The pause between two requests during that wait, which lasts several seconds."""
 
 
 class DeployRegistry:
-    """Applies a release's file, and reads the verdicts. Programs are named as in the record."""
+    """Applies a release's file to the registry, and judges the new versions of its services.
+
+    An argument ``name`` is a program's name in the file. Its *declared name*, which the registry
+    uses, also includes the namespace.
+    """
 
     def __init__(self, server: str, release: ReleaseFolder) -> None:
         self._server = server
@@ -73,9 +71,11 @@ class DeployRegistry:
         self._by_identity = self._identities_of(release.declared_names)
         """The declared name of each program, by the name of its identity."""
 
-        self._file = {key: written.entry for key, written in release.configuration.entries.items()}
+        self._file_entries = {
+            key: written.entry for key, written in release.configuration.entries.items()
+        }
         """The entries of the release's file."""
-        self._stored: Entries = {}
+        self._stored_entries: Entries = {}
         """The entries of the file's source before the deploy, which ``check`` reads."""
 
     async def check(
@@ -90,18 +90,18 @@ class DeployRegistry:
         Returns:
             The lines that describe the changes of the registry.
         """
-        result = await self._send("diff", self._file)
+        result = await self._send("diff", self._file_entries)
         self._refuse_foreign_names(result)
 
         exported = await self._export()
         self._refuse_access_to_environments(exported)
 
-        self._stored = self._own_entries(exported)
+        self._stored_entries = self._own_entries(exported)
         for name in without_mtls:
             await self._refuse_enforced(self._declared_names[name])
         await self._refuse_rejected(versions)
 
-        return list(differences.as_lines(self._command(self._file), result, is_done=False))
+        return list(differences.as_lines(self._command(self._file_entries), result, is_done=False))
 
     async def foreign_callers(self, services: Collection[str]) -> dict[str, list[str]]:
         """Describe the identities outside this application that may call some services by name."""
@@ -143,40 +143,23 @@ class DeployRegistry:
     async def prepare(self, canaries: Collection[str]) -> None:
         """Add the entries that the new programs need, and take none away."""
         judged = [self._declared_names[name] for name in canaries]
-        entries = stages.before_release(self._stored, self._file, self._by_identity, judged)
+        entries = stages.before_release(
+            self._stored_entries, self._file_entries, self._by_identity, judged
+        )
         await self._send("apply", entries)
 
         # The deploy of another application may have taken a name since the check.
         self._refuse_foreign_names(await self._send("diff", entries))
 
     async def forget_attempt(self, name: str, version: str, *, is_canary: bool) -> bool:
-        """Judge a version anew, because the interruption of a deploy may have failed its calls.
+        """Keep an earlier, failed or interrupted deploy of a version from deciding its verdict.
 
         Returns:
             True if the caller must wait for the last reports, and then call ``restart_rollout``.
         """
         service = self._declared_names[name]
-
         async with self._connect() as registry:
-            rollout = await _rollout_of(registry, service, version)
-            readiness = await core_of(registry).readiness(ReadyRequest(service, version))
-            is_interrupted = rollout is not None and rollout.is_active
-            if not (is_interrupted or readiness.state == "rejected"):
-                has_verdict = rollout is not None and rollout.state == "completed"
-                if is_canary and not has_verdict:  # An interrupted --now may have left it accepted.
-                    await _cancel(registry, service, version)
-                return False
-
-            if not is_canary:
-                if not is_interrupted:
-                    await _cancel_abandoned_rollout(registry, service)
-                await registry.promote_rollout(service, version)
-                return False
-
-            if is_interrupted:
-                await registry.abort_rollout(service)
-            await _await_departure(registry, service, version)
-            return True
+            return await rollouts.forget_attempt(registry, service, version, is_canary=is_canary)
 
     async def restart_rollout(self, name: str, version: str) -> None:
         """Give a version whose attempt was forgotten another canary."""
@@ -188,39 +171,48 @@ class DeployRegistry:
         service = self._declared_names[name]
         try:
             async with self._connect() as registry:
-                verdict = await _verdict_on(registry, service, version, ids)
-                return replace(verdict, loopback=await _loopback_host(registry, service, ids))
+                verdict = await verdicts.verdict_on(registry, service, version, ids)
+                loopback = await verdicts.loopback_host(registry, service, ids)
+                return replace(verdict, loopback=loopback)
         except Unavailable as error:
             return Verdict("unknown", f"The registry is unavailable. {error.message}")
 
     async def abort(self, name: str, version: str) -> None:
         """End the rollout of a version that has failed in a way that the registry cannot see."""
         async with self._connect() as registry:
-            rollout = await _rollout_of(registry, self._declared_names[name], version)
+            rollout = await rollouts.rollout_of(registry, self._declared_names[name], version)
             if rollout is not None and rollout.is_active:
                 await registry.abort_rollout(rollout.service)
 
     async def cancel(self, name: str, version: str) -> None:
         """Let a version that was removed be a canary at its next start, unless it is rejected."""
         async with self._connect() as registry:
-            await _cancel(registry, self._declared_names[name], version)
+            await rollouts.cancel(registry, self._declared_names[name], version)
 
     async def withdraw(self, kept: Collection[str]) -> None:
         """Undo ``prepare``, except for the programs that are already new."""
         programs = self._identities_of(kept)
-        await self._apply_with_retries(stages.with_programs(self._stored, self._file, programs))
+        entries = stages.with_programs(self._stored_entries, self._file_entries, programs)
+        await self._apply_with_retries(entries)
 
     async def finish(self, versions: Mapping[str, Sequence[str]]) -> Outcome:
-        """Apply the exact file. ``versions`` has the jobs' versions whose failures remain."""
+        """Apply the whole file, which also removes the entries that it no longer has.
+
+        Args:
+            versions: For each job, the versions whose failed runs must remain a problem.
+        """
         await self._clear_abandoned_jobs(versions)
         await self._complete_canceled_rollouts()
 
-        entries = self._file
+        entries = self._file_entries
         warnings: tuple[str, ...] = ()
+
+        # First apply the file without enforcing mutual TLS, which is a separate, last step.
         try:
             await self._apply_with_retries(stages.unenforced(entries))
         except Rejected as error:
-            entries = stages.with_old_access(self._stored, entries)
+            # The registry refuses to take some access away, so keep the old grants.
+            entries = stages.with_old_access(self._stored_entries, entries)
             await self._send("apply", stages.unenforced(entries))
             warnings = (f"The grants that the file no longer has remain. {error.message}",)
 
@@ -237,14 +229,17 @@ class DeployRegistry:
             await self._apply_with_retries({})
 
     async def _retire_services(self) -> None:
-        """End the mutual TLS, rollouts, splits and crashes, which would outlast a declaration."""
+        """Undo the state that the registry would keep after the services' entries are removed.
+
+        That state is enforced mutual TLS, active rollouts, traffic splits and reported crashes.
+        """
         entries = stages.unenforced(self._own_entries(await self._export()))
 
         async with self._connect() as registry:
             retired = list[str]()
             for service in stages.services_with_identity(entries):
-                # A service that something else runs must stay protected.
-                if not await _instances_of(registry, service):
+                # An instance that remains was started by something else, and must stay protected.
+                if not await rollouts.instances_of(registry, service):
                     retired.append(service)
                     entries["services", service] = DeclaredService(min_instances=0, mtls="optional")
             await self._send("apply", entries)
@@ -290,11 +285,15 @@ class DeployRegistry:
                 )
 
     def _refuse_access_to_environments(self, exported: ConfigurationResult) -> None:
-        """Raise ``Invalid`` if production would get a grant for a deployed environment."""
+        """Raise ``Invalid`` if production would get a grant for a deployed environment.
+
+        An *environment*, such as staging, is a copy of this application under a derived source.
+        """
         sources = {change.owner.name for change in exported.changes if change.owner}
         for source in sorted(sources):
             environment = environment_of(source)
-            if source == source_in(self._release.source, environment):
+            is_of_this_application = source == source_in(self._release.source, environment)
+            if is_of_this_application:
                 # The result is not needed. The conversion raises the error for such a grant.
                 in_environment(self._release.configuration, environment)
 
@@ -303,6 +302,7 @@ class DeployRegistry:
         return await request_configuration(self._server, ConfigurationRequest("export", Apply("")))
 
     def _own_entries(self, exported: ConfigurationResult) -> Entries:
+        """Return those of the exported entries that belong to this application's source."""
         stored = exported.stored.entries()
 
         entries: Entries = {}
@@ -334,8 +334,8 @@ class DeployRegistry:
                         )
 
     async def _clear_abandoned_jobs(self, versions: Mapping[str, Sequence[str]]) -> None:
-        """End the problems of the jobs that have failed only in versions that do not count."""
-        accepted = {self._declared_names[name]: versions[name] for name in versions}
+        """Make the registry forget a job's failures, unless one is of a version in ``versions``."""
+        relevant = {self._declared_names[name]: versions[name] for name in versions}
         async with self._connect() as registry:
             programs = await core_of(registry).programs()
 
@@ -343,25 +343,27 @@ class DeployRegistry:
         for job in programs:
             # A run whose report was lost in an outage looks as if it were running or killed.
             doubtful = {run.version for run in job.runs if run.state != "ended"}
-            if doubtful and job.name in accepted and doubtful.isdisjoint(accepted[job.name]):
+            if doubtful and job.name in relevant and doubtful.isdisjoint(relevant[job.name]):
                 abandoned.append(job.name)
 
         # The registry forgets a job's runs when its declaration is removed. ``finish`` then
         # applies the whole file, which declares the job again.
         if abandoned:
-            entries = stages.with_programs(self._stored, self._file, self._by_identity)
+            entries = stages.with_programs(
+                self._stored_entries, self._file_entries, self._by_identity
+            )
             for name in abandoned:
                 del entries["jobs", name]
             await self._send("apply", entries)
 
     async def _complete_canceled_rollouts(self) -> None:
         """Record the acceptance of the versions that run although their canary was canceled."""
-        services = [name for kind, name in self._file if kind == "services"]
+        services = [name for kind, name in self._file_entries if kind == "services"]
 
         async with self._connect() as registry:
             for service in services:
                 with suppress(Rejected, UnknownRollout, UnknownService):
-                    await _promote_if_accepted(registry, await registry.rollout(service))
+                    await rollouts.promote_if_accepted(registry, await registry.rollout(service))
 
     async def _enforce(self, entries: Entries) -> str:
         """Apply entries with their mutual TLS. Return the reason why it is not enforced, or ""."""
@@ -394,6 +396,7 @@ class DeployRegistry:
     async def _send(
         self, action: Literal["apply", "diff"], entries: Entries
     ) -> ConfigurationResult:
+        """Apply ``entries`` as all entries of the source, or only compare them ("diff")."""
         request = ConfigurationRequest(action, self._command(entries))
         try:
             return await request_configuration(self._server, request)
@@ -410,145 +413,3 @@ class DeployRegistry:
 
     def _connect(self) -> "waypost.Connector":
         return waypost.connect(self._server, namespace="", cache_dir=None)
-
-
-async def _verdict_on(
-    registry: "waypost.Registry", service: str, version: str, ids: Sequence[str]
-) -> Verdict:
-    """Combine the readiness of some instances, or of any instance if ``ids`` is empty."""
-    states = set[str]()
-    for instance_id in ids or [""]:  # An empty id stands for any instance of the version.
-        readiness = await core_of(registry).readiness(ReadyRequest(service, version, instance_id))
-        if readiness.state in ("canary", "ready", "rejected"):
-            states.add(readiness.state)
-        elif not await _is_drained_but_working(registry, service, version, instance_id):
-            return Verdict("unhealthy", await _obstacle(registry, service, instance_id))
-
-    are_all_drained = not states
-    if are_all_drained:
-        return Verdict("accepted", "It is drained, so it only had to pass its checks.")
-
-    rollout = await _rollout_of(registry, service, version)
-    if "rejected" in states:
-        return Verdict("rejected", rollout.why if rollout else "")
-    if "canary" in states:
-        return _progress(rollout) if rollout else Verdict("canary")
-
-    # A rollout that an earlier attempt has canceled does not explain the acceptance.
-    if rollout is None or rollout.state != "completed":
-        return Verdict("accepted")
-    return Verdict("accepted", why=rollout.why, phase=rollout.label)
-
-
-async def _is_drained_but_working(
-    registry: "waypost.Registry", service: str, version: str, instance_id: str
-) -> bool:
-    """Return True if an instance is drained by an operator, is not silent, and passes its checks.
-
-    An empty id stands for any instance of the version.
-    """
-    try:
-        records = (await registry.resolve(service, health="any")).records
-        # A check is critical until its first result.
-        checks = (await registry.checks(service)).checks
-    except UnknownService:
-        return False
-
-    failing = {check.id for check in checks if check.status == "critical"}
-    for record in records:
-        instance = record.instance
-        is_meant = instance.version == version and instance_id in ("", instance.id)
-        is_working = not record.suspect and instance.id not in failing
-        if is_meant and is_working and is_maintenance(record.cause):
-            return True
-    return False
-
-
-async def _rollout_of(
-    registry: "waypost.Registry", service: str, version: str
-) -> RolloutStatus | None:
-    """Return a service's latest rollout if it is that of ``version``, or else None."""
-    with suppress(UnknownRollout, UnknownService):
-        rollout = await registry.rollout(service)
-        if rollout.version == version:
-            return rollout
-    return None
-
-
-async def _cancel(registry: "waypost.Registry", service: str, version: str) -> None:
-    # If a killed replica is still registered, the registry cancels the rollout later by itself.
-    with suppress(Rejected, UnknownRollout, UnknownService):
-        await core_of(registry).rollout(RolloutRequest(service, "cancel", version))
-
-
-async def _cancel_abandoned_rollout(registry: "waypost.Registry", service: str) -> None:
-    """End the rollout that an interrupted deploy has left, which would block a promotion."""
-    with suppress(UnknownRollout):
-        rollout = await registry.rollout(service)
-        if rollout.is_active:
-            await _cancel(registry, service, rollout.version)
-
-
-async def _promote_if_accepted(registry: "waypost.Registry", rollout: RolloutStatus) -> None:
-    if rollout.state != "canceled":
-        return
-
-    readiness = await core_of(registry).readiness(ReadyRequest(rollout.service, rollout.version))
-    if readiness.state == "ready":
-        await registry.promote_rollout(rollout.service, rollout.version)
-
-
-async def _instances_of(registry: "waypost.Registry", service: str) -> Sequence[Instance]:
-    with suppress(UnknownService):
-        return (await registry.resolve(service, health="any")).instances
-    return ()
-
-
-async def _await_departure(registry: "waypost.Registry", service: str, version: str) -> None:
-    """Wait until a version has no instances, but not longer than their leases last."""
-    deadline_s = time.monotonic() + _LEASE_S
-    while time.monotonic() < deadline_s:
-        instances = await _instances_of(registry, service)
-        if all(instance.version != version for instance in instances):
-            return
-        await asyncio.sleep(_POLL_S)
-
-
-async def _loopback_host(registry: "waypost.Registry", service: str, ids: Sequence[str]) -> str:
-    """Return the host of one of some instances that has a loopback address, or ""."""
-    for instance in await _instances_of(registry, service):
-        if instance.id in ids and is_loopback(instance.host):
-            return instance.host
-    return ""
-
-
-async def _obstacle(registry: "waypost.Registry", service: str, instance_id: str) -> str:
-    """Return a sentence that says why an instance is not ready. An empty id stands for any."""
-    with suppress(UnknownService):
-        for check in (await registry.checks(service)).checks:
-            if instance_id in ("", check.id) and check.status == "critical":
-                return f"The check of {check.id} fails: {check.output.strip() or 'no result yet'}"
-    return f"{instance_id or 'It'} does not accept connections, or has not registered."
-
-
-def _progress(rollout: RolloutStatus) -> Verdict:
-    step = f"step {rollout.step + 1} of {len(rollout.steps)}"
-    position = f"paused in {step}" if rollout.state == "paused" else step
-    if rollout.hold_left_ms:
-        position += f", {rollout.hold_left_ms / 1000:.0f} s left"
-
-    sentences = [f"{position}."]
-    if rollout.new and rollout.old:
-        sentences.append(
-            f"{rollout.new.errors} of its {rollout.new.requests} calls failed, against "
-            f"{rollout.old.errors} of {rollout.old.requests}."
-        )
-
-    remarks = (rollout.waiting, rollout.why, rollout.warning)
-    sentences += [remark for remark in remarks if remark]
-
-    # A new phase is shown at once.
-    phase = f"{rollout.state} {step}"
-    if rollout.waiting:
-        phase += ", in doubt"
-    return Verdict("canary", " ".join(sentences), phase)

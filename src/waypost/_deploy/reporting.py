@@ -4,7 +4,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Protocol
 
 from waypost._deploy.messages import PROGRESS_S, OngoingRun
-from waypost._deploy.plan import Step, listed
+from waypost._deploy.plan import listed
+from waypost._deploy.step import Step
 
 
 class Reporter(Protocol):

@@ -8,7 +8,8 @@ never continue after their latest yield.
 from collections.abc import Callable, Generator, Sequence
 from typing import TypeAlias, TypeVar
 
-from waypost._deploy.plan import Plan, Step
+from waypost._deploy.plan import Plan
+from waypost._deploy.step import Step
 
 _T = TypeVar("_T")
 

@@ -21,10 +21,10 @@ from waypost._application import program_checks
 from waypost._client import machine_tokens
 from waypost._deploy import installation, locks, machine, survey, systemctl, systemd_host
 from waypost._deploy.connection import Lost
+from waypost._deploy.context import Clock
 from waypost._deploy.coordinator import Deploy, DeployOptions
 from waypost._deploy.machine import Machine
 from waypost._deploy.messages import Outcome, Verdict
-from waypost._deploy.release import Clock
 from waypost._protocol.native.applications import ApplicationRecord, ApplicationState, Departure
 from waypost.errors import Rejected, Unauthenticated, Unavailable
 

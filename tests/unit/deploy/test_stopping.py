@@ -7,7 +7,7 @@ import pytest
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.outcomes import record_of
 from tests.unit.deploy.tables import database, service, worker
-from waypost._deploy import installation
+from waypost._deploy import unit_stopper
 
 
 @pytest.mark.parametrize(
@@ -110,8 +110,8 @@ def test_cleanup_after_an_interruption_shows_its_progress(
     fleet.release("r2", worker("mail"))
     fleet.after["start mail r2 m1"] = fleet.kill
     fleet.after["stop mail r2 m1"] = drain
-    monkeypatch.setattr(installation, "PROGRESS_S", 0.01)
-    monkeypatch.setattr(installation, "_tell", tell)
+    monkeypatch.setattr(unit_stopper, "PROGRESS_S", 0.01)
+    monkeypatch.setattr(unit_stopper, "tell", tell)
 
     assert not fleet.deploy("r2")
 

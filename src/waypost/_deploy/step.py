@@ -1,0 +1,103 @@
+"""The description of how a deploy changes one program on all machines.
+
+A program is a service, a worker or a job. A job without a schedule is a *one-time job*, which the
+deploy itself runs. A *canary* is a new version of a service that the registry compares with the old
+version before accepting it.
+"""
+
+from typing import NamedTuple
+
+from waypost._application.programs import ProgramKind
+from waypost._deploy import restarts
+from waypost._deploy.messages import AcceptedVersion, ProgramSpec
+
+
+class Step(NamedTuple):
+    """The change of one program on all machines. Machines are identified by their host names."""
+
+    name: str
+    service: str
+    """The name under which the program is declared."""
+    kind: ProgramKind
+    spec: ProgramSpec | None
+    """The program in the file, or None if it is to be removed."""
+    old: dict[str, AcceptedVersion]
+    """The version that each machine has accepted before this deploy."""
+    superseded: list[str]
+    """The machines in ``old`` on which an earlier deploy has stopped the program."""
+    leaving: list[str]
+    """The machines from which the program is removed."""
+    versions: dict[str, str]
+    """The version that each of its machines should have."""
+    batches: list[list[str]]
+    """The machines that change. Those of one batch start their replicas together."""
+    job_key: str = ""
+    """The key of a one-time job's success, which is its version or else the folder."""
+    is_canary: bool = False
+    why_no_canary: str = ""
+    """A sentence about a service that replaces an old version without a canary, or ""."""
+    stops_first: bool = False
+    """Whether a machine must stop the old version before it starts the new one."""
+    relocations: int = 0
+    """How often the program got a new version because its release folder was damaged."""
+
+    @property
+    def changing(self) -> list[str]:
+        """The machines of all batches."""
+        machines = list[str]()
+        for batch in self.batches:
+            machines += batch
+        return machines
+
+    @property
+    def unchanged(self) -> list[str]:
+        """The machines that already have the right version."""
+        return [machine for machine in self.versions if machine not in self.changing]
+
+    @property
+    def is_restart(self) -> bool:
+        """Whether the step only replaces the processes of the versions that run."""
+        has_new_machine = any(machine not in self.old for machine in self.changing)
+        if not self.batches or has_new_machine:
+            return False
+        return all(
+            restarts.is_restart(self.old[name].version, self.versions[name])
+            for name in self.changing
+        )
+
+    @property
+    def confirmed(self) -> list[str]:
+        """The machines that keep running their old version, until it is replaced."""
+        stopped = *self.superseded, *self.leaving
+        return [machine for machine in self.old if machine not in stopped]
+
+    @property
+    def runs_once(self) -> bool:
+        """Whether the deploy itself runs the program to its end."""
+        return self.spec is not None and self.spec.runs_once
+
+    @property
+    def has_data(self) -> bool:
+        return self.spec is not None and self.spec.has_data
+
+    @property
+    def volumes(self) -> tuple[str, ...]:
+        return () if self.spec is None else self.spec.volumes
+
+    @property
+    def prerequisites(self) -> tuple[str, ...]:
+        """The programs that must be released before this one."""
+        return () if self.spec is None else self.spec.prerequisites
+
+    @property
+    def old_prerequisites(self) -> list[str]:
+        """The prerequisites of the versions in ``old``."""
+        names = list[str]()
+        for accepted in self.old.values():
+            names += accepted.prerequisites
+        return names
+
+    @property
+    def old_versions(self) -> set[str]:
+        """The versions that run now."""
+        return {self.old[name].version for name in self.old if name not in self.superseded}

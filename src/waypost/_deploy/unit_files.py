@@ -1,0 +1,71 @@
+"""Finds and names the systemd unit files of one application on this machine.
+
+Each replica of a program is a unit. Each program also has a systemd *target*, which describes its
+accepted version and lists the units that a boot starts. Every file contains a ``Mark``, which names
+its program, its version and its *source*, which is the application's name in the registry.
+"""
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+
+from waypost._deploy import systemd_host as host
+from waypost._deploy import units
+from waypost._deploy.messages import AcceptedVersion
+from waypost._deploy.units import Mark
+
+
+class UnitFiles:
+    """The unit files of one application, below ``root``. Each call reads them from disk again."""
+
+    def __init__(self, root: Path, source: str) -> None:
+        self._root = root
+        self._source = source
+        self.directory = root / "etc/systemd/system"
+
+    def all_marks(self) -> Iterator[tuple[str, Mark]]:
+        """Yield the name and the mark of each unit, for all applications on this machine."""
+        for path in sorted(self.directory.iterdir()):
+            if path.suffix not in (".service", ".target", ".timer") or not path.is_file():
+                continue
+
+            with suppress(FileNotFoundError):  # The deploy of another application may delete it.
+                if mark := units.mark_in(path.read_text(errors="replace")):
+                    yield path.name, mark
+
+    def marks(self) -> dict[str, Mark]:
+        """Return the marks of this application's units, by the names of the units."""
+        return {unit: mark for unit, mark in self.all_marks() if mark.source == self._source}
+
+    def accepted(self) -> dict[str, AcceptedVersion]:
+        """Return the accepted version of each program, as its target describes it."""
+        return {mark.program: mark.accepted for mark in self.marks().values() if mark.accepted}
+
+    def enable(self, target: str) -> None:
+        """Make a boot start a target."""
+        link = self.boot_link(target)
+        link.parent.mkdir(exist_ok=True)
+        if not link.is_symlink():
+            link.symlink_to(Path("/", self.directory.relative_to(self._root), target))
+            host.run("sync", str(link.parent))
+
+    def exists(self, path: PurePosixPath) -> bool:
+        """Return True if an absolute path exists below ``root``, even as a broken link."""
+        return os.path.lexists(self._root / path.relative_to("/"))
+
+    def boot_link(self, target: str) -> Path:
+        """Return the path of the link that makes a boot start a target."""
+        return self.directory / "multi-user.target.wants" / target
+
+    def account(self, name: str) -> str:
+        """Return the name of a program's user, from which its units' names are derived."""
+        return units.account_of(self._source, name)
+
+    def target(self, name: str) -> str:
+        """Return the name of a program's target."""
+        return f"{self.account(name)}.target"
+
+    def booted_units(self, name: str, accepted: AcceptedVersion) -> list[str]:
+        """Return the names of the units that a boot starts for a program's accepted version."""
+        return units.booted_units(self.account(name), accepted)
