@@ -16,7 +16,7 @@ from simulator.plan import MS
 from simulator.process import Process
 from simulator.violation import Violation
 from waypost._server.catalog.rows import Records
-from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher, WatchOptions
+from waypost._server.registry.reads.watcher import ALL, ChangeBatch, Watcher, WatchOptions
 
 WATCHERS_EVERY: Final = 40 * MS
 """Interval between watcher actions.

@@ -69,7 +69,9 @@ class Connection:
 
     async def is_open(self) -> bool:
         """Wait until the proxy has acted on the registry's latest state."""
-        await self._server.node.observers.watches.all_seen("db", self._server.node.revision, 1)
+        await self._server.node.observers.watches.drains.all_seen(
+            "db", self._server.node.revision, 1
+        )
         await self.wait_for_sweep()
         return not (self._reader.exception() or self._reader.at_eof())
 

@@ -36,7 +36,7 @@ async def test_hook_waits_only_beside_a_usable_instance(
     monkeypatch.setattr(settings, "LINGER_S", LINGER_S)
     confirmed, sleeps = list[str](), list[float]()
     async with running_server() as node, hooked_server(node.native_address, **options) as hook:
-        node.node.observers.watches.relays.append(confirm)
+        node.node.observers.watches.drains.relays.append(confirm)
         if other is not None:
             await node.register("orders", "other", host="127.0.0.2", **other)
         await wait_until(hook.is_ready, "the server is registered")

@@ -16,7 +16,7 @@ from waypost._compat.consul.catalog_view import listed_tags
 from waypost._compat.consul.names import listed_name, node_of
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.reads.catalog_reader import CatalogReader
-from waypost._server.registry.reads.watches import ChangeBatch
+from waypost._server.registry.reads.watcher import ChangeBatch
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively
 from waypost.model import Record, Revision, ServiceName

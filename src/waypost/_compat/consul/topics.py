@@ -14,7 +14,7 @@ from waypost._server.catalog.rows import Records
 from waypost._server.catalog.tables.events import UserEvent
 from waypost._server.indexes import discard_from
 from waypost._server.registry.reads.catalog_reader import CatalogReader
-from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
+from waypost._server.registry.reads.watcher import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import Revision, ServiceName, namespace_of
 

@@ -14,7 +14,7 @@ from waypost._compat.nacos.names import NacosName, name_of
 from waypost._compat.nacos.registrations import BATCH_MAX
 from waypost._protocol.native.commands import Register
 from waypost._server.catalog.rows import Records
-from waypost._server.registry.reads.watches import ChangeBatch
+from waypost._server.registry.reads.watcher import ChangeBatch
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import InstanceId, Record, ServiceName
 

@@ -19,7 +19,7 @@ from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import Principal, identity_usage
-from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
+from waypost._server.registry.reads.watcher import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Denied, Overloaded

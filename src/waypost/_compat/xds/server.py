@@ -207,7 +207,7 @@ class XdsServer:
         node.on_tick.append(self._dismiss_if_cut_off)
         self._is_stopping = False
         registry.metrics.add(self.streams.metrics)
-        node.observers.watches.relays.append(self.streams.all_seen)
+        node.observers.watches.drains.relays.append(self.streams.all_seen)
 
     async def start(self, port: int) -> tuple[str, int]:
         """Start listening and return the bound host and port.

@@ -24,7 +24,7 @@ from waypost._compat.xds.stream import Nack, Receipt
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.metrics import Metric
-from waypost._server.registry.reads.watches import ALL, ChangeBatch
+from waypost._server.registry.reads.watcher import ALL, ChangeBatch
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.problems import listed

@@ -35,7 +35,7 @@ from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.node_keys import peer_credentials
 from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import Channel, Receiver
-from waypost._server.registry.reads.watches import Confirmations
+from waypost._server.registry.reads.drains import Confirmations
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
@@ -243,7 +243,7 @@ class Cluster:
         # node has applied that revision.
         await self._node.barrier()
         watches = self._node.observers.watches
-        counts = await watches.all_seen(service, revision, deadline_ms / 1000, instance_id)
+        counts = await watches.drains.all_seen(service, revision, deadline_ms / 1000, instance_id)
         return peer_frames.encode((counts, [hello.name for hello in self.peers.present]))
 
     def members(self) -> list[MemberView]:

@@ -10,10 +10,9 @@ their watchers. Everything runs on one event loop, except for disk I/O, which ha
 
 Invariant: APIs never observe a partially applied entry.
 
-The *engine* stores and replicates the log, with Waypost's own consensus or with etcd. It calls the
-methods from ``committed`` to ``restored``. A node is *cut off* while it has no contact with a
-quorum. A registry is *secured* once it has left the open security mode, in which no grants are
-checked.
+The *engine* stores and replicates the log, with Waypost's own consensus or with etcd. A node is
+*cut off* while it has no contact with a quorum. A registry is *secured* once it has left the open
+security mode, in which no grants are checked.
 """
 
 import asyncio
@@ -33,8 +32,8 @@ from waypost._server.registry.freshness import AGE_UNKNOWN_MS, Freshness
 from waypost._server.registry.observers import Observers
 from waypost._server.registry.peer_interfaces import PeerNodes
 from waypost._server.registry.restores import PENDING, Restore
-from waypost._server.registry.sessions.leases import OwnedSession, SessionConnection
 from waypost._server.registry.sessions.liveness import Liveness
+from waypost._server.registry.sessions.owned_session import OwnedSession, SessionConnection
 from waypost._server.registry.settings import NodeSettings
 from waypost._server.registry.writes.admission import Admission, Kind, PendingResults
 from waypost._server.registry.writes.full_disk import Reserve
@@ -60,7 +59,11 @@ class Startup(NamedTuple):
 
 
 class Node:
-    """One registry node with its catalog, sessions and watches."""
+    """One registry node, which creates its components and passes events between them.
+
+    A node serves requests from ``start`` until ``stop``. A planned shutdown calls ``hand_over``
+    first. If the log fails permanently (``ended``), the node rejects all further writes.
+    """
 
     def __init__(
         self,
@@ -81,8 +84,10 @@ class Node:
 
         self.catalog = catalog
         self.replica = Replica(catalog, report_to_loop)
+        """Applies the committed entries to the catalog."""
         self.problems = Problems(clock())
         self.observers = Observers(catalog, self.problems, clock())
+        """The caches and watches that are notified of each change to the catalog."""
         self.startup = Startup(clock())
 
         self.writes = WriteQueue(
@@ -93,7 +98,9 @@ class Node:
         self.pending_results = PendingResults()
         self.awaited = AwaitedWrites()
         self.restore = Restore(self.writes, clock)
+        """The state of the registry's last restore from a backup."""
         self.freshness = Freshness(name, clock)
+        """Tracks how far this node lags behind the log, and whether it has a quorum."""
         self.clients = Clients(clock())
 
         self.on_new_access: list[Callable[[], None]] = []
@@ -110,6 +117,7 @@ class Node:
             self.writes,
             clock,
             is_cut_off=self.freshness.is_cut_off,
+            # This needs a lambda, because ``self.peers`` does not exist until ``start``.
             last_contact_ns=lambda other: self.peers.last_contact_ns(other),  # noqa: PLW0108
             move_clients=self.clients.move_all,
             hold_ms=self.settings.silent_hold_ms,
@@ -133,12 +141,13 @@ class Node:
         self._failure: WaypostError | None = None
         """The error with which the log has failed permanently, if it has."""
 
+        # ``problems.guard`` calls a function, and reports its exception instead of raising it.
         self.ticker = Ticker(
-            lambda: self.problems.guard(self.tick),
-            lambda: self.problems.guard(self._check_leases),
-            lambda late_ns: self.liveness.stalled(late_ns, clock()),
+            tick=lambda: self.problems.guard(self.tick),
+            check_leases=lambda: self.problems.guard(self._check_leases),
+            on_stall=lambda late_ns: self.liveness.stalled(late_ns, clock()),
         )
-        self.sessions.on_due = self._check_leases_at
+        self.sessions.schedule.on_due = self._check_leases_at
         self.commands_applied = 0
 
         self.problems.add_readiness(self._readiness_problems)
@@ -182,23 +191,6 @@ class Node:
     def mark_secured(self) -> None:
         """Record that the registry is now secured, so that the node can start accepting clients."""
         self.startup = self.startup._replace(waits_until_secured=False)
-
-    def changed(self) -> None:
-        """Reroute the pending writes after a change of the leader, role or epoch."""
-        engine = self._engine
-        if engine is None:
-            return
-
-        status = engine.status
-        self.native_addresses = status.addresses
-        if not status.is_disk_full:
-            self.writes.reserve = None
-        elif self.writes.reserve is None:
-            self.writes.reserve = Reserve(engine.has_room)
-
-        has_become_leader = self.writes.changed(engine)
-        if has_become_leader:
-            self.problems.guard(self.liveness.leads, self.clock())
 
     async def hand_over(self) -> None:
         """Transfer leadership before a planned shutdown, so that the cluster needs no election.
@@ -251,7 +243,28 @@ class Node:
         self.admission.admit(kind, commands, size, requests)
 
     def _send_frame(self, nid: int, kind: int, body: bytes) -> bool:
+        """Send forwarded writes to the node with the id ``nid``, if it is connected."""
         return self.peers.send_frame(nid, kind, body)
+
+    # Calls from the engine
+
+    def changed(self) -> None:
+        """Reroute the pending writes after a change of the leader, role or epoch."""
+        engine = self._engine
+        if engine is None:
+            return
+
+        status = engine.status
+        self.native_addresses = status.addresses
+        if not status.is_disk_full:
+            self.writes.reserve = None
+        elif self.writes.reserve is None:
+            # A full disk accepts only some writes, and the reserve decides which ones.
+            self.writes.reserve = Reserve(engine.has_room)
+
+        has_become_leader = self.writes.changed(engine)
+        if has_become_leader:
+            self.problems.guard(self.liveness.leads, self.clock())
 
     def committed(self, index: int, payload: bytes | memoryview, request_id: int) -> None:
         """Apply a committed entry, respond to its clients, and notify the watchers."""
@@ -262,9 +275,9 @@ class Node:
         self.commands_applied += sum(map(len, applied.outcomes))
         self.observers.applied(index, applied)
 
-        # ``guard`` reports an exception and returns False. The tracked sessions may then have
-        # missed this entry, so they are all compared with the catalog.
-        if not self.problems.guard(self.liveness.applied, applied):
+        are_sessions_updated = self.problems.guard(self.liveness.applied, applied)
+        if not are_sessions_updated:
+            # The update has raised an exception, so compare all sessions with the catalog.
             self.problems.guard(self.liveness.reconcile, self.clock())
         if applied.silenced:
             self.ticker.check_leases_after(0)  # The leader may evict the instances at once.
@@ -406,10 +419,12 @@ class Node:
     def owned(self, session: str) -> OwnedSession | None:
         """Return a session that this node owns, or None if the session has moved or is silent."""
         owned = self.sessions.find(session)
-        known = self.catalog.sessions.find(session)
-        if owned is None or known is None or known.attachment != owned.attachment:
+        in_catalog = self.catalog.sessions.find(session)
+        if owned is None or in_catalog is None or in_catalog.attachment != owned.attachment:
             return None
         return None if owned.silent else owned
+
+    # Periodic work
 
     def tick(self) -> None:
         """Run the node's periodic work."""
@@ -419,6 +434,7 @@ class Node:
         self.restore.tick()
 
         self.problems.guard(self._check_leases)
+        # While the disk is slow, the requests that wait for their writes get later deadlines.
         slow_disk_extension_ns = self.writes.tick(now)
         self.awaited.extend(slow_disk_extension_ns / 1e9)
         if self.audit_trail is not None:

@@ -1,8 +1,12 @@
-"""Record a restore in the log, and keep lookups from undoing what clients know better.
+"""Record in the log that the registry was restored from a backup, and track the time after that.
+
+The instances in a backup may have stopped long ago. The ``MarkRestored`` command therefore marks
+them as *unconfirmed* until their providers return. For a short time after the restore, lookups
+without a confirmed instance fail, so that clients keep their own, newer caches.
 
 Every restore and disaster recovery gives the registry a new cluster id. Each of its nodes proposes
-``MarkRestored`` until the catalog has that id, and meanwhile accepts no other writes. A provider
-that returned first would otherwise be marked after it had confirmed its instance.
+``MarkRestored`` until the catalog has that id, and meanwhile accepts no other writes. Otherwise,
+the command could mark an instance whose provider has already confirmed it.
 """
 
 import asyncio
@@ -18,13 +22,13 @@ from waypost.errors import WaypostError
 from waypost.model import is_resolvable
 
 RETURN_MS: Final = 10_000
-"""How long after a restore lookups fail that would replace a client's cache with the backup.
+"""How long after a restore lookups fail instead of returning only unconfirmed instances.
 
 Python providers and agents return within this time. A longer one would lock out new consumers of a
 service whose providers renew rarely.
 """
 MARK_WAIT_S: Final = 5.0
-"""How long a node that needs no peer delays its start for the mark, which takes a single write."""
+"""How long a node that needs no peer waits at startup until ``MarkRestored`` is committed."""
 PENDING: Final = "The registry was restored, and has not written its first entry yet."
 RECENT: Final = (
     "The registry was just restored, and is waiting for providers to return. Try again in a few "
@@ -81,10 +85,12 @@ class Restore:
                     await self._has_completed.wait()
 
     def tick(self) -> None:
-        """Propose the mark if it is missing."""
+        """Propose ``MarkRestored`` if the catalog has not recorded the restore yet."""
         if self.is_pending and not self._is_proposing:
             self._is_proposing = True
             self._writes.offer(encode_part([MarkRestored(self._cluster)]), self, 0)
+
+    # The write queue reports the result of the proposal to these methods.
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
         self._has_completed.set()

@@ -29,7 +29,11 @@ class RollbackDetector:
             self.unconfirmed = revision, self._node.clock()
 
     def problems(self) -> Iterator[NodeProblem]:
-        """Yield a warning if the node has caught up since a report, but lacks its revision."""
+        """Yield a warning if the log was rolled back recently.
+
+        A client may be ahead only because this node lags. The node therefore first catches up with
+        the log as of the client's report. If it still lacks the revision, the log was rolled back.
+        """
         node = self._node
         now_ns = self._node.clock()
         if self.unconfirmed is not None:

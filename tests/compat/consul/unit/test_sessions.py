@@ -8,7 +8,7 @@ import pytest
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
 from waypost._server.catalog.lock_sessions import session_of
-from waypost._server.registry.sessions.leases import _fall_silent
+from waypost._server.registry.sessions.owned_session import fall_silent
 
 
 async def create(server: LocalServer, **fields: object) -> str:
@@ -207,7 +207,7 @@ async def test_renewal_saves_an_expiring_session(
     one = await create(server, TTL="10s")
     lease = server.node.sessions.find(session_of(f"/{one}"))
     assert lease is not None
-    _fall_silent(lease)  # Its Expire command is proposed but not applied yet.
+    fall_silent(lease)  # Its Expire command is proposed but not applied yet.
 
     await server.request(f"/v1/session/renew/{one}", method="PUT")
 

@@ -2,7 +2,7 @@
 
 from waypost._protocol.native.commands import Outcome
 from waypost._server.catalog.rows import Records
-from waypost._server.registry.reads.watches import ChangeBatch
+from waypost._server.registry.reads.watcher import ChangeBatch
 from waypost.errors import WaypostError
 
 

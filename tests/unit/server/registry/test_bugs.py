@@ -14,7 +14,7 @@ from waypost._server.catalog.failed_entry import FailedEntry, names_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.registry.reads.watches import WatchOptions
+from waypost._server.registry.reads.watcher import WatchOptions
 from waypost.errors import TimedOut, Unavailable
 from waypost.model import Instance
 

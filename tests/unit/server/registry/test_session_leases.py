@@ -291,7 +291,7 @@ def test_repeated_attaches_use_bounded_memory() -> None:
     for attachment in range(10_000):
         harness.attach(ttl_s=86_400, attachment=attachment)
 
-    assert len(harness.sessions._heap) < 2_000
+    assert len(harness.sessions.schedule._heap) < 2_000
     harness.connection.last_contact_ns = 0
     harness.sessions.tick(86_400 * S)
     assert [type(c) for c in harness.proposed] == [Suspect]

@@ -25,7 +25,7 @@ from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import OperatorPrincipal
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads import catalog_reader
-from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
+from waypost._server.registry.reads.watcher import ChangeBatch, WatchOptions
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.sites.merged_catalog import MergedCatalog
 from waypost._server.registry.sites.site import Site

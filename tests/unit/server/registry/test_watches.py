@@ -14,7 +14,8 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.history import History
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
-from waypost._server.registry.reads.watches import ALL, Watcher, Watches, WatchOptions
+from waypost._server.registry.reads.watcher import ALL, Watcher, WatchOptions
+from waypost._server.registry.reads.watches import Watches
 from waypost._server.runtime.chunking import at_once
 from waypost.model import Instance
 
@@ -166,12 +167,12 @@ async def test_drain_waits_until_every_watcher_has_confirmed() -> None:
     second = harness.watches.begin(ALL, reader, 0, WatchOptions(confirms=True))
     harness.apply(register("orders", 1, "2"))
 
-    drain = asyncio.ensure_future(harness.watches.all_seen("orders", 2, 10))
+    drain = asyncio.ensure_future(harness.watches.drains.all_seen("orders", 2, 10))
     await asyncio.sleep(0)
-    harness.watches.confirmed(first, 2)
+    harness.watches.drains.confirmed(first, 2)
     await asyncio.sleep(0)
     assert not drain.done()
-    harness.watches.confirmed(second, 2)
+    harness.watches.drains.confirmed(second, 2)
 
     assert await drain == (2, 0, 0)
 
@@ -181,7 +182,7 @@ async def test_drain_counts_unconfirmed_watchers_at_its_deadline() -> None:
     harness.watches.begin("orders", reader, 0, WatchOptions(confirms=True))
     harness.apply(register("orders", 1))
 
-    assert await harness.watches.all_seen("orders", 1, 0.01) == (1, 1, 0)
+    assert await harness.watches.drains.all_seen("orders", 1, 0.01) == (1, 1, 0)
 
 
 async def test_slow_watcher_is_asked_once_it_has_been_sent_the_drain() -> None:
@@ -192,7 +193,7 @@ async def test_slow_watcher_is_asked_once_it_has_been_sent_the_drain() -> None:
     harness.apply(register("orders", 1))
     reader.is_slow = True
     harness.apply(register("orders", 1, "2"))
-    drain = asyncio.ensure_future(harness.watches.all_seen("orders", 2, 60))
+    drain = asyncio.ensure_future(harness.watches.drains.all_seen("orders", 2, 60))
     await asyncio.sleep(0)
     harness.apply(register("orders", 2))
     assert not requests
@@ -203,7 +204,7 @@ async def test_slow_watcher_is_asked_once_it_has_been_sent_the_drain() -> None:
     await asyncio.sleep(0)
     assert (requests, drain.done()) == ([3], False)
 
-    harness.watches.confirmed(watcher, 3)
+    harness.watches.drains.confirmed(watcher, 3)
     assert await drain == (1, 0, 0)
 
 
@@ -211,7 +212,7 @@ async def test_drain_stops_waiting_for_an_ended_watch() -> None:
     harness, reader = WatchHarness(), Reader()
     watcher = harness.watches.begin("orders", reader, 0, WatchOptions(confirms=True))
     harness.apply(register("orders", 1))
-    drain = asyncio.ensure_future(harness.watches.all_seen("orders", 1, 10))
+    drain = asyncio.ensure_future(harness.watches.drains.all_seen("orders", 1, 10))
     await asyncio.sleep(0)
 
     harness.watches.end(watcher)
@@ -227,7 +228,7 @@ async def test_future_revision_does_not_count_as_a_confirmation() -> None:
     harness.apply(register("orders", 1, "2"))
 
     assert reader.revisions == [1, 2]
-    assert await harness.watches.all_seen("orders", 2, 0.01) == (1, 1, 0)
+    assert await harness.watches.drains.all_seen("orders", 2, 0.01) == (1, 1, 0)
 
 
 async def test_delivery_counts_for_a_reader_that_never_confirms() -> None:
@@ -235,7 +236,7 @@ async def test_delivery_counts_for_a_reader_that_never_confirms() -> None:
     watcher = harness.watches.begin("orders", reader, 0, WatchOptions(confirms=False))
     reader.is_slow = True
     harness.apply(register("orders", 1))
-    drain = asyncio.ensure_future(harness.watches.all_seen("orders", 1, 10))
+    drain = asyncio.ensure_future(harness.watches.drains.all_seen("orders", 1, 10))
     await asyncio.sleep(0)
 
     reader.is_slow = False

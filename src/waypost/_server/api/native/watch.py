@@ -35,7 +35,7 @@ from waypost._server.registry.auth.principals import (
 )
 from waypost._server.registry.consumers import Consumer
 from waypost._server.registry.node import Node
-from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher, WatchOptions
+from waypost._server.registry.reads.watcher import ALL, ChangeBatch, Watcher, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import Invalid, Overloaded, Unavailable

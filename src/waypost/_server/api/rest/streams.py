@@ -25,7 +25,7 @@ from waypost._server.api.http_server.request import Request
 from waypost._server.api.rest.bodies import ChangeEvent
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.reads.role_index import RoleIndex, ServiceRoles
-from waypost._server.registry.reads.watches import ChangeBatch
+from waypost._server.registry.reads.watcher import ChangeBatch
 from waypost._server.registry.views.pull_watch import FEEDS_MAX, FeedItem, FeedSnapshot
 from waypost._server.runtime.chunking import CHUNK_BYTES, batches, pause
 from waypost.errors import Denied, Overloaded

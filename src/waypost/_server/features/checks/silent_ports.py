@@ -12,7 +12,7 @@ from typing import Final
 from waypost._server.catalog.tables.ownership import SESSION
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.registry.node import Node
-from waypost._server.registry.sessions.leases import OwnedSession
+from waypost._server.registry.sessions.owned_session import OwnedSession
 from waypost._server.tenants import FairQueue
 from waypost.model import Instance, is_resolvable
 

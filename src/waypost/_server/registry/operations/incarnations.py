@@ -1,9 +1,11 @@
 """Prevent an old process from modifying an instance that a newer process has taken over.
 
-The catalog starts a new incarnation when an existing id is registered by a different session or
-with a different address. This module prepares such a command. It drops the existing checks, which
-would still probe the old process. It also drops a request for an implausibly high incarnation,
-before that can raise the shared counter.
+An *incarnation* is a number that distinguishes the successive registrations of one instance id. The
+catalog starts a new incarnation when an existing id is registered by a different session or with a
+different address. This module adjusts such a registration before it is written to the log:
+
+- It drops the existing health checks, which would still probe the old process.
+- It drops a request for an implausibly high incarnation, which would raise the shared counter.
 """
 
 from msgspec.structs import replace
@@ -27,7 +29,8 @@ def validate_incarnation(
     """
     record = catalog.find(service, instance_id) if incarnation > 0 else None
     if record is not None and incarnation < record.instance.incarnation:
-        unwrap(superseded(instance_id, incarnation, record.instance.incarnation))
+        refusal = superseded(instance_id, incarnation, record.instance.incarnation)
+        unwrap(refusal)  # This raises the refusal as an exception.
 
 
 def prepare_takeover(
@@ -37,12 +40,13 @@ def prepare_takeover(
     register = command if isinstance(command, Register) else command.register
     instance = register.instance
     if instance.incarnation > REQUESTED_MAX and not _is_reached(catalog, instance):
+        # Start again with the incarnation 0, which lets the catalog choose the number.
         unnumbered = replace(register, instance=replace(instance, incarnation=0))
         if isinstance(command, Register):
             return prepare_takeover(catalog, unnumbered)
         return prepare_takeover(catalog, replace(command, register=unnumbered))
 
-    if instance.incarnation:
+    if instance.incarnation:  # Only a registration without an incarnation replaces the checks.
         return command
 
     service = catalog.services.by_name.get(instance.service)
@@ -50,11 +54,12 @@ def prepare_takeover(
     if row is None:
         return command
 
-    is_same = has_address_of(row, instance)
-    if is_same and catalog.checks.instances and is_generated(instance.id):
-        # A provider that has not chosen its id does not expect the checks of an earlier process.
-        is_same = unpack(row).session == register.session
-    return command if is_same else without_old_checks(catalog, command)
+    is_same_process = has_address_of(row, instance)
+    if is_same_process and catalog.checks.instances and is_generated(instance.id):
+        # A provider with a generated id does not expect the checks of an earlier process at the
+        # same address, so the session must be the same too.
+        is_same_process = unpack(row).session == register.session
+    return command if is_same_process else without_old_checks(catalog, command)
 
 
 def without_old_checks(

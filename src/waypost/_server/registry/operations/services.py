@@ -6,11 +6,16 @@ Writes go through the log and return their outcomes. Reads go through the ``Read
 The native API encodes its own writes and submits them to the node in bulk. All other APIs call the
 coroutines of ``NodeRegistry``.
 
-An instance is either permanent or kept alive by a session. The session of a native client lives on
-its connection. An instance that is registered here with a TTL gets a session of its own, a *lease*,
-which ``renew`` extends. An *incarnation* is a number that distinguishes the successive
-registrations of one instance id. The *origin* of a session limits the addresses to which the node
-may connect for it (see ``origin_of``).
+An instance is either permanent or kept alive by a session. The session of a native client lasts as
+long as its connection. An instance that is registered here with a TTL gets a session of its own,
+called a *lease*, which ``renew`` extends. The ``Attach`` command assigns a session to a node, which
+then *owns* the session and expires it if it is not renewed.
+
+Other terms:
+
+- The *principal* is the authenticated identity of the current request, or None if there is none.
+- An *incarnation* is a number that distinguishes the successive registrations of one instance id.
+- The *origin* of a session limits the addresses to which the node may connect to test the provider.
 """
 
 import asyncio
@@ -206,6 +211,7 @@ class NodeRegistry:
         if principal is not None:
             principal.require((command,))
 
+        # If the id is already registered, the request may come from a new process that takes over.
         service = node.catalog.services.by_name.get(instance.service)
         row = None if service is None else service.rows.get(instance.id)
         has_new_address = row is None or not has_address_of(row, instance)
@@ -217,7 +223,6 @@ class NodeRegistry:
 
         # Renew the lease if this node already owns it with the same durations. Otherwise, attach it
         # in the same write as the registration.
-        commands: list[Command] = [command]
         owned = node.owned(session) if session else None
         grace_ms = min(suspect_ms, ttl_ms) if suspect_ms else ttl_ms
         origin = origin_of(sender, principal)
@@ -227,6 +232,8 @@ class NodeRegistry:
             and owned.grace_ns == grace_ms * 1_000_000
         )
         needs_attach = bool(session) and not has_same_lease
+
+        commands: list[Command] = [command]
         if owned is not None and has_same_lease:
             if has_new_address:
                 owned.origin = origin
@@ -239,11 +246,13 @@ class NodeRegistry:
         done = await self._writer.submit(principal, commands)
         # An Attach creates the session even if the registration is rejected, so track its lease.
         if needs_attach:
-            attachment = Attachment(unwrap(done.outcomes[0]))
+            attach_outcome = done.outcomes[0]
+            attachment = Attachment(unwrap(attach_outcome))
             node.own_session(session, attachment, ttl_ms, grace_ms, connection=None, origin=origin)
 
+        register_outcome = done.outcomes[-1]
         try:
-            incarnation = unwrap(done.outcomes[-1])
+            incarnation = unwrap(register_outcome)  # This raises the error of a rejected command.
             is_new = row is None
             return Registered(done.revision, incarnation, instance, is_new, has_new_address)
         except UnknownSession:  # Another node has just expired the session.
@@ -349,6 +358,7 @@ class NodeRegistry:
         *,
         cause: Cause = "",
     ) -> Revision:
+        """Set the health state of an instance. An incarnation of 0 matches any incarnation."""
         done = await self.write([SetHealth(service, instance_id, health, why, incarnation, cause)])
         unwrap(done.outcomes[0])
         return done.revision
@@ -366,7 +376,7 @@ class NodeRegistry:
 
         The wait times out after ``deadline_ms``. The result includes the number of watchers that
         did not acknowledge the change in time, and the nodes that could not be asked. With
-        ``is_stopping``, the last usable instance does not wait, because its calls cannot move.
+        ``is_stopping``, there is no wait if no other usable instance could take over the calls.
         """
         await self.set_health(service, instance_id, "draining", "drain requested", incarnation)
         if is_stopping and not self._may_have_usable_instance(service):
@@ -379,14 +389,15 @@ class NodeRegistry:
         # Wait for the revision of the record, not for that of the latest write. If the instance
         # was already draining, that write changed nothing, and watchers never receive it.
         revision = self.visible().record(service, instance_id).revision
-        watches = self.node.observers.watches
+        drains = self.node.observers.watches.drains
         peers = self.node.peers
 
+        # Ask the other nodes while this node waits for its own watchers.
         remote = asyncio.ensure_future(peers.all_seen(service, revision, deadline_ms, instance_id))
         try:
             # Count the local watchers now. A task would start too late to count a blocking query,
             # which stops watching as soon as it has seen the change.
-            own = await watches.all_seen(service, revision, deadline_ms / 1000, instance_id)
+            own = await drains.all_seen(service, revision, deadline_ms / 1000, instance_id)
             others = await remote
         finally:
             remote.cancel()
@@ -429,8 +440,8 @@ class NodeRegistry:
     async def write_setting(self, commands: list[Command]) -> Outcomes:
         """Commit commands like ``write``, but send them to the next leader if the leader is lost.
 
-        After an unknown outcome, an operator would have to check a change of the settings by hand.
-        Such changes are rare, so each can have a client id with which it is applied only once.
+        The write gets a unique client id, so the catalog applies it only once. This spares an
+        operator from checking by hand whether a change of the settings has taken effect.
         """
         return await write_for(self.node, PRINCIPAL.get(), commands, is_repeated=True)
 
@@ -477,27 +488,14 @@ class NodeRegistry:
         if request.operation != "status" and not effective_identity(PRINCIPAL.get()).grants.admin:
             raise Denied("Only an admin may change the cluster. Use an admin token.")
 
-        if request.operation == "upgrade":
-            await node.barrier()
-            await self.cluster_version.upgrade(self.write)
-            # Only a node that can have peers has a list of members to report.
-            if peers.are_possible:
-                return await peers.handle(ClusterRequest("status"))
-            # An in-memory node can be upgraded too, but its cluster has no members.
-            status = node.engine.status
-            return ClusterState(
-                node=node.name,
-                cluster=node.cluster,
-                engine=status.engine,
-                epoch=status.epoch,
-                released=status.released,
-                leader=status.leader,
-                last=node.revision,
-                commit=node.revision,
-                members=[],
-            )
+        if request.operation != "upgrade":
+            return await peers.handle(request)
 
-        return await peers.handle(request)
+        await node.barrier()
+        await self.cluster_version.upgrade(self.write)
+        if peers.are_possible:
+            return await peers.handle(ClusterRequest("status"))
+        return _state_without_members(node)
 
     # The node itself
 
@@ -524,6 +522,22 @@ class NodeRegistry:
             return 0
         _, port = split_host_port(address)
         return port
+
+
+def _state_without_members(node: Node) -> ClusterState:
+    """Return the cluster state of an in-memory node, which cannot have peers."""
+    status = node.engine.status
+    return ClusterState(
+        node=node.name,
+        cluster=node.cluster,
+        engine=status.engine,
+        epoch=status.epoch,
+        released=status.released,
+        leader=status.leader,
+        last=node.revision,
+        commit=node.revision,
+        members=[],
+    )
 
 
 def _lease_of(service: str, instance_id: str) -> str:

@@ -1,4 +1,4 @@
-"""Submit the writes that tasks wait for, which are those of all APIs except the native one.
+"""Submit writes for all APIs except the native one, and return their outcomes as futures.
 
 An HTTP client sends each registration in a request of its own. The registrations that one sender
 makes in one iteration of the event loop are therefore combined into one write. It is admitted,
@@ -90,7 +90,8 @@ class Writer:
         self._open: dict[tuple[Usage | None, ActFor, str], _Combined] = {}
         """The registrations of this event loop iteration, by sender.
 
-        A sender is the combination of usage counters, ``ActFor`` command and protocol.
+        A sender is the combination of a client's usage counters, the ``ActFor`` command that names
+        its identity in the log, and its protocol.
         """
 
     def submit(self, principal: Principal | None, commands: list[Command]) -> Done:
@@ -105,17 +106,20 @@ class Writer:
                 refuse_mtls_key(register.instance.meta)
 
         done: Done = self._loop.create_future()
+        # Only the registrations of a principal are combined.
         if principal is None or not _REGISTERING.issuperset(map(type, commands)):
             self._flush()  # Earlier registrations must stay ahead of this write.
             _submit_alone(self._node, principal, commands, PROTOCOL.get(), done)
             return done
 
         key = principal.usage, principal.acts_for, PROTOCOL.get()
-        if (combined := self._open.get(key)) is None:
+        combined = self._open.get(key)
+        if combined is None:
             if not self._open:
                 # The flush serves all senders, so it must not inherit this request's context.
                 self._loop.call_soon(self._flush, context=Context())
-            combined = self._open[key] = _Combined(self._node, *key)
+            combined = _Combined(self._node, *key)
+            self._open[key] = combined
         combined.members.append((principal, commands, done))
         return done
 
@@ -127,7 +131,10 @@ class Writer:
 
 
 class _Combined:
-    """The registrations of one sender, and the ``Owner`` of the write that they share."""
+    """The registrations of one sender, which share a write.
+
+    The write queue reports the result of that write to ``completed`` or ``failed``.
+    """
 
     def __init__(self, node: Node, usage: Usage | None, acts_for: ActFor, protocol: str) -> None:
         self._node = node
@@ -136,10 +143,11 @@ class _Combined:
         self._protocol = protocol
         self.members: list[tuple[Principal, list[Command], Done]] = []
         """The requests that share the write, each with its commands and its future."""
-        self._size = 0, 0
-        """The number of commands and of bytes that count toward the limits."""
+        self._command_count = 0
+        self._byte_count = 0
 
     def submit(self) -> None:
+        """Submit all members as one write if possible, and otherwise each member on its own."""
         node = self._node
         usage = self._usage
         commands = [
@@ -152,11 +160,17 @@ class _Combined:
             self._split()  # Only the request with the malformed command must fail.
             return
 
-        self._size = len(commands), len(part)
+        self._command_count = len(commands)
+        self._byte_count = len(part)
         is_large = (
             len(part) > _COMBINED_BYTES_MAX or sum(map(cost_of, commands)) > _COMBINED_COST_MAX
         )
-        if is_large or (usage is not None and not usage.is_far_from_limits(*self._size)):
+        if is_large:
+            self._split()
+            return
+        if usage is not None and not usage.is_far_from_limits(
+            self._command_count, self._byte_count
+        ):
             self._split()
             return
 
@@ -169,7 +183,7 @@ class _Combined:
             return
 
         if usage is not None:
-            usage.begin_write(*self._size)
+            usage.begin_write(self._command_count, self._byte_count)
         node.offer(part, self, request_id, None, self._protocol, decoded)
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
@@ -180,6 +194,7 @@ class _Combined:
         if not has_identity_changed:
             awaited.completed(request_id, revision, outcomes)
         elif awaited.forget(request_id):
+            # The requests are still waiting. Repeat each one with its principal's new identity.
             for principal, commands, done in self.members:
                 own_id = awaited.expect([(done, len(commands))])
                 principal.offer_again(
@@ -196,7 +211,7 @@ class _Combined:
 
     def _end_pending_write(self) -> None:
         if self._usage is not None:
-            self._usage.end_write(*self._size)
+            self._usage.end_write(self._command_count, self._byte_count)
 
     def _split(self) -> None:
         """Submit each member as a write of its own."""
@@ -218,7 +233,9 @@ def _submit_alone(
     client: str | None = None,
 ) -> None:
     """Submit commands as one write. With a ``client`` id, the write is safe to repeat."""
-    node.admit("deregister" if _LEAVING.issuperset(map(type, commands)) else "register")
+    only_removes = _LEAVING.issuperset(map(type, commands))
+    node.admit("deregister" if only_removes else "register")
+
     request_id = node.awaited.expect([(done, len(commands))])
     if principal is None:
         origin = Origin(client, request_id) if client else None

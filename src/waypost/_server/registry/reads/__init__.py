@@ -1,1 +1,1 @@
-"""The read path: cached responses, linearizable reads and watches."""
+"""The read path: cached responses, linearizable reads, watches and drains."""

@@ -33,22 +33,22 @@ class KeyWaits:
 
     def on_key(self, key: str, wake: Wake) -> Callable[[], None]:
         """Call ``wake`` whenever a key changes. Return a function that unsubscribes."""
-        return _added(self._by_key, key, wake)
+        return _subscribe(self._by_key, key, wake)
 
     def on_prefix(self, prefix: str, wake: Wake) -> Callable[[], None]:
         """Call ``wake`` whenever a key under ``prefix`` changes. Return an unsubscribe function."""
         if prefix not in self._by_prefix:
             self._lengths[len(prefix)] = self._lengths.get(len(prefix), 0) + 1
-        remove = _added(self._by_prefix, prefix, wake)
+        remove = _subscribe(self._by_prefix, prefix, wake)
         return partial(self._remove_prefix, prefix, remove)
 
     def on_lock_sessions(self, wake: Wake) -> Callable[[], None]:
         """Call ``wake`` whenever a lock session opens or closes. Return an unsubscribe function."""
-        return _added(self._by_topic, _LOCK_SESSIONS, wake)
+        return _subscribe(self._by_topic, _LOCK_SESSIONS, wake)
 
     def on_events(self, wake: Wake) -> Callable[[], None]:
         """Call ``wake`` for each new event. Return a function that unsubscribes."""
-        return _added(self._by_topic, _EVENTS, wake)
+        return _subscribe(self._by_topic, _EVENTS, wake)
 
     def publish(self, touched: Touched) -> None:
         """Wake the requests that are affected by an entry's changes."""
@@ -69,9 +69,11 @@ class KeyWaits:
     def _watched_prefixes_of(self, keys: Collection[str]) -> list[str]:
         """Return each watched prefix that covers one of the keys, using the fewest lookups."""
         if len(keys) * len(self._lengths) <= len(self._by_prefix):
+            # There are few keys. Cut each key to each watched length, and look up the results.
             prefixes = {key[:length]: None for length in self._lengths for key in keys}
             return [prefix for prefix in prefixes if prefix in self._by_prefix]
 
+        # There are few prefixes. Search for each one in the sorted keys.
         ordered = sorted(keys)
         watched: list[str] = []
         for prefix in self._by_prefix:
@@ -94,6 +96,6 @@ class KeyWaits:
                 add_count(self._lengths, len(prefix), -1)
 
 
-def _added(waiting: dict[str, dict[Wake, None]], key: str, wake: Wake) -> Callable[[], None]:
+def _subscribe(waiting: dict[str, dict[Wake, None]], key: str, wake: Wake) -> Callable[[], None]:
     waiting.setdefault(key, {})[wake] = None
     return partial(discard_from, waiting, key, wake)

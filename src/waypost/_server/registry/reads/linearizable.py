@@ -58,7 +58,7 @@ class LinearizableReads:
         self._timers = timers
         self._last_request_id = 0
         self._request_id = 0  # The id of the current round, or 0 if there is none.
-        self._present: list[_Waiter] = []  # The reads in the current round.
+        self._current: list[_Waiter] = []  # The reads in the current round.
         self._next: list[_Waiter] = []  # The reads that wait for the next round.
         self._starting: Timer | None = None
         """The timer that starts the next round, or None if no start is scheduled."""
@@ -92,10 +92,10 @@ class LinearizableReads:
             return
 
         self._request_id = 0
-        for _, reader in self._present:
+        for _, reader in self._current:
             if not reader.done():
                 reader.set_result(None)
-        self._present = []
+        self._current = []
         self._start_round()
 
     def refused(self, request_id: int, error: WaypostError) -> None:
@@ -104,8 +104,8 @@ class LinearizableReads:
             return
 
         self._request_id = 0
-        failed = self._present
-        self._present = []
+        failed = self._current
+        self._current = []
 
         if isinstance(error, Unavailable):
             log.debug("Retrying a linearizable read: %s", error)
@@ -119,8 +119,8 @@ class LinearizableReads:
         """Fail all pending and future reads."""
         self._failure = error
         self._request_id = 0
-        _fail(self._present + self._next, error)
-        self._present = []
+        _fail(self._current + self._next, error)
+        self._current = []
         self._next = []
 
         for timer in (self._starting, self._watchdog):
@@ -132,7 +132,7 @@ class LinearizableReads:
         if self._request_id or self._starting is not None or not self._next:
             return
 
-        self._present = self._next
+        self._current = self._next
         self._next = []
         self._last_request_id -= 1
         self._request_id = self._last_request_id
@@ -149,12 +149,12 @@ class LinearizableReads:
             f"No quorum responded within {BARRIER_TIMEOUT_S:g} s. Check that a majority of the "
             "members are running and can reach each other, then try again."
         )
-        overdue = [(until, reader) for until, reader in self._present + self._next if until <= now]
+        overdue = [(until, reader) for until, reader in self._current + self._next if until <= now]
         _fail(overdue, late)
-        self._present = _unfinished(self._present)
+        self._current = _unfinished(self._current)
         self._next = _unfinished(self._next)
 
-        deadlines = [until for until, _ in self._present + self._next]
+        deadlines = [until for until, _ in self._current + self._next]
         if deadlines:
             self._watchdog = self._timers.call_later(min(deadlines) - now, self._expire)
         else:

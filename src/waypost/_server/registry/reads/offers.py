@@ -1,4 +1,12 @@
-"""Apply ``_protocol.routing.offers`` to a service's rows in steps, because it can be large."""
+"""Decide which instances of a service get calls, in small steps, because a service can be large.
+
+``_protocol.routing.offers`` makes the decision, from the service's routing rule and its instances.
+The decision about one instance is its *offer*, which says whether the instance is *serving* calls
+or is only a *spare*. A *candidate* has the few properties of an instance that the decision needs,
+and a *row* is an encoded instance record.
+
+The functions that return ``Steps`` are generators that yield wherever the work may be paused.
+"""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -42,7 +50,8 @@ def offers_of(rule: RoutingRule | None, rows: Iterable[Row]) -> Steps[Offers]:
 async def select_in_slices(
     rows: Iterable[Row], query: Query, rule: RoutingRule | None = None
 ) -> list[Row]:
-    """Return the rows that ``select`` would choose, working in time slices."""
+    """Return the rows that match a query, sorted by id, like ``routing.queries.select``."""
+    # The offers depend on all matching instances, so the health filter needs a second pass.
     matches = list[tuple[str, Row]]()
     candidates = list[Candidate]()
     async for batch in cooperatively(batches(rows)):
@@ -63,13 +72,19 @@ async def select_in_slices(
 def sample_of(
     rule: RoutingRule | None, rows: list[Row], tag: str, limit: int, shared_limit: int
 ) -> Steps[list[Record]]:
-    """Return the first serving instances that have a lowercase tag in any case, if one is given.
+    """Return the first instances of a service that are serving.
 
-    The result has at most ``limit`` instances. Versions with shares divide ``shared_limit`` by
-    their shares instead, so that none of them is missing.
+    Args:
+        rule: The service's routing rule.
+        rows: The service's instances.
+        tag: A lowercase tag that the instances must have, ignoring case, or empty for no filter.
+        limit: The maximum number of instances in the result.
+        shared_limit: The number of instances to divide among the versions that have a share of the
+            calls, so that none of them is missing. With 10, a share of 30% gets up to 3 instances.
     """
     if rule is None:
-        # Only suspect instances can be spares, so a large service need not be read to its end.
+        # Without a rule, all healthy ("pickable") instances are serving, so a large service need
+        # not be read to its end.
         pickable = yield from _first_pickable(rows, tag, limit)
         if pickable:
             return pickable[:limit]
@@ -83,14 +98,18 @@ def sample_of(
         yield
 
     offers = yield from offers_for(rule, candidates)
-    room = {version: math.ceil(share * shared_limit) for version, share in offers.shares.items()}
+    places_left = {
+        version: math.ceil(share * shared_limit) for version, share in offers.shares.items()
+    }
+
     sample: list[Record] = []
-    remaining = iter(candidates)
+    remaining = iter(candidates)  # Each batch consumes the candidates of its own rows.
     for batch in batches(matches):
         for row, candidate in zip(batch, remaining, strict=False):
-            left = room.get(candidate.version, limit)
-            if left and len(sample) < limit and offers[candidate].role == "serving":
-                room[candidate.version] = left - 1
+            places = places_left.get(candidate.version, limit)
+            has_room = places != 0 and len(sample) < limit
+            if has_room and offers[candidate].role == "serving":
+                places_left[candidate.version] = places - 1
                 sample.append(unpack(row))
         yield
     return sample

@@ -37,8 +37,10 @@ class ResponseCache:
     def __init__(self, catalog: CatalogReader) -> None:
         self._catalog = catalog
         self._native: dict[str, bytes] = {}
+        """The results of ``native`` for the query without filters, by service."""
         self._summaries: dict[str, ServiceSummary] = {}
         self._selected = SharedResponses()
+        """The results of ``select_rows`` for large services."""
 
     def replace(self, catalog: CatalogReader) -> None:
         """Switch to a new catalog and clear the cache."""
@@ -84,6 +86,7 @@ class ResponseCache:
         assert rows, "a listed service must have instances"
 
         pickable = 0
+        # Each batch adds its latest ``since_ms`` and its oldest record to these lists.
         since_ms = list[int]()
         oldest = list[Record]()
         for batch in batches(rows):
@@ -97,6 +100,7 @@ class ResponseCache:
         summary = ServiceSummary(
             service, len(rows), pickable, revision or 0, registered_name(oldest), max(since_ms)
         )
+        # Don't cache the summary if the service has changed during a pause.
         if self._catalog.service_revision(service) == revision:
             self._summaries[service] = summary
         return summary
@@ -112,17 +116,18 @@ class ResponseCache:
         encoded_query = encode(query)
 
         async def build() -> tuple[list[Row], int]:
+            """Return the matching rows, and their size in the cache."""
             revision = catalog.service_revision(service)
             chosen = await select_in_slices(catalog.rows(service), query, catalog.routing(service))
             is_unchanged = self._catalog.service_revision(service) == revision
             if query.is_plain and revision and is_unchanged:
+                # Let ``native`` serve the next request. True means that the service exists.
                 self._native[service] = encode(True) + encode(list(map(msgspec.Raw, chosen)))
             return chosen, len(encoded_query) + sum(map(len, chosen))
 
         def version() -> Version:
-            # The revision 0 accepts any build. The service's revision is passed as the state, which
-            # must be equal.
-            return Version(0, catalog.service_revision(service))
+            # A cached result can be used only if the service's revision is exactly the same.
+            return Version(revision=0, state=catalog.service_revision(service))
 
         key = service, encoded_query
         lane = service, query.is_plain

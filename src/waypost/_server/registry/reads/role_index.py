@@ -1,11 +1,19 @@
 """Track the roles of local instances once for all event streams of a node.
 
-A service is tracked from the first time that a stream needs it. A log entry only queues its rows,
-and the streams apply them in time slices. A stream that lags therefore sends roles that are newer
-than its records, just as a native watch sends the current rule.
+The *role* of an instance says whether it gets calls ("serving"), is only a fallback ("spare") or is
+down. It depends on the service's routing rule and on the other instances, so a role can change
+although the instance's own record does not. The event streams of the REST API must then send that
+instance again, and ``RoleIndex.reassigned`` finds such instances.
+
+Usable instances with the same version and the same suspect state have the same role, and form a
+*group*. A ``Candidate`` represents each group.
+
+A service is tracked from the first time that a stream needs it. A log entry only queues its rows
+(the encoded records), and the streams apply them in time slices. A stream that lags may therefore
+send roles that are newer than its records.
 
 Invariant: If a role changes after a stream has read it, a later batch of that stream names the
-service, and has either a change of the instance or a revision for which ``reassigned`` returns it.
+service. Either that batch changes the instance, or ``reassigned`` returns the instance for it.
 """
 
 from typing import Final
@@ -16,37 +24,57 @@ from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.history import EntryChanges
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Catalog
-from waypost._server.registry.reads.watches import ChangeBatch
+from waypost._server.registry.reads.watcher import ChangeBatch
 from waypost._server.runtime.chunking import Steps, pause
 from waypost.model import Revision, ServiceName
 
 _EXTRA_ROWS_MAX: Final = 1024
-"""How far a service's queue may exceed twice its size. No stream is reading a longer queue."""
+"""How many rows a service's queue may have in addition to two per instance.
+
+A longer queue shows that no stream is reading the service, so the index stops tracking it.
+"""
+_NEVER: Final = -1
+"""The revision of roles that have not been computed yet. It is lower than every real revision."""
 
 
 class ServiceRoles(Roles):
-    """The roles of one service, with the changes that have not been applied to them yet."""
+    """The roles of one service, with the changes that have not been applied to them yet.
 
-    __slots__ = ("_applied", "_latest", "_rule", "_work", "began", "changed_at", "queue", "removed")
+    ``RoleIndex`` adds changed rows to ``queue`` and calls ``record_change``. ``update`` then passes
+    the rows to the base class, which decides the roles.
+    """
+
+    __slots__ = (
+        "_applied",
+        "_latest",
+        "_rule",
+        "_work",
+        "changed_at",
+        "known_since",
+        "queue",
+        "removed",
+    )
 
     def __init__(self, rows: list[Row], rule: RoutingRule | None, revision: Revision = 0) -> None:
         super().__init__()
-        self.began = revision
+        self.known_since = revision
         """The revision from which the changes of roles are known."""
         self._latest = revision
         """The last revision that has changed the service."""
         self.queue = rows
+        """The changed rows that have not been applied yet."""
         self._rule = rule
+        """The routing rule as of ``_latest``."""
         self.removed: dict[int, None] = {}
         """The positions in ``queue`` of the rows that are removals."""
         self.changed_at: dict[Candidate, Revision] = {}
         """The revision at which each group's role last changed, in ascending order."""
-        self._applied = -1
-        """The revision that the roles reflect, or -1 before the first update."""
+        self._applied = _NEVER
+        """The revision that the roles reflect."""
         self._work: Steps[None] | None = None
-        """The update in progress. Any stream continues it, so a stream may be canceled."""
+        """The update in progress. If its stream is canceled, another stream continues it."""
 
-    def note(self, revision: Revision, rule: RoutingRule | None) -> None:
+    def record_change(self, revision: Revision, rule: RoutingRule | None) -> None:
         """Record a revision that has changed the service, and the rule after it."""
         self._latest = revision
         self._rule = rule
@@ -61,6 +89,7 @@ class ServiceRoles(Roles):
             await pause()
 
     def _apply(self) -> Steps[None]:
+        """Apply the queued rows and the rule, and record which groups have a new role."""
         revision = self._latest
         rule = self._rule
         rows = self.queue
@@ -69,22 +98,25 @@ class ServiceRoles(Roles):
         self.removed = {}
 
         for position, record in enumerate(map(unpack, rows)):
-            self.put(record.instance.id, None if position in removed else record)
+            is_removal = position in removed
+            self.put(record.instance.id, None if is_removal else record)
             yield
 
+        # ``decide`` yields each group whose role changes, and None where it can be paused.
         for group in self.decide(rule):
             if group is not None:
-                self.changed_at.pop(group, None)
+                self.changed_at.pop(group, None)  # This moves the group to the end.
                 self.changed_at[group] = revision
             yield
 
+        # Forget the groups that no longer exist, once they are the majority.
         if len(self.changed_at) > 2 * len(self.groups):
             self.changed_at = {
                 group: at for group, at in self.changed_at.items() if group in self.groups
             }
 
-        if self._applied < 0:
-            self.began = revision
+        if self._applied == _NEVER:
+            self.known_since = revision
         self._applied = revision
         self._work = None
 
@@ -110,32 +142,35 @@ class RoleIndex:
         if not tracked:
             return
 
-        # Only the changes in the history move calls, and only they reach a stream that catches up.
+        # Take the services with a new rule from the rule history. Other changes of a rule affect no
+        # role, and a stream that catches up would not learn of them.
         names = catalog.rule_history.services_after(entry.revision - 1)
-        if names is None:
+        if names is None:  # The history does not reach back far enough.
             self.clear()
             return
 
         for name, kind, _, row in entry.changes:
-            if (roles := tracked.get(name)) is not None:
+            roles = tracked.get(name)
+            if roles is not None:
                 names.add(name)
                 if kind == "down":
                     roles.removed[len(roles.queue)] = None
                 roles.queue.append(row)
 
         for name in filter(tracked.__contains__, names):
-            tracked[name].note(entry.revision, catalog.routing(name))
+            tracked[name].record_change(entry.revision, catalog.routing(name))
             size = len(catalog.service(name) or ())
             if not size or len(tracked[name].queue) > 2 * size + _EXTRA_ROWS_MAX:
                 del tracked[name]
 
     async def current(self, name: ServiceName) -> ServiceRoles:
         """Return the roles of a service, as of the current revision or a later one."""
-        if (roles := self._tracked.get(name)) is None:
+        roles = self._tracked.get(name)
+        if roles is None:
             catalog = self._catalog
             revision = catalog.service_revision(name) or 0
             roles = ServiceRoles(catalog.rows(name), catalog.routing(name), revision)
-            if roles.queue:
+            if roles.queue:  # A service without instances is not tracked.
                 self._tracked[name] = roles
 
         await roles.update()
@@ -149,26 +184,35 @@ class RoleIndex:
         sent: Revision,
         resumed_at: Revision,
     ) -> list[Row]:
-        """Return the rows whose role may have changed in a batch that follows revision ``sent``.
+        """Return the rows of a service whose role may have changed in a batch.
 
-        The roles are unknown before ``resumed_at``, which is the revision at which a client has
-        reconnected, and before the service was tracked. In those cases, the result has every
-        instance whose role depends on a rule or on other instances.
+        Args:
+            name: The service.
+            roles: The service's roles, from ``current``.
+            batch: The changes that the stream is about to send.
+            sent: The last revision that the stream has sent.
+            resumed_at: The revision at which the stream's client has reconnected.
         """
-        is_rerouted = name in batch.rerouted and self._catalog.rules_revision > sent
-        if sent < max(resumed_at, roles.began):
-            is_ruled = is_rerouted or roles.rule is not None
-            groups = [group for group in roles.groups if is_ruled or group.contact]
+        has_new_rule = name in batch.rerouted and self._catalog.rules_revision > sent
+        if sent < max(resumed_at, roles.known_since):
+            # The roles that the client has are unknown. Select every group whose role depends on a
+            # rule or on other instances. Without a rule, those are the suspect groups.
+            depends_on_rule = has_new_rule or roles.rule is not None
+            groups = [group for group in roles.groups if depends_on_rule or group.is_suspect]
         else:
             groups = list[Candidate]()
             for group, changed_at in reversed(roles.changed_at.items()):
                 if changed_at <= sent:
                     break
-                # A change of role waits for the batch with its cause, which may be this one's rule.
-                if is_rerouted or changed_at <= batch.revision:
+                # A role that changed after this batch waits for a later batch, unless this batch
+                # has a new rule, which may be the cause.
+                if has_new_rule or changed_at <= batch.revision:
                     groups.append(group)
 
-        if not groups or (service := self._catalog.services.by_name.get(name)) is None:
+        if not groups:
+            return []
+        service = self._catalog.services.by_name.get(name)
+        if service is None:
             return []
         rows = map(service.rows.get, roles.members(groups))
         return [row for row in rows if row]

@@ -62,7 +62,9 @@ class SharedResponses:
         self._waiting: dict[Hashable, list[Wakeup]] = {}
         """The requests that are waiting for each value that is being built."""
         self._lanes = WeakValueDictionary[Hashable, asyncio.Lock]()
+        """One lock for each lane in which a value is being built (see ``get``)."""
         self._timer: asyncio.TimerHandle | None = None
+        """The timer that drops the expired values."""
 
     def find(self, key: Hashable, revision: Revision, state: object = None) -> Any:
         """Return the cached value if it is recent enough, or None."""
@@ -86,15 +88,22 @@ class SharedResponses:
         """
         needed = version()
         earlier_builds = self._builds
-        while (value := self.find(key, *needed)) is None:
+        while True:
+            value = self.find(key, *needed)
+            if value is not None:
+                return cast("_T", value)
+
+            # A value whose build began after this call is recent enough, whatever its version.
             if key in self._entries and self._entries[key].number > earlier_builds:
-                return cast("_T", self._entries[key].value)  # Its build began after this call.
+                return cast("_T", self._entries[key].value)
+
             if key not in self._waiting:
                 return await self._build(key, version, build, lane)
+
+            # Another request is building the value. Wait for that build, and then look again.
             wakeup = Wakeup(scheduler())
             self._waiting[key].append(wakeup)
             await wakeup
-        return cast("_T", value)
 
     async def _build(
         self,
@@ -108,11 +117,11 @@ class SharedResponses:
             async with self._lanes.setdefault(lane, asyncio.Lock()):
                 self._builds += 1
                 number = self._builds
-                began = version()
+                built_version = version()
                 value, size = await build()
 
             now_s = asyncio.get_running_loop().time()
-            self._put(key, _Entry(began, value, size + _ENTRY_BYTES, number, now_s))
+            self._put(key, _Entry(built_version, value, size + _ENTRY_BYTES, number, now_s))
             return value
         finally:
             # If the build failed or was canceled, the first of these requests builds the value.

@@ -1,35 +1,40 @@
 """Track the leases of this node's sessions, and report each session as silent or dead.
 
-The node that holds a client's connection detects whether the client is alive. Pings and renewals
-therefore bypass the log and only update a timestamp. A heap orders the sessions by deadline, and a
-session that was active in the meantime is rescheduled when it reaches the top.
+The node that holds a client's connection owns the session, and detects whether the client is alive.
+Pings and renewals therefore bypass the log and only update a timestamp. A session has three states:
 
-A session is silent when its connection breaks or its lease ends, and only a new attachment ends
-that. The node tests a silent provider's port (see ``port_evidence``). A firewall may have caused
-the silence if the session had a connection that its client did not close.
+1. *Alive*: The node pings the client when it is idle.
+2. *Silent*: The connection has broken or the lease has ended. The node reports the silence through
+   the log, and tests the provider's port (see ``port_evidence``).
+3. *Dead*: The port is closed. The node expires the session after its grace period.
 
-The log determines which node owns a session. After the log or an API changes a session, the next
-tick reconciles it with the catalog. A session has exactly one owner, and a connection is notified
-when it loses its session.
+A silent session becomes alive only when the client attaches it again. Each time, the session gets a
+new *attachment* number, which lets the node and the catalog ignore reports about an earlier one.
+
+The catalog determines which node owns a session. To *reconcile* a session is to start or stop
+tracking it here, as the catalog requires. A connection is notified when it loses its session.
 
 All times use this node's monotonic clock. If the node stalls, every lease is extended by the length
 of the stall, because the node could not receive renewals (Lifeguard, Dadgar et al., DSN 2018).
-
-An *attachment* is the number that a session gets each time it is attached to a node. It lets the
-node and the catalog ignore reports about an earlier attachment. To *reconcile* a session is to
-start or stop tracking it, as the catalog requires.
 """
 
-import heapq
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, Protocol
+from typing import Final
 
-from waypost._consensus.core.contract import FOREVER
 from waypost._protocol.native.commands import Command, Expire, Suspect
 from waypost._protocol.native.wire import PINGS_PER_LEASE
-from waypost._server.catalog.tables.sessions import LEASE_PREFIX, Session
-from waypost._server.registry.sessions.port_evidence import PortEvidence, PortState
+from waypost._server.catalog.tables.sessions import Session
+from waypost._server.registry.sessions.lease_schedule import LeaseSchedule
+from waypost._server.registry.sessions.owned_session import (
+    OwnedSession,
+    SessionConnection,
+    SilentState,
+    fall_silent,
+    idle_limit_ns,
+    latest_contact_ns,
+)
+from waypost._server.registry.sessions.port_evidence import PortState
 from waypost.model import Attachment, Record, SessionId
 
 API_RESPONSE_NS: Final = 1_000_000_000
@@ -46,11 +51,6 @@ Within these bounds, the interval is 1/8 of the silence so far. Early tests are 
 dying process may close its port just after its connection. Later tests are rare, so that a long
 silence is cheap.
 """
-_STALE_MAX: Final = 1_024
-"""The number of extra stale entries that are allowed before the heap is rebuilt.
-
-This allowance prevents frequent rebuilds of a small heap.
-"""
 
 
 Report = Callable[[SessionId, Attachment, int], Suspect | Expire | None]
@@ -63,91 +63,11 @@ Find = Callable[[SessionId], Session | None]
 """A function that looks up a session in the catalog by id."""
 
 
-class SessionConnection(Protocol):
-    """A client connection that keeps a session alive."""
-
-    @property
-    def last_contact_ns(self) -> int:
-        """The time at which data was last received from the client."""
-        ...
-
-    @property
-    def was_reset(self) -> bool:
-        """Whether the connection has ended with an error, instead of being closed by the client."""
-        ...
-
-    def ping(self) -> None:
-        """Send a ping to the client, which must respond to keep its session alive."""
-        ...
-
-    def session_moved(self) -> None:
-        """Notify the connection that another connection has taken over its session."""
-        ...
-
-    def session_expired(self) -> None:
-        """Notify the connection that its session has been silent for its whole lease."""
-        ...
-
-    def superseded(self, record: Record, by: int) -> None:
-        """Notify the client that a new registration has replaced one of its instances.
-
-        ``by`` is the incarnation of the new registration, and may equal the incarnation of
-        ``record``.
-        """
-        ...
-
-
-class _Silent(PortEvidence):
-    """The state of a session that is silent."""
-
-    grace_until_ns: int = 0
-    """The time before which the session does not end."""
-    on_death: Callable[[], None] | None = None
-
-
-class OwnedSession:
-    """The lease state of a session that this node owns."""
-
-    __slots__ = (
-        "attachment",
-        "connection",
-        "due_ns",
-        "grace_ns",
-        "id",
-        "last_contact_ns",
-        "origin",
-        "silent",
-        "ttl_ns",
-    )
-
-    def __init__(
-        self, session: str, attachment: Attachment, ttl_ns: int, grace_ns: int, now_ns: int
-    ) -> None:
-        self.id = session
-        self.attachment = attachment
-        self.ttl_ns = ttl_ns
-        self.grace_ns = grace_ns
-        """How long the session outlives a broken connection.
-
-        For a lease that is renewed by requests, it is the idle time after which the session becomes
-        silent (see ``_trusted_ns``).
-        """
-        self.last_contact_ns = now_ns
-        self.due_ns = now_ns
-        """The time of the session's current heap entry."""
-        self.connection: SessionConnection | None = None
-        """The open connection of the client, or None if the session has none."""
-        self.silent: _Silent | None = None
-        """The state of the silence, or None while the session is not silent."""
-        self.origin = ""
-        """The client's address, which determines the addresses that the node may test."""
-
-
 class OwnedSessions:
     """The sessions that this node owns.
 
-    Invariants: Every session has a heap entry at or before its deadline. Every
-    session that differs from the catalog is queued for reconciliation.
+    Invariants: Every session has a check scheduled at or before its deadline. Every session that
+    differs from the catalog is queued for reconciliation.
     """
 
     def __init__(self, me: str, propose: Callable[[Command], None], report: Report) -> None:
@@ -155,24 +75,16 @@ class OwnedSessions:
         self._report = report
         self._propose = propose
         self._held: dict[str, OwnedSession] = {}
+        """The tracked sessions by id."""
         self._unchecked: list[SessionId] = []
         """The sessions that the next ``reconcile_changed`` compares with the catalog."""
-        self._left_to_apis: deque[tuple[int, SessionId]] = deque()
+        self._delayed: deque[tuple[int, SessionId]] = deque()
         """A queue of (deadline, session id) pairs for sessions that have recently changed.
 
         Reconciliation is delayed until the deadline, because an API handler may still be updating
         the session.
         """
-        self._heap: list[tuple[int, int, str, Attachment]] = []
-        """The checks to come, as (due time, push number, session id, attachment).
-
-        Rescheduling adds an entry and leaves the old one in the heap. ``tick`` ignores a *stale*
-        entry, whose time or attachment no longer matches the session.
-        """
-        self._pushes = 0
-        """The number of entries so far, which orders the entries that have the same due time."""
-        self.on_due: Callable[[int], None] = lambda _: None
-        """A callback for ``next_due_ns``, whenever that becomes earlier."""
+        self.schedule = LeaseSchedule(self._held)
         self.test_port: Callable[[OwnedSession], None] | None = None
         """Starts a test that calls ``port_tested``. Without it, a lost connection means death."""
 
@@ -213,8 +125,8 @@ class OwnedSessions:
         # next tick compares it with the catalog.
         self._unchecked.append(session)
 
-        first_check_after_ns = min(owned.ttl_ns // PINGS_PER_LEASE, _trusted_ns(owned))
-        self._push(owned, owned.last_contact_ns + first_check_after_ns)
+        first_check_after_ns = min(owned.ttl_ns // PINGS_PER_LEASE, idle_limit_ns(owned))
+        self.schedule.check_at(owned, owned.last_contact_ns + first_check_after_ns)
         return owned
 
     def renewed(self, owned: OwnedSession, now_ns: int, origin: str = "") -> None:
@@ -227,6 +139,28 @@ class OwnedSessions:
         self._held.pop(session, None)
         self._unchecked.append(session)  # A later log entry may have attached it again.
 
+    def superseded(self, record: Record, by: int) -> None:
+        """Notify the client that registered an instance that a new registration has replaced it."""
+        owned = self._held.get(record.session)
+        if owned is not None and owned.connection is not None:
+            owned.connection.superseded(record, by)
+
+    def moved(self, session: str) -> None:
+        """Stop tracking a session that has moved or ended, and notify its connection."""
+        owned = self._held.pop(session, None)
+        if owned is not None and owned.connection is not None:
+            owned.connection.session_moved()
+
+    def expired(self, session: str, attachment: Attachment) -> None:
+        """Stop tracking a session that has expired, and notify its connection."""
+        owned = self._held.get(session)
+        if owned is not None and owned.attachment == attachment:
+            del self._held[session]
+            if owned.connection is not None:
+                owned.connection.session_expired()
+
+    # Following the catalog
+
     def changed(self, sessions: Iterable[SessionId]) -> None:
         """Queue sessions for reconciliation after a log entry has attached or ended them."""
         self._unchecked.extend(sessions)
@@ -238,15 +172,16 @@ class OwnedSessions:
         for session_id in dict.fromkeys(changed):
             session = find(session_id)
             owned = self._held.get(session_id)
-            in_catalog = None if session is None else session.attachment
-            tracked = None if owned is None else owned.attachment
+            catalog_attachment = None if session is None else session.attachment
+            tracked_attachment = None if owned is None else owned.attachment
             if session is not None and session.node != self._me:
                 self.moved(session_id)
-            elif in_catalog != tracked:
-                self._left_to_apis.append((now_ns + API_RESPONSE_NS, session_id))
+            elif catalog_attachment != tracked_attachment:
+                # Give the API handler that caused the change time to update the session itself.
+                self._delayed.append((now_ns + API_RESPONSE_NS, session_id))
 
-        while self._left_to_apis and self._left_to_apis[0][0] <= now_ns:
-            _, session_id = self._left_to_apis.popleft()
+        while self._delayed and self._delayed[0][0] <= now_ns:
+            _, session_id = self._delayed.popleft()
             self._reconcile(session_id, find(session_id), now_ns)
 
     def reconcile(self, find: Find, here: Iterable[Session], now_ns: int) -> None:
@@ -274,25 +209,7 @@ class OwnedSessions:
                 now_ns=now_ns,
             )
 
-    def superseded(self, record: Record, by: int) -> None:
-        """Notify the client that registered an instance that a new registration has replaced it."""
-        owned = self._held.get(record.session)
-        if owned is not None and owned.connection is not None:
-            owned.connection.superseded(record, by)
-
-    def moved(self, session: str) -> None:
-        """Stop tracking a session that has moved or ended, and notify its connection."""
-        owned = self._held.pop(session, None)
-        if owned is not None and owned.connection is not None:
-            owned.connection.session_moved()
-
-    def expired(self, session: str, attachment: Attachment) -> None:
-        """Stop tracking a session that has expired, and notify its connection."""
-        owned = self._held.get(session)
-        if owned is not None and owned.attachment == attachment:
-            del self._held[session]
-            if owned.connection is not None:
-                owned.connection.session_expired()
+    # Lost connections and silence
 
     def disconnected(
         self,
@@ -310,12 +227,13 @@ class OwnedSessions:
             return  # Ignore the disconnect, because this connection no longer owns the session.
 
         # A reset is no sign of life, because it can come from the new owner of the address.
-        owned.last_contact_ns = _last_contact(owned) if connection.was_reset else now_ns
+        owned.last_contact_ns = latest_contact_ns(owned) if connection.was_reset else now_ns
         owned.connection = None
 
         until_ns = now_ns + min(owned.grace_ns, owned.ttl_ns)
+        # Without a port test or a grace period, the lost connection alone counts as death.
         is_dead = self.test_port is None or owned.grace_ns == 0
-        owned.silent = _Silent(
+        owned.silent = SilentState(
             may_be_filtered=connection.was_reset,
             is_dead=is_dead,
             grace_until_ns=until_ns,
@@ -329,7 +247,7 @@ class OwnedSessions:
         has_attached_again = owned is not None and owned.attachment > session.attachment
         if session.node == self._me and not has_attached_again:
             self._reconcile(session.id, session, now_ns)
-            _fall_silent(self._held[session.id])
+            fall_silent(self._held[session.id])
 
     def port_tested(self, owned: OwnedSession, host: str, state: PortState, now_ns: int) -> None:
         """Record the state of a provider's port, and end the session if the provider has died."""
@@ -338,16 +256,18 @@ class OwnedSessions:
             return
 
         if silent.shows_death(host, state, now_ns):
-            self._push(owned, max(now_ns, silent.grace_until_ns))
+            self.schedule.check_at(owned, max(now_ns, silent.grace_until_ns))
             if silent.on_death is not None:
                 silent.on_death()
 
     def dismissed(self, connection: SessionConnection, session: str) -> None:
-        """Let a session's lease run on after this node has closed its connection."""
+        """Forget a connection that this node has closed. The session's lease keeps running."""
         owned = self._held.get(session)
         if owned is not None and owned.connection is connection:
-            owned.last_contact_ns = _last_contact(owned)
+            owned.last_contact_ns = latest_contact_ns(owned)
             owned.connection = None
+
+    # Outages of this node
 
     def stalled(self, for_ns: int, now_ns: int) -> None:
         """Extend every lease by the time for which the event loop was blocked.
@@ -355,7 +275,7 @@ class OwnedSessions:
         The node could not receive renewals during that time.
         """
         for owned in self._held.values():
-            owned.last_contact_ns = min(now_ns, _last_contact(owned) + for_ns)
+            owned.last_contact_ns = min(now_ns, latest_contact_ns(owned) + for_ns)
             if owned.silent is not None:
                 owned.silent.grace_until_ns += for_ns
 
@@ -365,27 +285,21 @@ class OwnedSessions:
             owned.last_contact_ns = now_ns
             if owned.silent is not None:
                 owned.silent.grace_until_ns = now_ns + owned.ttl_ns
-                self._push(owned, owned.silent.grace_until_ns)
+                self.schedule.check_at(owned, owned.silent.grace_until_ns)
 
-    @property
-    def next_due_ns(self) -> int:
-        """The time at which ``tick`` has something to do."""
-        return self._heap[0][0] if self._heap else FOREVER
+    # Checking the leases
 
     def tick(self, now_ns: int) -> None:
         """Ping idle clients, and report the sessions that are silent or dead."""
-        while self._heap and self._heap[0][0] <= now_ns:
-            due_ns, _, session, attachment = heapq.heappop(self._heap)
-            owned = self._held.get(session)
-            if owned is not None and (owned.attachment, owned.due_ns) == (attachment, due_ns):
-                self._check(owned, now_ns)
+        for owned in self.schedule.pop_due(now_ns):
+            self._check(owned, now_ns)
 
     def _check(self, owned: OwnedSession, now_ns: int) -> None:
         """Check one session. A report that was not committed is repeated at the next check."""
-        owned.last_contact_ns = _last_contact(owned)
+        owned.last_contact_ns = latest_contact_ns(owned)
         idle_ns = now_ns - owned.last_contact_ns
-        trusted_ns = _trusted_ns(owned)
-        if owned.silent is not None or idle_ns >= trusted_ns:
+        limit_ns = idle_limit_ns(owned)
+        if owned.silent is not None or idle_ns >= limit_ns:
             self._check_silent(owned, idle_ns, now_ns)
             return
 
@@ -394,18 +308,20 @@ class OwnedSessions:
             owned.connection.ping()
         # Pings are due at whole multiples of the interval after the last contact.
         next_ping_ns = (idle_ns // ping_interval_ns + 1) * ping_interval_ns
-        self._push(owned, owned.last_contact_ns + min(next_ping_ns, trusted_ns))
+        self.schedule.check_at(owned, owned.last_contact_ns + min(next_ping_ns, limit_ns))
 
     def _check_silent(self, owned: OwnedSession, idle_ns: int, now_ns: int) -> None:
         """End a silent session if its provider is dead. Otherwise, report it and test its port."""
-        silent = _fall_silent(owned)
+        silent = fall_silent(owned)
         retest_ns = min(max(idle_ns // 8, _RETEST_NS_MIN), _RETEST_NS_MAX)
         due_ns = now_ns + retest_ns
         is_in_grace = now_ns < silent.grace_until_ns
-        self._push(owned, min(due_ns, silent.grace_until_ns) if is_in_grace else due_ns)
+        if is_in_grace:
+            due_ns = min(due_ns, silent.grace_until_ns)
+        self.schedule.check_at(owned, due_ns)
 
         if silent.is_dead and not is_in_grace:
-            has_lease_ended = idle_ns >= _trusted_ns(owned)
+            has_lease_ended = idle_ns >= idle_limit_ns(owned)
             why = "lease expired: its port is closed" if has_lease_ended else "connection lost"
             self._propose(Expire(owned.id, owned.attachment, why))
             return
@@ -417,62 +333,3 @@ class OwnedSessions:
 
         if self.test_port is not None and not silent.is_dead:
             self.test_port(owned)
-
-    def _push(self, owned: OwnedSession, at: int) -> None:
-        """Schedule a session's next check for the time ``at``, in place of its earlier one."""
-        self._pushes += 1
-        owned.due_ns = at
-        heapq.heappush(self._heap, (at, self._pushes, owned.id, owned.attachment))
-        if self._heap[0][0] == at:
-            self.on_due(at)
-        if len(self._heap) > 4 * len(self._held) + _STALE_MAX:
-            self._forget_stale()
-
-    def _forget_stale(self) -> None:
-        """Remove the heap entries of sessions that have ended or were reattached.
-
-        Without this cleanup, each stale entry would stay in the heap until its deadline, which can
-        be up to a day later.
-        """
-        current: list[tuple[int, int, str, Attachment]] = []
-        for entry in self._heap:
-            _, _, session, attachment = entry
-            owned = self._held.get(session)
-            if owned is not None and owned.attachment == attachment:
-                current.append(entry)
-
-        self._heap = current
-        heapq.heapify(self._heap)
-
-
-def _fall_silent(owned: OwnedSession) -> _Silent:
-    """Mark a session as silent, and close its connection.
-
-    The catalog may evict some instances of a silent session. The client notices that only when it
-    attaches again, and closing the connection makes it do so.
-    """
-    connection = owned.connection
-    owned.connection = None
-    if owned.silent is None:
-        owned.silent = _Silent(may_be_filtered=connection is not None)
-    silent = owned.silent
-
-    if connection is not None:
-        connection.session_expired()
-    return silent
-
-
-def _trusted_ns(owned: OwnedSession) -> int:
-    """Return how long a session may be idle before it becomes silent.
-
-    That is normally its TTL. A lease that is renewed by requests may have a shorter grace period,
-    after which its instance becomes suspect.
-    """
-    is_suspected_first = 0 < owned.grace_ns < owned.ttl_ns and owned.id.startswith(LEASE_PREFIX)
-    return owned.grace_ns if is_suspected_first else owned.ttl_ns
-
-
-def _last_contact(owned: OwnedSession) -> int:
-    if owned.connection is None:
-        return owned.last_contact_ns
-    return max(owned.last_contact_ns, owned.connection.last_contact_ns)

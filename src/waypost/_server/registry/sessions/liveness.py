@@ -1,11 +1,12 @@
-"""Connect the detectors of silent sessions and the sweeper to a node's log.
+"""Run a node's periodic checks for dead sessions, and write their results to the log.
 
+A session is *silent* if its client has stopped showing signs of life, and so are its instances.
 Each node tracks the sessions attached to it (see ``leases``). The leader also reports the sessions
 of unreachable nodes (see ``lost_nodes``), and evicts silent instances (see ``sweeper``).
 
-A node without a quorum expires no leases. It redirects its clients, because other nodes may still
-have a quorum. When the node regains a quorum, every session gets a full lease, since its client may
-have been unable to renew anywhere. For the same reason, workloads get time to renew their tokens.
+A node without a quorum is *cut off*, and expires no leases. It redirects its clients, because other
+nodes may still have a quorum. When the node regains a quorum, every session gets a full lease,
+since its client may have been unable to renew anywhere.
 """
 
 import logging
@@ -13,14 +14,10 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from waypost._consensus.core.contract import FOREVER
-from waypost._protocol.access.credentials import RENEWAL_GRACE_MS
-from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.native.commands import (
     Command,
     Expire,
-    ExpireCredentials,
     Outcome,
-    PurgeRevoked,
     Suspect,
     Sweep,
     encode_part,
@@ -32,17 +29,13 @@ from waypost._server.catalog.tables.sessions import Session
 from waypost._server.registry.sessions.leases import OwnedSessions
 from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
 from waypost._server.registry.sessions.sweeper import Sweeper
+from waypost._server.registry.sessions.token_expiry import TokenExpiry
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost.errors import WaypostError
 from waypost.model import Attachment, SessionId
 
 log = logging.getLogger("waypost.server")
 
-SWEEP_NS: Final = 1_000_000_000
-"""The minimum interval between log entries that purge revoked identities or expire tokens.
-
-Without this limit, the leader could propose such an entry on every tick.
-"""
 _SWEEP_STEP_NS: Final = 10_000_000
 """The least time between two steps of the sweeper, which leaves most of the time for clients."""
 MOVE_NS: Final = 2_000_000_000
@@ -93,6 +86,7 @@ class Liveness:
         self._pending: set[Command] = set()
         """The proposals without an outcome. Repeating them would only slow down a slow log."""
         self._sweeper = Sweeper(self._propose, hold_ms)
+        self._tokens = TokenExpiry(writes, self._propose)
         self._serving_since_ns = clock()
         """The time at which the node started or last regained its quorum."""
         self.sessions = OwnedSessions(name, self._propose, self.report)
@@ -110,12 +104,6 @@ class Liveness:
         It starts in the future, to delay the first redirect. It is 0 while the node has a quorum,
         so that the node redirects at once when it loses the quorum.
         """
-        self._swept_ns = 0
-        """The time at which this node last proposed to purge revoked identities."""
-        self._ended_ns = 0
-        """The time at which ``_expire_credentials`` last found something due."""
-        self._renewals_until_ns = 0
-        """The time until which workloads may renew the tokens that expired during an outage."""
 
     def leads(self, now_ns: int) -> None:
         """Start monitoring the other nodes for failures after this node has become the leader."""
@@ -135,6 +123,7 @@ class Liveness:
         self._sweeper.stop()
         self.sessions.reconcile(self._writes.catalog.sessions.find, own, now_ns)
 
+        # Also adopt the silences that the catalog has already recorded for these sessions.
         services = self._writes.catalog.services
         for record in map(services.record, services.silent):
             session = self._writes.catalog.sessions.find(record.session)
@@ -176,24 +165,19 @@ class Liveness:
 
         if self._is_cut_off():
             self._was_cut_off = True
-            self._renewals_until_ns = now_ns + RENEWAL_GRACE_MS * 1_000_000
+            self._tokens.extend_renewals(now_ns)
             self._move_clients(now_ns)
             return
 
         self.end_outage(now_ns)
-        self._moved_ns = 0
+        self._moved_ns = 0  # Redirect the clients at once if the quorum is lost.
         self.sessions.tick(now_ns)
 
         if writes.leads:
             # With the etcd engine, every node may append, but there is no leader.
             if writes.leader_nid:
                 self._lost_nodes.tick(now_ns)
-            is_due = now_ns - self._swept_ns >= SWEEP_NS
-            # The request that revoked an identity may have failed before the purge was complete.
-            if is_due and catalog.identities.revoked:
-                self._swept_ns = now_ns
-                self._propose(PurgeRevoked())
-            self._expire_credentials(now_ns)
+            self._tokens.tick(now_ns)
 
         if writes.leads and catalog.services.silent:
             serving_ms = (now_ns - self._serving_since_ns) // 1_000_000
@@ -206,7 +190,7 @@ class Liveness:
         if self._was_cut_off:
             return FOREVER
         sweep_ns = now_ns + _SWEEP_STEP_NS if self._sweeper.is_running else FOREVER
-        return min(self.sessions.next_due_ns, sweep_ns)
+        return min(self.sessions.schedule.next_due_ns, sweep_ns)
 
     def end_outage(self, now_ns: int) -> None:
         """Restart all leases if the node has regained its quorum since the last call."""
@@ -216,36 +200,6 @@ class Liveness:
             self._sweeper.stop()
             self.sessions.renew_all(now_ns)
             self._lost_nodes.begin(now_ns)
-
-    def _expire_credentials(self, now_ns: int) -> None:
-        """Propose ``ExpireCredentials`` if a token is due to expire or to be forgotten.
-
-        The same command serves as the entry that only records the cluster time. After an outage,
-        expired tokens from logins do not trigger it until ``_renewals_until_ns``.
-        """
-        catalog = self._writes.catalog
-        clock = self._writes.cluster_clock
-        if now_ns - self._ended_ns < SWEEP_NS:
-            return
-
-        now_ms = clock.stamp(catalog, now_ns)
-        # A time of 0 means that nothing is scheduled.
-        is_due = 0 < catalog.identities.next_end_ms <= now_ms
-        can_forget = 0 < catalog.identities.next_forget_ms <= now_ms
-        if is_due or can_forget or clock.take_record_due(catalog, now_ns):
-            self._ended_ns = now_ns
-            awaits_renewals = is_due and now_ns < self._renewals_until_ns
-            if not awaits_renewals or self._has_other_expiry(now_ms):
-                self._propose(ExpireCredentials())
-
-    def _has_other_expiry(self, now_ms: int) -> bool:
-        """Return True if a token has expired that does not come from a login."""
-        for name, identity in self._writes.catalog.identities.by_name.items():
-            if rule_name_of(name):
-                continue
-            if any(0 < credential.until_ms <= now_ms for credential in identity.credentials):
-                return True
-        return False
 
     def _move_clients(self, now_ns: int) -> None:
         if now_ns - self._moved_ns >= MOVE_NS:
@@ -262,6 +216,7 @@ class Liveness:
         return list(self._writes.catalog.sessions.of_node(name))
 
     def _propose(self, command: Command) -> None:
+        """Write a command to the log, unless the same command is still waiting for its outcome."""
         # Without a quorum, a client may have disconnected only because this node redirected it.
         if self._is_cut_off():
             return

@@ -38,14 +38,14 @@ SILENT_NS: Final = 500_000_000
 The value equals the shortest possible lease, so no session can expire earlier.
 """
 MOVED_MIN: Final = 50
-"""The number of sessions that must leave an unreachable node to stop its leases for ``MOVING_NS``.
+"""The number of sessions that must leave an unreachable node to pause its leases for ``MOVING_NS``.
 
 Fewer clients do not have to wait for each other.
 """
 MOVING_NS: Final = 3_000_000_000
-"""How long the leases stop. A client whose handshake has timed out retries within this time."""
+"""How long the leases pause. A client whose handshake has timed out retries within this time."""
 MIGRATION_NS_MAX: Final = 120_000_000_000
-"""The longest total time for which the leases of an unreachable node stop.
+"""The longest total time for which the leases of an unreachable node pause.
 
 It is enough for the handshakes of a full node. Without a limit, a client that ends 10,000 sessions
 in small groups could keep the dead providers of other clients registered for ten minutes.
@@ -61,17 +61,19 @@ class NodeSessions(NamedTuple):
     last_contact_ns: Callable[[str], int]
 
 
-class _Lost:
+class _LostSessions:
     """The sessions of an unreachable node, ordered by lease expiration."""
 
     __slots__ = ("due", "listed_ns")
 
     def __init__(self, sessions: Iterable[Session], now_ns: int) -> None:
         self.due = [(session.ttl_ms, session.id, session.attachment) for session in sessions]
+        """A heap of the sessions that have not been checked yet, with the shortest lease first."""
         heapq.heapify(self.due)
         self.listed_ns = now_ns
 
     def has_due(self, silent_ms: int) -> bool:
+        """Return True if a lease has ended after a silence of this length."""
         if not self.due:
             return False
         shortest_ttl_ms, _, _ = self.due[0]
@@ -79,28 +81,32 @@ class _Lost:
 
 
 class _Migration:
-    """Measures the time during which the sessions of an unreachable node move to other nodes."""
+    """Measures the time during which the sessions of an unreachable node move to other nodes.
 
-    __slots__ = ("_looked_ns", "_until_ns", "expected", "took_ns")
+    Each time that ``MOVED_MIN`` more sessions have left the node, the leases of the remaining
+    sessions are paused for ``MOVING_NS``.
+    """
+
+    __slots__ = ("_looked_ns", "_paused_until_ns", "expected", "paused_ns")
 
     def __init__(self, count: int, now_ns: int) -> None:
         self.expected = count
-        """The number of sessions that the node would have if none had moved since the last stop."""
-        self.took_ns = 0
-        """The total time for which the node's leases have been stopped."""
+        """The number of sessions on the node if none had moved since the last pause."""
+        self.paused_ns = 0
+        """The total time for which the node's leases have been paused."""
         self._looked_ns = now_ns
-        self._until_ns = now_ns
-        """The time until which the leases are stopped."""
+        self._paused_until_ns = now_ns
+        """The time until which the leases are paused."""
 
-    def look(self, count: int, now_ns: int) -> None:
+    def update(self, count: int, now_ns: int) -> None:
         """Update the measurement. ``count`` is the number of sessions that the node still has."""
-        stopped_ns = max(0, min(now_ns, self._until_ns) - self._looked_ns)
-        self.took_ns = min(self.took_ns + stopped_ns, MIGRATION_NS_MAX)
+        newly_paused_ns = max(0, min(now_ns, self._paused_until_ns) - self._looked_ns)
+        self.paused_ns = min(self.paused_ns + newly_paused_ns, MIGRATION_NS_MAX)
         self._looked_ns = now_ns
 
         if self.expected - count >= MOVED_MIN:
             self.expected = count
-            self._until_ns = now_ns + MOVING_NS
+            self._paused_until_ns = now_ns + MOVING_NS
 
 
 class LostNodes:
@@ -122,7 +128,7 @@ class LostNodes:
         self._extended_ns: dict[str, int] = {}
         """Each node's last contact before the latest stall, plus the length of the stalls since."""
         self._looked_ns = 0
-        self._lost: dict[str, _Lost] = {}
+        self._lost: dict[str, _LostSessions] = {}
         self._migrations: dict[str, _Migration] = {}
 
     def begin(self, now_ns: int) -> None:
@@ -160,27 +166,30 @@ class LostNodes:
 
             count = self._owners.count_of(name)
             migration = self._migrations.setdefault(name, _Migration(count, now_ns))
-            migration.look(count, now_ns)
-            self._expire(name, last_contact_ns + migration.took_ns, now_ns)
+            migration.update(count, now_ns)
+            self._report_due(name, last_contact_ns + migration.paused_ns, now_ns)
 
-    def _expire(self, name: str, last_contact_ns: int, now_ns: int) -> None:
+    def _report_due(self, name: str, last_contact_ns: int, now_ns: int) -> None:
+        """Report the sessions of a node whose leases have ended since ``last_contact_ns``."""
         lost = self._lost.get(name)
         silent_ms = (now_ns - last_contact_ns) // 1_000_000
-        # Finish the current list first, or the sessions that are kept would starve the others.
+        # Reload the list only when it has no due session left. A silent session may stay in the
+        # catalog, so an early reload would check the same sessions again and never reach the rest.
         is_outdated = (
             lost is not None
             and now_ns - lost.listed_ns >= LIST_AGAIN_NS
             and not lost.has_due(silent_ms)
         )
         if lost is None or is_outdated:
-            lost = _Lost(self._owners.sessions_of(name), now_ns)
+            lost = _LostSessions(self._owners.sessions_of(name), now_ns)
             self._lost[name] = lost
 
         for _ in range(STEPS_AT_ONCE_MAX):
             if not lost.has_due(silent_ms):
                 return
             _, session, attachment = heapq.heappop(lost.due)
-            if (command := self._report(session, attachment, silent_ms)) is not None:
+            command = self._report(session, attachment, silent_ms)
+            if command is not None:
                 self._propose(command)
                 if isinstance(command, Expire):
                     # An expired session must not count as one that has moved.

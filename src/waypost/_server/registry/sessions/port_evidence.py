@@ -1,8 +1,12 @@
-"""Decide from the tests of its port whether a silent provider is dead.
+"""Decide whether a silent provider is dead, from attempts to connect to its port.
 
-A refused connection means death, but a firewall that rejects packets imitates a closed port. If a
-firewall may have caused the silence, a port that has refused from the start therefore does not
-count. If that port opens and its provider does not return, another program has the address.
+A provider is *silent* when the registry no longer hears from it. A refused connection normally
+proves that the provider is dead. However, a firewall that rejects packets also refuses connections.
+If a firewall may have caused the silence, the first test decides how to continue:
+
+- The port is not refused. No firewall rejects it, so a later refusal proves death.
+- The port is refused. Refusals then prove nothing. If the port opens later and the provider does
+  not return within ``RETURN_NS``, another program has taken its address, so the provider is dead.
 """
 
 from typing import Final, Literal
@@ -24,6 +28,7 @@ class PortEvidence(msgspec.Struct):
     may_be_filtered: bool
     """Whether a refusal may come from a firewall. Loopback is assumed to have none."""
     has_refused: bool = False
+    """Whether there was a refusal that may have come from a firewall."""
     opened_ns: int | None = None
     """The time since which a port that has refused has been open."""
     is_dead: bool = False
@@ -34,12 +39,15 @@ class PortEvidence(msgspec.Struct):
             return True
 
         if state == "closed" and self.may_be_filtered and not is_loopback(host):
+            # This refusal may come from a firewall.
             self.has_refused = True
             self.opened_ns = None
         elif not self.has_refused:
+            # No firewall is rejecting the port, so the result can be trusted.
             self.may_be_filtered = False
             self.is_dead = state == "closed"
         elif state == "open":
+            # The port was refused before, so a firewall may have opened. Wait for the provider.
             self.opened_ns = self.opened_ns or now_ns
             self.is_dead = now_ns - self.opened_ns > RETURN_NS
         return self.is_dead

@@ -1,15 +1,21 @@
-"""Apply the table in ``catalog.eviction`` to all silent instances. This code runs on the leader.
+"""Evict the silent instances that should no longer be kept. This code runs on the leader.
 
-A pass reads the services that have a silent instance, over several ticks if necessary. It finds
-reused addresses in the history, so a registration has no extra cost.
+An instance is *silent* when the registry no longer hears from its provider. The decision table in
+``catalog.eviction`` says whether to keep it. A *pass* collects the inputs of that table for every
+silent instance, and proposes the evictions. Two of the inputs take work:
 
-The steps of a pass are generators that yield the number of bytes that they have read, so that
-``tick`` can pause the pass. A *census* counts the instances of one service for the table. The
-registry *returns* when this node starts or regains its quorum, at the time ``returned_ms``.
+- The *census* of the service, which counts its instances.
+- Whether another provider has registered the same address since. The pass searches the history for
+  such registrations, so that registering has no extra cost.
+
+A pass may take several ticks. Its steps are generators that yield the number of bytes that they
+have read, so that ``tick`` can pause the pass.
+
+``returned_ms`` is the time at which this node started or last regained its quorum.
 """
 
 from collections.abc import Callable, Generator, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.native.commands import Sweep
@@ -22,16 +28,25 @@ from waypost.model import NO_PORT, InstanceId, InstanceKey, Record, Revision, Se
 _INTERVAL_MS: Final = 200
 """The time between two passes. It bounds the calls that reach the new owner of an address."""
 _RETRY_MS: Final = 1_000
-"""The time after a pass with evictions, in which they are usually committed."""
+"""The longer pause after a pass that has proposed evictions, so that they can be committed."""
 _RETURN_MS: Final = 2_000
 """The time within which all nodes begin their leases again after an outage."""
 _BYTES_PER_TICK: Final = 64 << 10
 """The size of the records that one tick reads, which takes a few milliseconds."""
 _EVICTIONS_PER_WRITE: Final = 256
-"""The limit keeps log entries small."""
+"""The maximum number of evictions in one command, which keeps log entries small."""
 
-_Registrations = dict[tuple[str, int], tuple[int, InstanceKey, str]]
-"""The time, the instance and the session of the latest registration of some addresses."""
+_Address = tuple[str, int]
+"""A host and a port."""
+
+
+class _Registration(NamedTuple):
+    """The latest registration at an address."""
+
+    at_ms: int
+    """The time of the registration, or 0 if the history has shown none at this address."""
+    key: InstanceKey
+    session: str
 
 
 class Sweeper:
@@ -44,11 +59,8 @@ class Sweeper:
         """The running pass, which yields the size of each record that it reads."""
         self._due_ms = 0
         """The cluster time before which no new pass begins."""
-        self._latest: _Registrations = {}
-        """The latest registration at the address of each silent instance.
-
-        The time is 0 if the history has shown no registration at that address.
-        """
+        self._latest: dict[_Address, _Registration] = {}
+        """The latest registration at the address of each silent instance."""
         self._searched: Revision = 0
         """The revision up to which ``_latest`` covers the history."""
 
@@ -84,32 +96,34 @@ class Sweeper:
         returned_ms = now_ms - serving_ms
         yield from self._search_history(catalog, keys, returned_ms)
 
-        services: dict[ServiceName, Census] = {}
+        censuses: dict[ServiceName, Census] = {}
         evictions: list[tuple[ServiceName, InstanceId, Revision, str]] = []
         for key in keys:
             service, instance_id = key
-            if service not in services:
-                services[service] = yield from _take_census(catalog, service)
+            if service not in censuses:
+                censuses[service] = yield from _take_census(catalog, service)
 
             record = yield from _read(catalog, key)
-            if record is None or (silence := record.silence) is None:
+            if record is None or record.silence is None:
                 continue
             # A restored instance without a session waits for the results of its checks.
             if not record.session and catalog.checks.silence_of(key) is None:
                 continue
 
+            silence = record.silence
             silent_ms = now_ms - silence.heard_ms
             owned_ms = _owned_ms(record, silence, returned_ms)
             case = Case(
-                record,
-                silence,
-                services[service],
-                min(silent_ms, serving_ms),
-                self._hold_ms,
-                self._has_lost_address(record, owned_ms),
-                _is_revoked(catalog, key),
+                record=record,
+                silence=silence,
+                service=censuses[service],
+                silent_ms=min(silent_ms, serving_ms),
+                hold_ms=self._hold_ms,
+                has_lost_address=self._has_lost_address(record, owned_ms),
+                is_revoked=_is_revoked(catalog, key),
             )
-            if (result := decide(case)).evicts:
+            result = decide(case)
+            if result.evicts:
                 silent_s = max(0, silent_ms) / 1000
                 why = f"lease expired: silent for {silent_s:.1f} s. {result.condition}."
                 evictions.append((service, instance_id, record.revision, why))
@@ -125,22 +139,24 @@ class Sweeper:
         if registration is None or record.instance.port == NO_PORT:
             return False
 
-        at_ms, key, session = registration
-        is_own = key == key_of(record) or (session != "" and session == record.session)
-        return at_ms > max(owned_ms, 0) and not is_own
+        is_same_session = registration.session != "" and registration.session == record.session
+        is_own = registration.key == key_of(record) or is_same_session
+        return registration.at_ms > max(owned_ms, 0) and not is_own
 
     def _search_history(
         self, catalog: Catalog, keys: list[InstanceKey], returned_ms: int
     ) -> Iterator[int]:
         """Update ``_latest`` for the addresses of some silent instances."""
-        latest: _Registrations = {}
-        new_since_ms: list[int] = []
+        latest: dict[_Address, _Registration] = {}
+        new_since_ms: list[int] = []  # For each new address, the time from which to search.
         for key in keys:
             record = yield from _read(catalog, key)
             if record is not None and record.silence is not None:
                 address = record.instance.host, record.instance.port
-                latest[address] = self._latest.get(address, (0, key, ""))
-                if address not in self._latest:
+                if address in self._latest:
+                    latest[address] = self._latest[address]
+                else:
+                    latest[address] = _Registration(at_ms=0, key=key, session="")
                     new_since_ms.append(_owned_ms(record, record.silence, returned_ms))
 
         # Continue where the last search ended. For an address that is new in ``latest``, go back to
@@ -150,6 +166,7 @@ class Sweeper:
         if new_since_ms:
             before = history.revision_before(min(new_since_ms))
             after = min(after, before) if self._latest else before
+
         self._latest = latest
         self._searched = history.revision
         if not latest:
@@ -163,7 +180,7 @@ class Sweeper:
                 has_moved = kind == "changed" and other.instance.incarnation >= entry.revision
                 is_new = kind == "up" or has_moved
                 if is_new and not other.suspect and address in latest:
-                    latest[address] = entry.at_ms, key_of(other), other.session
+                    latest[address] = _Registration(entry.at_ms, key_of(other), other.session)
                 yield len(row)
 
 

@@ -102,15 +102,16 @@ class Lookups:
         return lookup
 
     def missing(self, name: ServiceName, ages_ms: Mapping[str, int] | None = None) -> list[Site]:
-        """Return the disconnected sites of a name if its lookup must not replace a client's cache.
+        """Return the disconnected sites without which a name cannot be resolved reliably.
 
-        This happens in two cases. In the first, the lookup has no usable instance, and a site that
-        might have one has not been copied yet. In the second, the lookup has no current instance,
-        and the client has newer data from a disconnected site than this node. ``ages_ms`` contains
-        the age of the client's data from each site.
+        If the result is not empty, the lookup should fail, so that the client keeps its cache.
+        There are two such cases:
 
-        The first case does not apply to a name in ``_served``. Clients have cached the instances
-        that this node returned for that name, and an error would hide their removal.
+        1. The lookup has no usable instance, and a site that might have one has not been copied
+           yet. This does not apply to a name in ``_served``. Clients have cached the instances that
+           this node returned for that name, and an error would hide their removal.
+        2. All usable instances come from disconnected sites, and the client has newer data from a
+           disconnected site than this node. ``ages_ms`` has the age of the client's data by site.
         """
         down = [site for site in self.sites.values() if site.unready_reason or not site.cluster]
         if not down:
@@ -124,7 +125,7 @@ class Lookups:
             is_incomplete = self._awaits_site() and name not in self._served
 
         usable = filter(is_resolvable, lookup.instances.values() if lookup.instances else ())
-        if ages_ms and _has_newer_data(ages_ms, down):
+        if ages_ms and _has_newer_data(ages_ms, down):  # This is case 2.
             is_missing = all(AS_OF_KEY in record.instance.meta for record in usable)
         else:
             is_missing = is_incomplete and next(usable, None) is None
@@ -146,9 +147,12 @@ class Lookups:
         here = local.services.by_name.get(name)
         sites = [site for site in self.sites.values() if site.catalog.service(name)]
 
-        if not here and not sites and (lookup := self._find_qualified(name)):
-            return lookup
+        if not here and not sites:
+            qualified = self._find_qualified(name)
+            if qualified is not None:
+                return qualified
 
+        # Choose the remote sites that are better than this one, and those that are always included.
         best = _spills_to(name, local, sites) if sites else []
         chosen = [site for site in sites if site in best or site.name in self._always]
         if not chosen:
@@ -177,7 +181,8 @@ class Lookups:
 
     def _find_qualified(self, name: ServiceName) -> Lookup | None:
         """Resolve a name such as ``orders.b``, or return None if it does not select a site."""
-        service, _, site_name = name.rpartition(AT_SITE if AT_SITE in name else ".")
+        separator = AT_SITE if AT_SITE in name else "."
+        service, _, site_name = name.rpartition(separator)
         if not service:
             return None
 
@@ -191,7 +196,8 @@ class Lookups:
                 includes_here=True,
                 is_plain=False,
                 version=self.version,
-                # Without instances, the name is visible to clients that cannot see the service.
+                # If the service has no instances, a client without a grant for it may resolve this
+                # name. Omit the rule in that case, so that it is not revealed.
                 rule=local.routing(service) if own else None,
             )
 
@@ -290,30 +296,35 @@ def _merged(
     Instances at the remaining sites also count when duplicates are detected, so that an id always
     refers to the same instance. Otherwise, after a failover to another site, a retrying client
     could mistake a healthy instance for the instance that has just failed.
+
+    ``here`` has the local instances. ``sites`` are the remote sites whose ids count, and ``chosen``
+    are those among them whose instances are included.
     """
     merged = ServiceEntry(name) if here is None else here.copy()
-    taken = set(merged)
+    taken_ids = set(merged)
     if weights:
         merged.rows = {key: pack(_reweighted(record, weights)) for key, record in merged.items()}
 
     for site in sites:
-        there = site.catalog.services.by_name.get(name)
-        if not there:
+        remote = site.catalog.services.by_name.get(name)
+        if not remote:
             continue
 
         as_of = {AS_OF_KEY: str(site.as_of_ms)} if site.unready_reason else {}
-        for own_id, row in there.rows.items():
-            free_id = own_id
-            while free_id in taken:
-                free_id += f"@{site.name}"
-            taken.add(free_id)
+        for original_id, row in remote.rows.items():
+            unique_id = original_id
+            while unique_id in taken_ids:
+                unique_id += f"@{site.name}"
+            taken_ids.add(unique_id)
             if site not in chosen:
                 continue
-            if as_of or weights or free_id != own_id:
+
+            # Decoding a row is slow, so reuse it unless the record must be modified.
+            if as_of or weights or unique_id != original_id:
                 record = _reweighted(unpack(row), weights)
-                instance = replace(record.instance, id=free_id, meta=record.instance.meta | as_of)
-                merged.rows[free_id] = pack(replace(record, instance=instance))
+                instance = replace(record.instance, id=unique_id, meta=record.instance.meta | as_of)
+                merged.rows[unique_id] = pack(replace(record, instance=instance))
             else:
-                merged.rows[free_id] = row
+                merged.rows[unique_id] = row
 
     return merged or None

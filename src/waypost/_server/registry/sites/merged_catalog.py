@@ -54,9 +54,13 @@ class MergedCatalog:
         return self._lookups.find(name).rule
 
     def call_settings(self, name: ServiceName) -> CallSettings:
-        """Return this site's settings, so that no other site chooses the accepted certificate."""
+        """Return the local site's call settings, even for remote instances.
+
+        The settings name the certificate that callers accept, which no other site may choose.
+        """
         lookup = self._lookups.find(name)
-        # Without instances, 'orders.b' is visible to clients that cannot see 'orders'.
+        # If 'orders.b' has no instances, a client without a grant for 'orders' may resolve it. The
+        # settings of 'orders' must not be revealed in that case.
         return self._here().call_settings(lookup.service if lookup.instances else name)
 
     def service_names(self) -> list[ServiceName]:

@@ -16,7 +16,7 @@ from typing import Final
 
 from waypost._server.catalog.rows import Records
 from waypost._server.indexes import discard_from
-from waypost._server.registry.reads.watches import ALL, ChangeBatch, Reader, Watcher, WatchOptions
+from waypost._server.registry.reads.watcher import ALL, ChangeBatch, Reader, Watcher, WatchOptions
 from waypost._server.registry.sites.lookup import Lookups
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import ServiceName
@@ -26,11 +26,13 @@ RETRY_S: Final = 0.05
 
 The delay is short, so that failover is not noticeably slower.
 """
-REST: Final = 4
+PAUSE_FACTOR: Final = 4
 """The pause after sending a batch of snapshots, as a multiple of the CPU time that the batch took.
 
 With this value, sending snapshots uses at most a fifth of the CPU time.
 """
+_NO_INSTANCES: Final = -1
+"""Replaces the lookup version of a name that has no instances or is hidden from the client."""
 
 
 class MergedWatches:
@@ -44,7 +46,7 @@ class MergedWatches:
         """The readers that may need a snapshot. A *round* sends these snapshots."""
         self._round: asyncio.Handle | None = None
         """The handle of the round that is scheduled or running, if any."""
-        self._rests_until = 0.0
+        self._paused_until = 0.0
         """The event loop's time before which the next round does not start."""
 
     def begin(
@@ -56,7 +58,7 @@ class MergedWatches:
     ) -> Watcher:
         """Start a watch across sites. ``begin_here`` starts the watch on the local site."""
         names = options.only if service == ALL else [service]
-        if not names:
+        if not names:  # The watch covers all services, so it includes only the local site.
             return begin_here(reader)
 
         merging = _MergingReader(reader, names, self._lookups, options.shows, self._revision)
@@ -86,23 +88,24 @@ class MergedWatches:
 
     def _plan_round(self) -> None:
         if self._round is None:
-            self._round = asyncio.get_running_loop().call_at(self._rests_until, self._send_round)
+            self._round = asyncio.get_running_loop().call_at(self._paused_until, self._send_round)
 
     def _send_round(self) -> None:
         scheduler().run(self._round_steps())
 
     def _round_steps(self) -> Iterator[None]:
+        """Send the snapshots, and plan another round if some readers are still outdated."""
         cpu_s = 0.0
         for reader in list(self._outdated):
             yield
             began_s = thread_time()
-            if reader in self._outdated and reader.bring_up(self._revision()):
+            if reader in self._outdated and reader.send_snapshot_if_needed(self._revision()):
                 self._outdated.discard(reader)
             cpu_s += thread_time() - began_s
 
-        rest_s = max(REST * cpu_s, RETRY_S if self._outdated else 0)
+        pause_s = max(PAUSE_FACTOR * cpu_s, RETRY_S if self._outdated else 0)
         self._round = None
-        self._rests_until = asyncio.get_running_loop().time() + rest_s
+        self._paused_until = asyncio.get_running_loop().time() + pause_s
         if self._outdated:
             self._plan_round()
 
@@ -133,7 +136,7 @@ class _MergingReader:
         A resuming client needs a snapshot, because its revision reflects only changes at the local
         site.
         """
-        self._sent: dict[ServiceName, int] = {}
+        self._sent_versions: dict[ServiceName, int] = {}
         """The result of ``_versions`` when the last snapshot was sent."""
 
     @property
@@ -141,7 +144,8 @@ class _MergingReader:
         return self._reader.is_slow
 
     def send_snapshot(self, revision: int, records: Records | None = None) -> None:  # noqa: ARG002
-        self._sent = self._versions()
+        """Send the instances that the names resolve to across sites, ignoring the local records."""
+        self._sent_versions = self._versions()
         self.is_resuming = False
 
         shown = filter(self._shows, self.names)
@@ -150,23 +154,29 @@ class _MergingReader:
         self._reader.send_snapshot(revision, Records(list(rows), list(rows.values())))
 
     def send_changes(self, batch: ChangeBatch) -> None:
-        if self._versions() != self._sent:
-            # The batch may have been delayed, but the snapshot has the current instances.
-            revision = self._revision()
-            if revision > batch.revision and not self.has_begun:
-                return  # The rest of the missed changes follows, and causes the snapshot.
-            self.send_snapshot(revision)
-            if revision > batch.revision:
-                self.watcher.sent = revision
+        """Pass on a batch of local changes, or send a snapshot in its place."""
+        if self._versions() != self._sent_versions:
+            self._send_snapshot_instead(batch)
         # Pass the changes on, unless the watch is for a single service that has failed over to a
         # remote site. In that case, the last snapshot is still current. If the watch covers several
         # services, the wrapped reader filters the changes.
-        elif len(self.names) > 1 or not self._sent:
+        elif len(self.names) > 1 or not self._sent_versions:
             self._reader.send_changes(batch)
 
-    def bring_up(self, revision: int) -> bool:
+    def _send_snapshot_instead(self, batch: ChangeBatch) -> None:
+        """Replace a batch with a snapshot, which may have a later revision than the batch."""
+        revision = self._revision()
+        is_batch_delayed = revision > batch.revision
+        if is_batch_delayed and not self.has_begun:
+            return  # The rest of the missed changes follows, and causes the snapshot.
+
+        self.send_snapshot(revision)
+        if is_batch_delayed:
+            self.watcher.sent = revision
+
+    def send_snapshot_if_needed(self, revision: int) -> bool:
         """Send a snapshot if one is needed. Return False if it must be retried later."""
-        if not self.is_resuming and self._versions() == self._sent:
+        if not self.is_resuming and self._versions() == self._sent_versions:
             return True
         if self.is_slow or self.watcher.is_lagging or self.watcher.sent > revision:
             return False
@@ -176,15 +186,16 @@ class _MergingReader:
         return True
 
     def _versions(self) -> dict[ServiceName, int]:
-        """Return the lookup version of each watched name that depends on a remote site.
+        """Return the lookup version of each watched name that is hidden or not purely local.
 
-        The version is -1 for a name that is hidden from the client or has no instances.
+        The version changes whenever the name's instances may have changed. The result is empty if
+        all names are visible and resolve to just the local instances.
         """
         versions: dict[ServiceName, int] = {}
         for name in self.names:
             lookup = self._lookups.find(name)
             if not self._shows(name):
-                versions[name] = -1
+                versions[name] = _NO_INSTANCES
             elif not lookup.is_plain:
-                versions[name] = lookup.version if lookup.instances else -1
+                versions[name] = lookup.version if lookup.instances else _NO_INSTANCES
         return versions

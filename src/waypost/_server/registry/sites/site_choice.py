@@ -1,7 +1,10 @@
 """Rank the sites that have a service, and combine the splits of the sites that serve it.
 
-A split applies only to the instances of its own site. A consumer follows one rule per name, so the
-splits of several sites become instance weights if they differ.
+A site has the rank of its best instance. A *split* is the way in which a routing rule divides the
+calls among the versions of a service, such as 90% for v1 and 10% for v2.
+
+A split applies only to the instances of its own site, but a consumer follows one rule per name. If
+the splits of several sites differ, they are therefore converted to weights of the instances.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -25,7 +28,14 @@ Weights = Mapping[tuple[str, InstanceId], int]
 """The weights that replace those of instances, by site ("" for the local site) and id."""
 
 # The standings, from best to worst.
-_SHARED, _UNLISTED, _LAST_KNOWN, _EXCLUDED, _REJECTED, _UNCONFIRMED, _UNUSABLE, _ABSENT = range(8)
+_SHARED: Final = 0  # The rule intends the instance's version to get calls.
+_UNLISTED: Final = 1  # The rule's split does not list the version.
+_LAST_KNOWN: Final = 2  # The standing would be better, but the link to the site is down.
+_EXCLUDED: Final = 3  # The split gives the version a share of 0.
+_REJECTED: Final = 4  # The rule rejects the version.
+_UNCONFIRMED: Final = 5  # The instance comes from a backup, and its provider has not returned.
+_UNUSABLE: Final = 6  # The instance's health allows no calls.
+_ABSENT: Final = 7  # The site has no instance.
 _STANDINGS: Final = {UNLISTED: _UNLISTED, EXCLUDED: _EXCLUDED, REJECTED: _REJECTED}
 
 # The levels of health, from best to worst. The health is unknown while a site's link is down.
@@ -78,6 +88,7 @@ def weights_across(sites: Iterable[tuple[Sequence[Record], RoutingRule | None]])
             if offer.role != "down" or not offer.is_listed:
                 exact[record.site, record.instance.id] = offer.fraction * total
 
+    # Scale the weights to integers, of which the largest is ``HEAVIEST``.
     heaviest = max(exact.values(), default=0.0) or 1.0
     scale = HEAVIEST / heaviest
     return {key: _rounded(weight * scale) for key, weight in exact.items()}

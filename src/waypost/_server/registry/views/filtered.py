@@ -15,7 +15,7 @@ from waypost._server.registry.auth.needs import LIST
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
-from waypost._server.registry.reads.watches import ALL, ChangeBatch, Reader, Watcher, WatchOptions
+from waypost._server.registry.reads.watcher import ALL, ChangeBatch, Reader, Watcher, WatchOptions
 from waypost._server.registry.restores import Restore
 from waypost._server.registry.views.filtered_catalog import FilteredCatalog
 from waypost._server.registry.views.interface import Location, ReadView

@@ -1,60 +1,55 @@
 """A catalog restricted to one identity's grants.
 
-Reading a hidden service or key by name raises ``Denied``, and lists omit hidden entries. A check
-that the identity may not change shows its status but not its target or output, which may contain
-passwords.
+Reading a hidden service or key by name raises ``Denied``, and lists omit hidden entries. Revisions
+are those of the whole catalog. They show that something changed, but not which entry.
 
-These classes inherit nothing from the catalog, so they expose only the members written here.
-Revisions are those of the whole catalog. They show that something changed, but not which entry.
+``FilteredCatalog`` inherits nothing from the catalog, so it exposes only the members written here.
+Three of its methods test whether the identity may resolve a service:
 
-``shows``, ``allows`` and ``require`` all test whether the identity may resolve a service.
-``allows`` only answers. ``shows`` and ``require`` also record the service in ``Needs``, the
-permissions that the client has used, and ``require`` raises instead of returning False. In every
-class, ``_whole`` is the unfiltered counterpart.
+- ``allows`` returns True or False.
+- ``shows`` also records an allowed service in ``Needs``, the permissions that the client has used.
+- ``require`` records the service too, but raises ``Denied`` instead of returning False.
+
+A permission is often tested with ``may`` and a dummy command. For example, an identity may change
+the checks of a service if it may run ``Deregister`` for that service.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
-from msgspec import structs
-
 from waypost._protocol.access.identities import Identity
-from waypost._protocol.access.key_names import quoted_key
 from waypost._protocol.calls.call_settings import CallSettings
-from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
+from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import (
-    CloseLockSession,
     Deregister,
     DropNode,
     FireEvent,
-    ReadKey,
 )
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.permissions import (
-    denied,
     denied_lookup,
     may,
     may_request,
     may_see_namespace,
 )
 from waypost._server.catalog.rows import Row
-from waypost._server.catalog.tables.checks import States
 from waypost._server.catalog.tables.events import EventLog
-from waypost._server.catalog.tables.keys import Pair
-from waypost._server.catalog.tables.lock_sessions import LockSession
-from waypost._server.registry.auth.needs import LIST, READ_KEY, READ_KEYS, RESOLVE, Needs
+from waypost._server.registry.auth.needs import LIST, RESOLVE, Needs
 from waypost._server.registry.reads.catalog_reader import (
     CatalogReader,
-    CheckReader,
-    HistoryReader,
-    KeyReader,
-    LockSessionReader,
     NodeReader,
-    ServiceCounts,
+)
+from waypost._server.registry.views.filtered_tables import (
+    FilteredChecks,
+    FilteredHistory,
+    FilteredKeys,
+    FilteredLockSessions,
+    FilteredNodes,
+    FilteredServices,
 )
 from waypost._server.registry.views.interface import ReadView
-from waypost.model import Change, Health, InstanceId, InstanceKey, Record, Revision, ServiceName
+from waypost.model import Health, InstanceId, Record, Revision, ServiceName
 
 
 class FilteredCatalog:
@@ -71,9 +66,9 @@ class FilteredCatalog:
         self.spans_sites = view.catalog.spans_sites
         self._shows_all = may_request(identity, wire.WATCH)
         """Whether the identity may see every service."""
-        self._shows_own = may_see_namespace(identity.grants, identity.grants.namespace)
+        self._shows_own_namespace = may_see_namespace(identity.grants, identity.grants.namespace)
         """Whether the identity may see every service of its own namespace."""
-        self._shows_unnamed = may_see_namespace(identity.grants, "")
+        self._shows_root_namespace = may_see_namespace(identity.grants, "")
         """Whether the identity may see every service without a namespace (no "/" in its name)."""
         self._last_shown: ServiceName | None = None
         """The last service name that passed the permission check.
@@ -84,6 +79,7 @@ class FilteredCatalog:
 
     @property
     def _whole(self) -> CatalogReader:
+        """The unfiltered catalog."""
         return self._view.catalog
 
     @property
@@ -95,25 +91,25 @@ class FilteredCatalog:
         return self._whole.now_ms
 
     @property
-    def services(self) -> "_FilteredServices":
-        return _FilteredServices(self._whole.services)
+    def services(self) -> FilteredServices:
+        return FilteredServices(self._whole.services)
 
     @property
     def nodes(self) -> NodeReader:
         nodes = self._view.catalog.nodes
-        return nodes if self._shows_all else _FilteredNodes(nodes, self)
+        return nodes if self._shows_all else FilteredNodes(nodes, self)
 
     @property
-    def checks(self) -> "_FilteredChecks":
-        return _FilteredChecks(self._whole.checks, self)
+    def checks(self) -> FilteredChecks:
+        return FilteredChecks(self._whole.checks, self)
 
     @property
-    def keys(self) -> "_FilteredKeys":
-        return _FilteredKeys(self._whole.keys, self.identity, self._needs)
+    def keys(self) -> FilteredKeys:
+        return FilteredKeys(self._whole.keys, self.identity, self._needs)
 
     @property
-    def lock_sessions(self) -> "_FilteredLockSessions":
-        return _FilteredLockSessions(self._whole.lock_sessions, self.identity)
+    def lock_sessions(self) -> FilteredLockSessions:
+        return FilteredLockSessions(self._whole.lock_sessions, self.identity)
 
     @property
     def events(self) -> EventLog:
@@ -126,8 +122,8 @@ class FilteredCatalog:
         return shown
 
     @property
-    def history(self) -> "_FilteredHistory":
-        return _FilteredHistory(self._whole.history, self)
+    def history(self) -> FilteredHistory:
+        return FilteredHistory(self._whole.history, self)
 
     def shows(self, name: ServiceName) -> bool:
         """Return True if the identity may see a service, and if so, record that it uses it."""
@@ -143,11 +139,12 @@ class FilteredCatalog:
         if not name:
             return False
 
-        if self._shows_unnamed and "/" not in name:  # The usual grant is '*'.
+        if self._shows_root_namespace and "/" not in name:  # The usual grant is '*'.
             self._last_shown = name
             return True
 
         if self.spans_sites:
+            # A name such as "orders.b" may stand for the service "orders" at the site b.
             may_resolve = partial(may_request, self.identity, wire.RESOLVE)
             return any(map(may_resolve, self._whole.granted_as(name)))
 
@@ -165,11 +162,13 @@ class FilteredCatalog:
         An identity that sees all services without a namespace also sees every registered node.
         Otherwise, any token could hide a node from it by registering an instance on that node.
         """
-        if self._shows_all or (self._shows_unnamed and name in self._whole.nodes.entries):
+        if self._shows_all:
+            return True
+        if self._shows_root_namespace and name in self._whole.nodes.entries:
             return True
         if self.nodes.has_any(name):
             return True
-        return self._shows_own and not self._whole.nodes.has_any(name)
+        return self._shows_own_namespace and not self._whole.nodes.has_any(name)
 
     def granted_as(self, name: ServiceName) -> tuple[ServiceName, ...]:
         self.require(name)
@@ -182,8 +181,7 @@ class FilteredCatalog:
     def shows_checks(self, name: ServiceName) -> bool:
         """Return True if the identity may change the checks of a service, and so sees all fields.
 
-        The name "" selects the checks of nodes. The commands below only stand for the required
-        grant.
+        The name "" selects the checks of nodes.
         """
         if not name:
             return may(self.identity, DropNode(""))
@@ -217,9 +215,11 @@ class FilteredCatalog:
         names = self._whole.service_names()
         if self._shows_all:
             return names
-        # A call for each of 20,000 names would stall the event loop.
+        # Test the usual grant inline. Calling ``allows`` for 20,000 names would stall the loop.
         return [
-            name for name in names if (self._shows_unnamed and "/" not in name) or self.allows(name)
+            name
+            for name in names
+            if (self._shows_root_namespace and "/" not in name) or self.allows(name)
         ]
 
     def call_settings(self, name: ServiceName) -> CallSettings:
@@ -256,184 +256,7 @@ class FilteredCatalog:
         def is_wanted(name: ServiceName) -> bool:
             if among is not None and not among(name):
                 return False
-            return not name or self.allows(name)
+            return not name or self.allows(name)  # A check of the node itself has no service.
 
         state = self._whole.check_on(node, check_id, is_wanted)
         return None if state is None else self.checks.shown([state])[0]
-
-
-class _FilteredServices:
-    """The unfiltered service and instance counts, which are used to size caches."""
-
-    def __init__(self, whole: ServiceCounts) -> None:
-        self._whole = whole
-        self.instance_count = whole.instance_count
-
-    def __len__(self) -> int:
-        return len(self._whole)
-
-
-class _FilteredNodes:
-    """A node table that contains only the nodes and instances that the identity may see."""
-
-    def __init__(self, whole: NodeReader, catalog: FilteredCatalog) -> None:
-        self._whole = whole
-        self._catalog = catalog
-        self.revision = whole.revision
-
-    @property
-    def entries(self) -> Mapping[NodeName, NodeEntry]:
-        return _SomeEntries(self._whole.entries, self._catalog.shows_node)
-
-    def spellings(self, folded: NodeName) -> list[NodeName]:
-        return list(filter(self._catalog.shows_node, self._whole.spellings(folded)))
-
-    def rank(self, name: NodeName, service: ServiceName) -> int:
-        return self._whole.rank(name, service)
-
-    def on(self, name: NodeName) -> list[InstanceKey]:
-        return sorted(self.each_on(name))
-
-    def each_on(self, name: NodeName) -> Iterator[InstanceKey]:
-        for key in self._whole.each_on(name):
-            service, _ = key
-            if self._catalog.allows(service):
-                yield key
-
-    def with_id(self, name: NodeName, instance_id: InstanceId) -> list[InstanceKey]:
-        keys = self._whole.with_id(name, instance_id)
-        return [(service, own_id) for service, own_id in keys if self._catalog.allows(service)]
-
-    def has_any(self, name: NodeName) -> bool:
-        return next(self.each_on(name), None) is not None
-
-
-class _SomeEntries(Mapping[NodeName, NodeEntry]):
-    """A mapping of node entries that checks visibility on access instead of filtering up front."""
-
-    def __init__(
-        self, whole: Mapping[NodeName, NodeEntry], shows: Callable[[NodeName], bool]
-    ) -> None:
-        self._whole = whole
-        self._shows = shows
-
-    def __getitem__(self, name: NodeName) -> NodeEntry:
-        if not self._shows(name):
-            raise KeyError(name)
-        return self._whole[name]
-
-    def __iter__(self) -> Iterator[NodeName]:
-        return filter(self._shows, self._whole)
-
-    def __len__(self) -> int:
-        return sum(1 for _ in self)
-
-
-class _FilteredChecks:
-    def __init__(self, whole: CheckReader, catalog: FilteredCatalog) -> None:
-        self._whole = whole
-        self._catalog = catalog
-        self.revision = whole.revision
-
-    @property
-    def nodes(self) -> dict[NodeName, States]:
-        shown = filter(self._catalog.shows_node, self._whole.nodes)
-        return {name: self.of_node(name) for name in shown}
-
-    def own(self, key: InstanceKey) -> States:
-        service, _ = key
-        self._catalog.require(service)
-        states = self._whole.own(key)
-        return self.shown(states) if states else ()
-
-    def of_node(self, node: NodeName) -> States:
-        return self.shown(self._whole.of_node(node))
-
-    def revision_of(self, service: ServiceName) -> Revision:
-        return self._whole.revision_of(service) if self._catalog.allows(service) else 0
-
-    def shown(self, states: Iterable[CheckState]) -> States:
-        """Return the check states, hiding secrets in checks that the identity may not change."""
-        shows = self._catalog.shows_checks
-        hide = _without_credentials if self._catalog.shows_check_results() else _without_secrets
-        return tuple(state if shows(state.service) else hide(state) for state in states)
-
-
-def _without_credentials(state: CheckState) -> CheckState:
-    """Remove the fields of a check that may contain credentials, such as its headers."""
-    check = structs.replace(state.check, headers={}, body="", args=(), external="")
-    return structs.replace(state, check=check)
-
-
-def _without_secrets(state: CheckState) -> CheckState:
-    """Remove the credentials of a check, and also its target, notes and output."""
-    check = _without_credentials(state).check
-    check = structs.replace(check, target="", notes="", tls_server_name="", registered_from="")
-    return structs.replace(state, check=check, output="")
-
-
-class _FilteredKeys:
-    def __init__(self, whole: KeyReader, identity: Identity, needs: Needs) -> None:
-        self._needs = needs
-        self._whole = whole
-        self._identity = identity
-        self.revision = whole.revision
-
-    def find(self, key: str) -> Pair | None:
-        if not may(self._identity, ReadKey(key)):
-            raise denied(self._identity, f"read the key {quoted_key(key)}")
-        self._needs.add(READ_KEY, key)
-        return self._whole.find(key)
-
-    def under(self, prefix: str) -> Iterator[Pair]:
-        self._needs.add(READ_KEYS, prefix)
-        return (pair for pair in self._whole.under(prefix) if self._shows(pair.key))
-
-    def chunks_under(self, prefix: str) -> Iterable[list[Pair]]:
-        self._needs.add(READ_KEYS, prefix)
-        chunks = self._whole.chunks_under(prefix)
-        return ([pair for pair in chunk if self._shows(pair.key)] for chunk in chunks)
-
-    def revision_under(self, prefix: str) -> Revision:
-        return self._whole.revision_under(prefix)
-
-    def has_changed_under(self, prefix: str, revision: Revision) -> bool:
-        return self._whole.has_changed_under(prefix, revision)
-
-    def nearest(self, prefix: str) -> str:
-        return self._whole.nearest(prefix)
-
-    def _shows(self, key: str) -> bool:
-        return may(self._identity, ReadKey(key))
-
-
-class _FilteredLockSessions:
-    """A lock session table that contains only the sessions that an identity may close."""
-
-    def __init__(self, whole: LockSessionReader, identity: Identity) -> None:
-        self._whole = whole
-        self._identity = identity
-        self.revision = whole.revision
-
-    def find(self, lock_session_id: str) -> LockSession | None:
-        return self._whole.find(lock_session_id) if self._shows(lock_session_id) else None
-
-    def all(self) -> list[LockSession]:
-        return [session for session in self._whole.all() if self._shows(session.id)]
-
-    def _shows(self, lock_session_id: str) -> bool:
-        return may(self._identity, CloseLockSession(lock_session_id))
-
-
-class _FilteredHistory:
-    def __init__(self, whole: HistoryReader, catalog: FilteredCatalog) -> None:
-        self._whole = whole
-        self._catalog = catalog
-        self.revision = whole.revision
-
-    def at_or_after(self, at_ms: int) -> Iterator[Change] | None:
-        changes = self._whole.at_or_after(at_ms)
-        shows = self._catalog.allows
-        if changes is None:
-            return None
-        return (change for change in changes if shows(change.record.instance.service))

@@ -13,7 +13,7 @@ from typing import Final, Generic, TypeVar
 
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.tables.services import key_of
-from waypost._server.registry.reads.watches import ChangeBatch
+from waypost._server.registry.reads.watcher import ChangeBatch
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost._server.runtime.scheduler import scheduler
@@ -33,6 +33,7 @@ class InstanceIndex(Generic[_Key]):
     """An index of the registry's instances by one property."""
 
     is_slow = False
+    """Part of ``Reader``. The index has no buffer that could fill up."""
 
     def __init__(self, reads: ReadView, keys_of: Callable[[Record], Collection[_Key]]) -> None:
         """Create an empty index. ``keys_of`` returns the values to index an instance under."""
@@ -40,9 +41,10 @@ class InstanceIndex(Generic[_Key]):
         self._keys_of = keys_of
         self._stop: Callable[[], None] | None = None
         """Ends the watch, or is None while the index does not watch the catalog."""
-        self._begin_anew()
+        self._reset()
 
-    def _begin_anew(self) -> None:
+    def _reset(self) -> None:
+        """Empty the index, and prepare a new build, which the next lookup runs."""
         self._hints: dict[_Key, InstanceKey | dict[InstanceKey, None]] = {}
         """A mapping from each property value to the instances that have that value.
 
@@ -58,11 +60,13 @@ class InstanceIndex(Generic[_Key]):
 
     async def find(self, key: _Key) -> list[Record]:
         """Return the instances with a property value, sorted by service and id."""
-        building = None
-        while building is not self._building:  # A snapshot restarts the build.
+        # Finish the build. A reset may start a new build during a pause, which must finish too.
+        while True:
             building = self._building
             async for _ in cooperatively(building):
                 pass
+            if building is self._building:
+                break
 
         places = await sorted_cooperatively(self._places(key))
         records = (self._verified(key, place) for place in places)
@@ -107,22 +111,24 @@ class InstanceIndex(Generic[_Key]):
         if self._stop is not None:
             self._stop()
             self._stop = None
-            self._begin_anew()
+            self._reset()
 
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
-        self._begin_anew()
+        self._reset()
 
     def send_changes(self, batch: ChangeBatch) -> None:
         for change in batch.changes:
             if change.kind != "down":
                 self._add(change.record)
+        # Removed instances stay in the index, so start again once most entries are stale.
         if self._added > 2 * self._reads.catalog.services.instance_count + _SPARE:
-            self._begin_anew()
+            self._reset()
 
     def send_bookmark(self, revision: int) -> None:
         """Ignore a bookmark message, which contains only a revision and no changes."""
 
     def _build(self) -> Iterator[None]:
+        """Start watching all services and index the current instances, yielding after each one."""
         if self._stop is None:
             self._stop = self._reads.listen("", self)
 
@@ -135,18 +141,18 @@ class InstanceIndex(Generic[_Key]):
                     return
 
     def _add(self, record: Record) -> None:
-        are_new = [self._hint(key, key_of(record)) for key in self._keys_of(record)]
+        are_new = [self._add_hint(key, key_of(record)) for key in self._keys_of(record)]
         if any(are_new):
             self._added += 1
 
-    def _hint(self, key: _Key, place: InstanceKey) -> bool:
+    def _add_hint(self, key: _Key, place: InstanceKey) -> bool:
         """Add an instance to the index under ``key``. Return True if it was not there already."""
         known = self._hints.get(key)
         if known is None:
             self._hints[key] = place
         elif known == place or place in known:
             return False
-        elif isinstance(known, tuple):
+        elif isinstance(known, tuple):  # The key had a single place, and now needs a dict.
             self._hints[key] = {known: None, place: None}
         else:
             known[place] = None

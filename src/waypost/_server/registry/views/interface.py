@@ -3,6 +3,9 @@
 ``ReadView`` has no state, and its concrete methods use only its abstract members. A subclass that
 filters the abstract members therefore filters every read. A new abstract member cannot be used
 until ``FilteredView`` implements it.
+
+A *principal* is the authenticated identity of a client. A *site* is one registry. It may keep
+read-only copies of the instances of linked, *remote* sites. A *row* is an encoded instance record.
 """
 
 import asyncio
@@ -19,7 +22,7 @@ from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
-from waypost._server.registry.reads.watches import Reader, Watcher, WatchOptions
+from waypost._server.registry.reads.watcher import Reader, Watcher, WatchOptions
 from waypost._server.registry.restores import RECENT, Restore
 from waypost._server.registry.writes.admission import Kind
 from waypost._server.runtime.chunking import cooperatively
@@ -280,8 +283,8 @@ class ReadView(ABC):
     ) -> None:
         """Call ``forget`` whenever a service in ``table`` loses its last instance.
 
-        Use this method for a cache that lasts as long as the node. A cache that only requests prune
-        keeps its entries if no further request arrives.
+        Use this method to prune a long-lived cache. If the cache were pruned only during requests,
+        it would keep its entries when no further request arrives.
         """
 
     # Helpers that use only the abstract members above
@@ -310,7 +313,7 @@ class ReadView(ABC):
     def require_providers(self, *names: ServiceName) -> None:
         """Raise ``Unavailable`` if all names await their providers (see ``awaits_providers``).
 
-        A response with many services passes no name, and is refused while the restore is recent.
+        Without names, raise whenever the restore is recent. Use that for a list of many services.
         """
         if self.restore.is_recent and all(map(self.awaits_providers, names)):
             raise Unavailable(RECENT)
@@ -327,9 +330,10 @@ class ReadView(ABC):
             )
 
     def require_sites_for(self, request: Resolve) -> None:
-        """Raise ``MissingSites`` if the result of a request would lack a missing site's instances.
+        """Raise ``MissingSites`` if a request cannot be answered without a disconnected site.
 
-        Unhealthy instances can be listed regardless, because operators need to see them.
+        A query that includes unhealthy instances is still answered, because operators need to see
+        them. The exception is a query for any health state of a service that is unknown here.
         """
         service = request.service
         health = request.query.health

@@ -15,7 +15,7 @@ from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.limits import share_of
 from waypost._server.registry.auth.needs import Needs
 from waypost._server.registry.auth.principals import Principal
-from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
+from waypost._server.registry.reads.watcher import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 
 FEEDS_MAX: Final = 1024

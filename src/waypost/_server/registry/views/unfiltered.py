@@ -11,7 +11,8 @@ from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.reads.response_cache import ResponseCache
-from waypost._server.registry.reads.watches import Reader, Watcher, Watches, WatchOptions
+from waypost._server.registry.reads.watcher import Reader, Watcher, WatchOptions
+from waypost._server.registry.reads.watches import Watches
 from waypost._server.registry.restores import Restore
 from waypost._server.registry.rollback import RollbackDetector
 from waypost._server.registry.sites.all_sites import MergedSites, Sites
@@ -136,7 +137,7 @@ class LocalView(ReadView):
     def confirm_watch(
         self, watcher: Watcher, revision: Revision, connections: dict[str, int]
     ) -> None:
-        self._watches.confirmed(watcher, revision, connections)
+        self._watches.drains.confirmed(watcher, revision, connections)
 
     def resume_watch(self, watcher: Watcher) -> None:
         self._watches.catch_up(watcher)

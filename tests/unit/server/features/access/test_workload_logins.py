@@ -741,7 +741,7 @@ async def test_workload_outlives_its_token_without_a_quorum(
 
             await cluster.start("b")
             await wait_until(
-                lambda: any(s.node.liveness._ended_ns for s in cluster.up.values()),
+                lambda: any(s.node.liveness._tokens._expired_ns for s in cluster.up.values()),
                 "the leader has seen the expired token",
             )
             await wait_until(

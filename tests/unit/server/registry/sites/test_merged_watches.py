@@ -6,7 +6,7 @@ from tests.support.sites import SiteNetwork
 from tests.support.waiting import wait_until
 from tests.unit.server.registry.recorders import Reader
 from waypost._protocol.native.commands import Register
-from waypost._server.registry.reads.watches import WatchOptions
+from waypost._server.registry.reads.watcher import WatchOptions
 from waypost.model import Instance
 
 pytestmark = pytest.mark.slow

@@ -1,0 +1,168 @@
+"""Wait until the watchers on this node have confirmed that an instance is draining.
+
+A drain marks an instance as draining at some revision. It then waits until every watcher of the
+service has applied that revision, including the watchers that begin in the meantime.
+
+For some watchers, the delivery of the revision counts as the confirmation. A native client confirms
+only on request, so that the node has no responses to read after ordinary changes. The request is
+sent after the revision, so it is delayed while the watcher is *lagging* (behind on its changes).
+
+A watcher counts as unconfirmed if it ends while lagging, or if the node or a reset closes its
+connection. Its client may still call the instance.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import NamedTuple
+
+from waypost._server.registry.reads.watcher import ALL, Watcher
+from waypost._server.runtime.chunking import Steps
+from waypost.model import ServiceName
+
+
+class Confirmations(NamedTuple):
+    """The responses of one node's watchers to a drain."""
+
+    watchers: int
+    """The number of watchers of the service."""
+    unseen: int
+    """The number of watchers that did not confirm in time."""
+    connections: int = 0
+    """The number of connections to the instance that the watchers have reported."""
+
+
+class _Drain:
+    """The watchers for which one drain is waiting."""
+
+    __slots__ = ("connections", "done", "instance_id", "revision", "service", "total", "waiting")
+
+    def __init__(self, service: str, revision: int, instance_id: str) -> None:
+        self.service = service
+        self.instance_id = instance_id
+        self.connections = 0
+        """The connections to the draining instance that the watchers have reported so far."""
+        self.revision = revision
+        self.total = 0
+        """The number of watchers, including those that are no longer in ``waiting``."""
+        self.waiting: set[Watcher] = set()
+        self.done = asyncio.Event()
+
+    def add(self, watchers: Collection[Watcher]) -> None:
+        """Count watchers, and wait for those that are not known to have applied the revision."""
+        revision = self.revision
+        self.total += len(watchers)
+        for watcher in watchers:
+            if watcher.send_request and not watcher.is_dropped:
+                # A confirmation also reports the client's open connections. Discard earlier
+                # confirmations, so that the client is asked again and reports the current number.
+                watcher.seen = 0
+                watcher.requested = 0
+
+            applied = watcher.seen if watcher.confirms else watcher.sent
+            if applied < revision:
+                self.waiting.add(watcher)
+                watcher.awaited = max(watcher.awaited, revision)
+
+
+Relay = Callable[[ServiceName, float], Awaitable[tuple[int, int]]]
+"""Waits like ``Drains.all_seen`` for an API's clients to confirm a service's current state.
+
+It takes the service and a timeout in seconds. It returns the number of clients, and the number of
+those that did not confirm.
+"""
+
+
+class Drains:
+    """The drains that are waiting for the watchers of one ``Watches`` object."""
+
+    def __init__(
+        self, by_service: Mapping[str, Collection[Watcher]], run: Callable[[Steps[None]], None]
+    ) -> None:
+        self._by_service = by_service
+        """The watchers of clients by service name or ``ALL``, which ``Watches`` keeps current."""
+        self._run = run
+        """Runs a generator in time slices."""
+        self.pending: list[_Drain] = []
+        """The drains that are currently waiting."""
+        self.relays: list[Relay] = []
+        """The APIs that pass changes from an internal watch on to clients that confirm them."""
+
+    def add_watcher(self, watcher: Watcher) -> None:
+        """Make the unfinished drains of a service also wait for a watcher that has just begun."""
+        for drain in self.pending:
+            if watcher.service in (drain.service, ALL) and drain.waiting:
+                drain.add([watcher])
+        self.after_delivery(watcher)
+
+    def remove_watcher(self, watcher: Watcher) -> None:
+        """Stop waiting for a watcher that has ended."""
+        for drain in self.pending:
+            drain.waiting.discard(watcher)
+        self._release_finished()
+
+    def after_delivery(self, watcher: Watcher) -> None:
+        """Obtain a confirmation of the revision that was sent last, if a drain needs one."""
+        if not watcher.confirms:
+            self.confirmed(watcher, watcher.sent)
+        elif watcher.requested < watcher.awaited:
+            watcher.request_confirmation()
+
+    def confirmed(
+        self, watcher: Watcher, revision: int, connections: Mapping[str, int] = {}
+    ) -> None:
+        """Record that a watcher has applied all changes up to ``revision``.
+
+        ``connections`` has the number that the watcher has open to each draining instance.
+        """
+        watcher.seen = max(watcher.seen, revision)
+        if self.pending:
+            for drain in self.pending:
+                if watcher.seen >= drain.revision and watcher in drain.waiting:
+                    drain.waiting.remove(watcher)
+                    drain.connections += connections.get(drain.instance_id, 0)
+            self._release_finished()
+
+    async def all_seen(
+        self, service: str, revision: int, timeout_s: float, instance_id: str = ""
+    ) -> Confirmations:
+        """Wait until every watcher of a service has applied the ``revision`` of a drain."""
+        drain = _Drain(service, revision, instance_id)
+        relayed = asyncio.gather(*(relay(service, timeout_s) for relay in self.relays))
+        try:
+            watchers, unseen = await self._watchers_seen(drain, timeout_s)
+            for relayed_watchers, relayed_unseen in await relayed:
+                watchers += relayed_watchers
+                unseen += relayed_unseen
+        finally:
+            relayed.cancel()
+        return Confirmations(watchers, unseen, drain.connections)
+
+    async def _watchers_seen(self, drain: _Drain, timeout_s: float) -> tuple[int, int]:
+        """Wait for a drain. Return the number of watchers, and how many did not confirm."""
+        for name in (drain.service, ALL):
+            drain.add(self._by_service.get(name, ()))
+        if not drain.waiting:
+            return drain.total, 0
+
+        self.pending.append(drain)
+        try:
+            self._run(self._request_confirmations(drain))
+            async with asyncio.timeout(timeout_s):
+                await drain.done.wait()
+        except TimeoutError:
+            pass
+        finally:
+            self.pending.remove(drain)
+        return drain.total, len(drain.waiting)
+
+    def _request_confirmations(self, drain: _Drain) -> Steps[None]:
+        """Ask the watchers that have been sent the revision. The others are asked on delivery."""
+        for watcher in list(drain.waiting):
+            yield
+            if watcher.is_active and watcher.requested < drain.revision <= watcher.sent:
+                watcher.request_confirmation()
+
+    def _release_finished(self) -> None:
+        for drain in self.pending:
+            if not drain.waiting:
+                drain.done.set()

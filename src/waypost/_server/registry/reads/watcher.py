@@ -1,0 +1,157 @@
+"""The types of a watch, which is a subscription to the changes of one service or of all services.
+
+An API implements ``Reader`` to receive the events of a watch. The events are *snapshots* with all
+instances, *batches* of changes, and *bookmarks*, which say that nothing has changed up to a
+revision. ``Watcher`` records how far one reader has got. The module ``watches`` sends the events.
+
+A *drain* takes an instance out of service, and waits until the watchers have applied that change
+(see ``drains``).
+"""
+
+from collections.abc import Callable, Collection
+from functools import cached_property
+from typing import Any, Final, Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._server.catalog.rows import Records
+from waypost.model import Change, ServiceName
+
+ALL: Final = ""
+"""The service name that selects all services in a watch."""
+
+
+class ChangeBatch:
+    """The changes that one or more consecutive log entries made to the watched services."""
+
+    def __init__(
+        self, revision: int, changes: list[Change], rerouted: Collection[ServiceName] = ()
+    ) -> None:
+        self.revision = revision
+        self.changes = changes
+        """The changes to instances. The list is empty if only routing rules changed."""
+        self.rerouted = rerouted
+        """The services whose rules or call settings may have changed in the catalog."""
+        self.encoded: dict[str, Any] = {}
+        """The encodings of the batch by API, which each API stores for its other watchers."""
+
+    @cached_property
+    def anonymous(self) -> "ChangeBatch":
+        """A copy of the batch in which the author (``by``) of each change is removed."""
+        changes = [replace(change, by="") if change.by else change for change in self.changes]
+        return ChangeBatch(self.revision, changes, self.rerouted)
+
+
+class Reader(Protocol):
+    """The receiver of a watch's events, implemented by each API."""
+
+    @property
+    def is_slow(self) -> bool:
+        """True if the reader's buffer is full. Delivery pauses until ``Watches.catch_up``."""
+        ...
+
+    def send_snapshot(self, revision: int, records: Records) -> None:
+        """Send all instances as of ``revision``."""
+        ...
+
+    def send_changes(self, batch: ChangeBatch) -> None:
+        """Send the changes up to and including ``batch.revision``."""
+        ...
+
+    def send_bookmark(self, revision: int) -> None:
+        """Notify the client that there are no further changes up to ``revision``."""
+        ...
+
+
+class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """Options of a watch."""
+
+    confirms: bool = False
+    """Whether a drain waits for the client's confirmation, and not only for the delivery."""
+    send_request: Callable[[int], None] | None = None
+    """Asks the client to confirm a revision that was sent, if it confirms only on request."""
+    may_be_ahead: bool = False
+    """Whether the client may have obtained its start revision from another node of this cluster."""
+    sees_by: bool = False
+    """True if each change should include the identity that made it."""
+    only: Collection[ServiceName] = ()
+    """The services to include in snapshots when watching all services. Empty means no filter."""
+    is_internal: bool = False
+    """Whether the reader is a cache or an index, which must receive each change without delay."""
+    holds_other_sites: bool = False
+    """Whether the client's cache contains instances from remote sites."""
+    shows: Callable[[ServiceName], bool] = lambda _: True
+    """A predicate that returns True if the client may see a service.
+
+    The predicate is evaluated for every change. A site-qualified name such as ``orders.b`` can
+    later resolve to a different service, which the client may not be allowed to see.
+    """
+
+
+class Watcher:
+    """The state of one watch, including the last revisions that were sent and acknowledged.
+
+    Each delivery advances ``sent``. A drain raises ``awaited`` to its own revision. The node then
+    asks the client to confirm what was sent, and records that in ``requested``. The client's
+    response advances ``seen``.
+    """
+
+    __slots__ = (
+        "awaited",
+        "confirms",
+        "is_active",
+        "is_dropped",
+        "is_lagging",
+        "only",
+        "reader",
+        "requested",
+        "seen",
+        "sees_by",
+        "send_request",
+        "sent",
+        "service",
+    )
+
+    def __init__(self, service: str, reader: Reader, *, confirms: bool, sees_by: bool) -> None:
+        self.sees_by = sees_by
+        """Whether the watcher may see the author of each change."""
+        self.service = service
+        self.only: Collection[str] = ()
+        """The services to include in snapshots when watching all services. Empty means no filter.
+        """
+        self.reader = reader
+        self.confirms = confirms
+        """True if the watcher acknowledges the revisions that it has applied.
+
+        Otherwise a revision is considered applied as soon as it has been sent.
+        """
+        self.send_request: Callable[[int], None] | None = None
+        """Asks the client to confirm a revision, or None if the client cannot be asked."""
+        self.sent = 0
+        """The revision up to which the reader has been sent all changes."""
+        self.awaited = 0
+        """The highest revision for which a drain has waited."""
+        self.requested = 0
+        """The highest revision that the client was asked to confirm."""
+        self.seen = 0
+        """The highest confirmed revision. The client has usually applied later ones too."""
+        self.is_lagging = False
+        """Whether new batches are skipped until ``Watches`` brings the watcher up to date."""
+        self.is_dropped = False
+        """Whether the client has lost its connection, and may keep calling the same instances."""
+        self.is_active = False
+        """True for the watch of a client until it ends, and False for an internal watch."""
+
+    def deliver(self, batch: ChangeBatch) -> None:
+        """Send the part of a batch that the watcher may see."""
+        self.sent = batch.revision
+        if not self.sees_by:
+            batch = batch.anonymous
+        self.reader.send_changes(batch)
+
+    def request_confirmation(self) -> None:
+        """Ask the client to confirm the last revision that was sent, unless it has been asked."""
+        if self.send_request is not None and self.requested < self.sent and not self.is_lagging:
+            self.requested = self.sent
+            self.send_request(self.sent)
