@@ -9,7 +9,6 @@ from typing import Any, NoReturn
 from tests.support.native_peer import Peer
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.server import NativeServer
-from waypost._server.app import build_features
 from waypost._server.catalog.history import History
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.startup import engine_in_memory
@@ -18,6 +17,7 @@ from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.dialer import Dialer
+from waypost._server.wiring import build_features
 from waypost.errors import Unavailable
 from waypost.model import Record
 

@@ -18,52 +18,16 @@ import msgspec
 from waypost._net.event_loop import new_standard_loop
 from waypost._net.host_port import join_host_port, split_host_port
 from waypost._net.ip import is_loopback
-from waypost._protocol.native.diagnostics import BackupSchedule
 from waypost._protocol.problems import NodeProblem
 from waypost._server.api.native.server import NativeServer
+from waypost._server.cluster.catch_up import wait_for_peers
 from waypost._server.cluster.first_secret import open_keys
 from waypost._server.cluster.scheduled_backups import ScheduledBackups
 from waypost._server.cluster.startup import open_node
 from waypost._server.config import ServerConfig
-from waypost._server.features.access.configuration import ConfigurationOperations
-from waypost._server.features.access.console_logins import Logins
-from waypost._server.features.access.identities import IdentityOperations
-from waypost._server.features.access.protection import ServiceProtection
-from waypost._server.features.access.refused_logins import RefusedLogins
 from waypost._server.features.access.securing import wait_until_secured
-from waypost._server.features.access.trusted_issuers import TrustedIssuers
-from waypost._server.features.access.workload_logins import WorkloadLogins
-from waypost._server.features.agents.sessions import AgentOperations
-from waypost._server.features.applications import ApplicationOperations
-from waypost._server.features.checks.expired_ports import ExpiredPorts
-from waypost._server.features.checks.operations import CheckOperations
-from waypost._server.features.checks.probe import Probes
-from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
-from waypost._server.features.checks.script_probe import Scripts
-from waypost._server.features.checks.silent_ports import SilentPorts
-from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.container import Features
-from waypost._server.features.diagnostics.call_faults import CallFaults
-from waypost._server.features.diagnostics.disk_space import DiskSpace
-from waypost._server.features.diagnostics.missing import MissingServices
-from waypost._server.features.diagnostics.monitor import Monitor
-from waypost._server.features.diagnostics.node_metrics import metrics_of
-from waypost._server.features.diagnostics.node_reports import NodeReports
-from waypost._server.features.diagnostics.operations import Diagnostics
-from waypost._server.features.diagnostics.rollouts import RolloutSurvey
-from waypost._server.features.diagnostics.states import ServiceStates
-from waypost._server.features.keys import KeyOperations
-from waypost._server.features.overrides import OverrideOperations
-from waypost._server.features.standings import Standings
-from waypost._server.features.traffic.addresses import InstanceAddresses
-from waypost._server.features.traffic.attempts import AttemptReports
-from waypost._server.features.traffic.load_rounds import LoadRounds
-from waypost._server.features.traffic.reports import Traffic
-from waypost._server.features.traffic.rollouts.controller import RolloutController
-from waypost._server.features.traffic.rollouts.notifications import Notifications
-from waypost._server.features.traffic.rollouts.operations import RolloutOperations
-from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.listeners import (
     ExtensionListener,
     HttpListener,
@@ -76,7 +40,6 @@ from waypost._server.listeners import (
     load_apis,
 )
 from waypost._server.pki.server_certificate import ServerCertificate, SignedByRegistry, UsersFiles
-from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.metrics import metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
@@ -86,6 +49,7 @@ from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.operator_socket import HAS_OPERATOR_SOCKET
 from waypost._server.transport.port import NativePort
+from waypost._server.wiring import build_features
 from waypost.errors import Invalid
 
 if TYPE_CHECKING:
@@ -96,139 +60,18 @@ _L = TypeVar("_L", bound=Listener)
 log = logging.getLogger("waypost.server")
 
 _ALL_ADDRESSES: Final = frozenset(("0.0.0.0", "::", ""))
-CHECK_EVERY_S: Final = 0.01
-"""How often a starting node checks whether it has caught up with its peers.
-
-A longer interval would slow down every startup.
-"""
-LEADER_WAIT_NS: Final = 1_000_000_000
-"""How long a restarted node looks for a leader before it serves the state from its disk.
-
-That state may be older than the one that a client got from another node, and most clients cannot
-detect this. The wait is long enough to connect to the peers and hold one election.
-"""
-CATCH_UP_NS: Final = 5_000_000_000
-"""How long a restarted node that has found a leader may catch up before it serves its state.
-
-The limit lets a node that cannot catch up report its status.
-"""
-WARN_EVERY_NS: Final = 5_000_000_000
-"""How often a starting node logs that it is still waiting for its peers.
-
-A normal election finishes well within this interval, so a normal startup logs no warning.
-"""
-
-
-def build_features(
-    registry: NodeRegistry,
-    dialer: Dialer,
-    backup_schedule: Callable[[], BackupSchedule] | None,
-    config: ServerConfig | None = None,
-) -> Features:
-    """Construct all features of a started node. No other code constructs a feature.
-
-    Args:
-        registry: The node's basic operations.
-        dialer: Opens the connections of health checks and webhooks.
-        backup_schedule: Returns the state of the scheduled backups. None if there are none.
-        config: The settings that a bundle shows.
-
-    Returns:
-        The features. Health checks run once ``check_runner`` has been started.
-    """
-    node = registry.node
-    peers = registry.node.peers
-
-    probes = Probes(dialer, Scripts() if node.settings.runs_scripts else None)
-    check_runner = CheckRunner(node, peers, probes, files=registry.files.max)
-    checks = CheckOperations(registry, check_runner, dialer.allowed)
-    reachability = Reachability(dialer)
-    SilentPorts(node, reachability)
-    ExpiredPorts(registry, reachability)
-    issuers = TrustedIssuers(node)
-    identities = IdentityOperations(registry, peers, issuers)
-    protection = ServiceProtection(registry)
-
-    routing = RoutingOperations(registry)
-    load_rounds = LoadRounds(peers, lambda: node.catalog)
-    traffic = Traffic(lambda: node.catalog, node.clock, node.wall_ms, peers)
-    addresses = InstanceAddresses(
-        lambda: node.catalog, lambda: node.writes.cluster_ms(node.clock())
-    )
-    node.on_tick.extend((traffic.tick, addresses.tick))
-    node.on_stop.extend((load_rounds.close, traffic.close))
-    webhooks = Webhooks(probes, dialer)
-    controller = RolloutController(node, routing, traffic, webhooks)
-    registry.metrics.add(Notifications(node, controller, webhooks).metrics)
-    survey = RolloutSurvey(node, controller)
-
-    RefusedLogins(registry, issuers)
-    faults = CallFaults(node, reachability, traffic)
-    diagnostics = _build_diagnostics(registry, traffic, survey, faults, protection, backup_schedule)
-    return Features(
-        registry=registry,
-        config=config,
-        checks=checks,
-        check_runner=check_runner,
-        agents=AgentOperations(registry, checks),
-        reachability=reachability,
-        standings=Standings(node),
-        identities=identities,
-        configuration=ConfigurationOperations(
-            registry, identities, protection, issuers, webhooks, controller.callers_of
-        ),
-        protection=protection,
-        logins=Logins(registry),
-        workload_logins=WorkloadLogins(registry, issuers),
-        routing=routing,
-        rollouts=RolloutOperations(node, routing, controller, webhooks),
-        traffic=traffic,
-        addresses=addresses,
-        attempts=AttemptReports(traffic, addresses),
-        load_rounds=load_rounds,
-        diagnostics=diagnostics,
-        applications=ApplicationOperations(registry),
-        keys=KeyOperations(registry),
-        overrides=OverrideOperations(registry),
-    )
-
-
-def _build_diagnostics(
-    registry: NodeRegistry,
-    traffic: Traffic,
-    survey: RolloutSurvey,
-    faults: CallFaults,
-    protection: ServiceProtection,
-    backup_schedule: Callable[[], BackupSchedule] | None,
-) -> Diagnostics:
-    node = registry.node
-    missing = MissingServices(node, registry.unfiltered, traffic)
-    states = ServiceStates(node, missing, traffic, faults)
-    monitor = Monitor(node, missing, traffic, survey, states)
-
-    disk = DiskSpace(node)
-    reports = NodeReports(node, node.peers, disk, backup_schedule)
-
-    registry.metrics.add(disk.metrics)
-    registry.metrics.add(monitor.agents.metrics)
-    registry.metrics.add(lambda: metrics_of(registry))
-
-    return Diagnostics(
-        registry,
-        reports,
-        traffic,
-        survey,
-        missing,
-        states,
-        monitor.services,
-        monitor.programs,
-        monitor.placements,
-        protection.state_if_used,
-    )
 
 
 class Server:
     """One node and its listeners, on the current event loop.
+
+    ``start`` takes these steps:
+
+    1. Open the links to other sites and the native port, and start the node.
+    2. Build the features and serve the native port, which the node's peers use too.
+    3. Wait until the node has caught up, and then open the other ports for clients.
+    4. Open the operator socket (a local socket for admin commands) and the TLS ports, if they are
+       needed. A background task repeats this step, because a registry can be secured later.
 
     ``node``, ``registry``, ``features`` and ``native`` are available after ``start``.
     """
@@ -260,12 +103,15 @@ class Server:
         The names are native, http, https and dns, and ``NAME`` and ``NAME_tls`` for an extension.
         """
         self._extensions: dict[str, ExtensionListener] = {}
+        """The listeners of the optional APIs, such as Consul's, by name."""
         self._clock = clock
         self._on_fatal = on_fatal or _log_fatal
         self._listeners: list[Listener] = []
-        self._links: SiteLinks | None = None
-        self._checks: CheckRunner | None = None
+        """The running listeners, in the order in which they were started."""
+        self._site_links: SiteLinks | None = None
+        self._check_runner: CheckRunner | None = None
         self._certificate: ServerCertificate | None = None
+        """The user's certificate, or one that is generated once the cluster has a secret."""
         self._is_tls_started = False
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -281,7 +127,7 @@ class Server:
 
     @property
     def ports(self) -> dict[str, int | None]:
-        """The configured ports by their options, once ``start`` has been called."""
+        """The configured ports by option name, such as "--port". Call ``start`` first."""
         config = self.config
         ports = {
             "--port": config.native_port,
@@ -337,8 +183,8 @@ class Server:
         await self.node.hand_over()
         await self.stop_listeners()
         await self._close_links()
-        if self._checks is not None:
-            await self._checks.stop()
+        if self._check_runner is not None:
+            await self._check_runner.stop()
         await self.node.stop()
 
     async def stop_listeners(self) -> None:
@@ -361,12 +207,12 @@ class Server:
         if self.config.sites:
             from waypost._server.cluster.site_link import SiteLinks
 
-            self._links = SiteLinks(self.config.sites)
-            await self._links.open()
+            self._site_links = SiteLinks(self.config.sites)
+            await self._site_links.open()
 
     async def _close_links(self) -> None:
-        links = self._links
-        self._links = None
+        links = self._site_links
+        self._site_links = None
         if links is not None:
             await links.close()
 
@@ -391,18 +237,7 @@ class Server:
         self.addresses["native"] = join_host_port(*await port.open())
         try:
             address = config.node.address or self.native_address
-            advertised, _ = split_host_port(address)
-            settings = NodeSettings(
-                address="" if advertised in _ALL_ADDRESSES else address,
-                public_host=_public_host(config.host, advertised),
-                site=config.datacenter.lower(),
-                keys_bytes_max=config.keys_bytes_max,
-                silent_hold_ms=config.silent_hold_ms,
-                shut_out=config.shut_out,
-                apis=config.apis,
-                runs_scripts=config.check_scripts,
-                has_users_certificate=config.tls_files is not None,
-            )
+            settings = _node_settings(config, address)
             self.node = await open_node(
                 msgspec.structs.replace(config.node, address=address),
                 settings,
@@ -422,7 +257,7 @@ class Server:
         own_host = "" if is_loopback(config.host) else advertised
         dialer = Dialer(AllowedAddresses(config.check_allow, own_host=own_host))
 
-        links = self._links
+        links = self._site_links
         sites = None if links is None else links.serve_at(self.node, config.datacenter.lower())
         registry = NodeRegistry(self.node, sites, self.addresses, config.limits)
         self.registry = registry
@@ -451,10 +286,10 @@ class Server:
         native = NativeListener(context)
         self.native = native.server
         await self._start_listeners([native])
-        self._checks = features.check_runner
-        self._checks.start()
+        self._check_runner = features.check_runner
+        self._check_runner.start()
 
-        await self._wait_for_peers()
+        await wait_for_peers(self.node, self._clock)
         may_be_open = not self.config.node.must_be_secured
         await wait_until_secured(self.registry, may_be_open=may_be_open)
 
@@ -468,26 +303,8 @@ class Server:
     def _start_task(self, work: Coroutine[object, None, None], name: str) -> None:
         self._tasks.append(self.node.problems.watch(asyncio.create_task(work), name))
 
-    async def _wait_for_peers(self) -> None:
-        """Wait until the node has caught up, or has data and cannot catch up soon."""
-        node = self.node
-        started_ns = self._clock()
-        warned_ns = started_ns
-        while node.is_blank or self._may_still_catch_up(started_ns):
-            if self._clock() - warned_ns > WARN_EVERY_NS:
-                warned_ns = self._clock()
-                log.warning("Waiting for the other nodes: %s", self.node.unready_reason)
-            await asyncio.sleep(CHECK_EVERY_S)
-
-    def _may_still_catch_up(self, started_ns: int) -> bool:
-        """Return True if the node's data has an unknown age, and the wait is not over yet."""
-        if self.node.age_ms != AGE_UNKNOWN_MS:
-            return False
-        limit_ns = CATCH_UP_NS if self.node.engine.status.leader else LEADER_WAIT_NS
-        return self._clock() - started_ns < limit_ns
-
     async def _follow_securing(self) -> None:
-        """Wait until the registry is secured, then open the operator socket and the TLS ports."""
+        """Call ``_open_secured_ports`` again whenever the access settings change."""
         has_changed = asyncio.Event()
         self.node.on_new_access.append(has_changed.set)
         while True:
@@ -506,37 +323,66 @@ class Server:
 
     async def _open_secured_ports(self) -> None:
         """Open the operator socket and the TLS ports if they are needed and not open yet."""
-        config = self.config
-        node = self.node
-        # A node has a fingerprint once its cluster has a secret.
-        needs_admins = node.fingerprint or node.catalog.identities.revision
-        needs_socket = needs_admins or config.check_scripts or not is_loopback(config.host)
-        can_have_socket = HAS_OPERATOR_SOCKET and config.node.data_dir
-        if needs_socket and can_have_socket and self.listener(OperatorListener) is None:
+        if self._needs_operator_socket() and self.listener(OperatorListener) is None:
             http = self.listener(HttpListener)
             operators = OperatorListener(self._context, None if http is None else http.server)
             await self._start_listeners([operators])
 
-        if self._certificate is None and node.fingerprint:
-            self._certificate = ServerCertificate(
-                SignedByRegistry(node.keys, lambda: _certificate_names(config)),
-                lambda: node.wall_ms() / 1000 + node.peers.clock_offset_s(),
-            )
+        if self._certificate is None and self._has_cluster_secret:
+            self._certificate = self._generate_certificate()
 
         if self._certificate is not None and not self._is_tls_started:
             self._is_tls_started = True
             await self._start_tls(self._certificate)
+
+    @property
+    def _has_cluster_secret(self) -> bool:
+        return bool(self.node.fingerprint)
+
+    def _needs_operator_socket(self) -> bool:
+        config = self.config
+        has_had_identities = self.node.catalog.identities.revision != 0
+        needs_admins = self._has_cluster_secret or has_had_identities
+        is_needed = needs_admins or config.check_scripts or not is_loopback(config.host)
+        is_possible = HAS_OPERATOR_SOCKET and bool(config.node.data_dir)
+        return is_needed and is_possible
+
+    def _generate_certificate(self) -> ServerCertificate:
+        """Return a certificate that is signed by the registry's own authority."""
+        config = self.config
+        node = self.node
+        return ServerCertificate(
+            SignedByRegistry(node.keys, lambda: _certificate_names(config)),
+            lambda: node.wall_ms() / 1000 + node.peers.clock_offset_s(),
+        )
 
     async def _start_tls(self, certificate: ServerCertificate) -> None:
         self.node.keys.on_change.append(certificate.renew)
         for listener in list(self._listeners):
             await listener.start_tls(certificate)
 
-        if any(name == "https" or name.endswith("_tls") for name in self.addresses):
+        has_tls_port = any(name == "https" or name.endswith("_tls") for name in self.addresses)
+        if has_tls_port:
             self.registry.metrics.add(
                 lambda: [metric("waypost_certificate_left_seconds", round(certificate.left_s()))]
             )
             self.node.problems.add(certificate.problems)
+
+
+def _node_settings(config: ServerConfig, address: str) -> NodeSettings:
+    """Return the settings of a node that advertises the ``host:port`` in ``address``."""
+    advertised, _ = split_host_port(address)
+    return NodeSettings(
+        address="" if advertised in _ALL_ADDRESSES else address,
+        public_host=_public_host(config.host, advertised),
+        site=config.datacenter.lower(),
+        keys_bytes_max=config.keys_bytes_max,
+        silent_hold_ms=config.silent_hold_ms,
+        shut_out=config.shut_out,
+        apis=config.apis,
+        runs_scripts=config.check_scripts,
+        has_users_certificate=config.tls_files is not None,
+    )
 
 
 def _public_host(listen_host: str, advertised: str) -> str:

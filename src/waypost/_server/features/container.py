@@ -26,7 +26,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 
 
 class Features(msgspec.Struct, frozen=True, kw_only=True):
-    """The registry and the features on top of it. ``app.build_features`` creates this object."""
+    """The registry and the features on top of it. ``wiring.build_features`` creates it."""
 
     registry: NodeRegistry
     config: msgspec.Struct | None

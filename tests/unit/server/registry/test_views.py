@@ -17,7 +17,6 @@ from waypost._protocol.native.commands import Apply, Deregister, FireEvent, Open
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.native.wire import Resolve
 from waypost._server.api.dns.catalog_view import CatalogView
-from waypost._server.app import build_features
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.startup import NodeConfig, open_node
@@ -34,6 +33,7 @@ from waypost._server.registry.views.filtered_catalog import FilteredCatalog
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.views.unfiltered import LocalView, MergedView, SiteView
 from waypost._server.transport.dialer import Dialer
+from waypost._server.wiring import build_features
 from waypost.errors import Denied
 from waypost.model import AT_SITE, PLAIN_QUERY, Instance, Record
 

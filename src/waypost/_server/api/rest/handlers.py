@@ -347,9 +347,10 @@ async def watch(call: Call) -> EventStream:
     only_service = next(iter(services)) if len(services) == 1 else ""
     items = follow(call.reads.across_sites(), PRINCIPAL.get(), only_service, since, services)
     first = await anext(items)
-    missed = since, call.reads.revision
     filter_by = frozenset[str]() if only_service else services  # An empty set filters nothing.
-    return EventStream(streams, items, first, filter_by, missed)
+    return EventStream(
+        streams, items, first, filter_by, client_revision=since, node_revision=call.reads.revision
+    )
 
 
 # Node

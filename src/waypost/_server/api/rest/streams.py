@@ -8,7 +8,8 @@ The last event of each revision has that revision as its ``id``. A client that r
 id in ``Last-Event-ID``, as browsers do automatically, receives only the changes that it missed.
 
 The changes of a batch are followed by an event for each other instance whose role has changed. An
-instance's *role* is its part in routing, which can depend on the other instances.
+instance's *role* is its part in routing, such as "serving", and can depend on the other instances.
+For example, a fallback instance starts to serve when the last preferred instance is removed.
 """
 
 import asyncio
@@ -58,6 +59,7 @@ class EventStreams:
     def __init__(self, roles: RoleIndex) -> None:
         self.roles = roles
         self.open = 0
+        """The number of open streams."""
         self.closing = asyncio.Event()
         self._latest_changes: list[Change] = []
         self._latest_events = b""
@@ -68,7 +70,7 @@ class EventStreams:
         The most recent result is cached, because many streams send the same list of changes.
         """
         if changes is not self._latest_changes:
-            self._latest_events = b"".join(_changes(revision, changes, roles))
+            self._latest_events = b"".join(_encode_changes(revision, changes, roles))
             self._latest_changes = changes
         return self._latest_events
 
@@ -93,20 +95,22 @@ class EventStream:
         items: AsyncGenerator[FeedItem],
         first: FeedItem,
         services: Collection[str],
-        missed: tuple[Revision, Revision],
+        *,
+        client_revision: Revision,
+        node_revision: Revision,
     ) -> None:
         """Create a stream that sends ``first`` and then the remaining ``items``.
 
-        If ``services`` is not empty, only changes to those services are sent. ``missed`` has the
-        revision that a resuming client has, and the current one.
+        If ``services`` is not empty, only changes to those services are sent. A resuming client
+        has missed the changes after ``client_revision``, up to the current ``node_revision``.
         """
         self._streams = streams
         self._items = items
         self._first = first
         self._services = services
-        self._sent = missed[0]
+        self._sent = client_revision
         """The revision up to which the client has all events."""
-        self._resumed_at = missed[1]
+        self._resumed_at = node_revision
         """The node's revision when the stream began."""
         self._chunk = bytearray()
         """The output that waits for ``_flush``."""
@@ -161,7 +165,8 @@ class EventStream:
 
     async def _flush(self, request: Request, shared: bytes = b"") -> None:
         """Send the buffer and then ``shared``, which is not copied if the buffer is empty."""
-        if chunk := bytes(self._chunk) + shared:
+        chunk = bytes(self._chunk) + shared
+        if chunk:
             self._chunk.clear()
             await request.write(chunk)
             await asyncio.sleep(0)  # Yield to the event loop between chunks.
@@ -173,7 +178,7 @@ class EventStream:
 
         separator = b""
         for name, rows in snapshot.records.by_service():
-            if name in snapshot.remote:
+            if name in snapshot.remote:  # The shared index has only the services of this site.
                 roles = ServiceRoles(rows, snapshot.remote[name])
                 await roles.update()
             else:
@@ -198,16 +203,16 @@ class EventStream:
             changes = [change for change in changes if change.record.instance.service in services]
 
         roles = dict[ServiceName, ServiceRoles]()
-        rows = list[Row]()  # The other instances whose role has changed.
+        reassigned = list[Row]()  # The other instances whose role has changed.
         for name in sorted(names):
             roles[name] = await index.current(name)
-            rows += index.reassigned(name, roles[name], batch, self._sent, self._resumed_at)
+            reassigned += index.reassigned(name, roles[name], batch, self._sent, self._resumed_at)
             await pause()
 
-        if rows:
-            await self._write_with_roles(request, batch.revision, changes, rows, roles)
+        if reassigned:
+            await self._write_with_roles(request, batch.revision, changes, reassigned, roles)
         elif services:
-            for event in _changes(batch.revision, changes, roles):
+            for event in _encode_changes(batch.revision, changes, roles):
                 await self._add(request, event)
         elif changes:  # The changes are not filtered, so other streams can share their encoding.
             await self._flush(request, self._streams.encoded(batch.revision, changes, roles))
@@ -217,7 +222,7 @@ class EventStream:
         request: Request,
         revision: Revision,
         changes: list[Change],
-        rows: list[Row],
+        reassigned: list[Row],
         roles: _Roles,
     ) -> None:
         """Send changes and then the roles of other instances, with an id only at the end."""
@@ -231,18 +236,18 @@ class EventStream:
 
         # Hold back one change at a time, because only the last one gets the id.
         last: Change | None = None
-        for change in chain(changes, map(role_change, rows)):
+        for change in chain(changes, map(role_change, reassigned)):
             if change is not None:
                 if last is not None:
-                    await self._add(request, _change(last, roles, None))
+                    await self._add(request, _encode_change(last, roles, event_id=None))
                 last = change
             await pause()
 
         if last:
-            await self._add(request, _change(last, roles, revision))
+            await self._add(request, _encode_change(last, roles, event_id=revision))
 
 
-def _changes(revision: Revision, changes: list[Change], roles: _Roles) -> Iterator[bytes]:
+def _encode_changes(revision: Revision, changes: list[Change], roles: _Roles) -> Iterator[bytes]:
     """Yield one server-sent event per change.
 
     Only the last event of each revision has an id, so a client never resumes in the middle of a
@@ -250,12 +255,12 @@ def _changes(revision: Revision, changes: list[Change], roles: _Roles) -> Iterat
     """
     for change, following in pairwise(changes):
         is_last = following.revision != change.revision
-        yield _change(change, roles, change.revision if is_last else None)
+        yield _encode_change(change, roles, change.revision if is_last else None)
     if changes:
-        yield _change(changes[-1], roles, revision)
+        yield _encode_change(changes[-1], roles, revision)
 
 
-def _change(change: Change, roles: _Roles, event_id: Revision | None) -> bytes:
+def _encode_change(change: Change, roles: _Roles, event_id: Revision | None) -> bytes:
     record = change.record
     role: Role = "down" if change.kind == "down" else roles[record.instance.service].of(record)
     view = instance_view(record, role)

@@ -1,8 +1,8 @@
 """Serve the configuration that Traefik's HTTP provider polls.
 
 The operator writes the routers, so a tenant cannot expose an instance or take over a route by
-registering it. Each service is one weighted list of servers, whose name in Traefik's access log is
-therefore the name that the request has used for the service.
+registering it. Each service is one weighted list of servers, under the name that the request has
+used for it. Traefik's access log therefore shows that name.
 
 Traefik keeps its previous configuration unless the status is 200. A node that cannot resolve one of
 the services therefore responds with an error, and never with a part of the configuration.
@@ -60,6 +60,7 @@ async def traefik_configuration(call: Call) -> Response:
 
 
 async def _cached_servers(call: Call, reads: ReadView, name: ServiceName) -> list[bytes]:
+    """Return the members of a service's "loadBalancer" object, as pieces of JSON."""
     rows = reads.catalog.rows(name)
     rule = reads.catalog.routing(name)
     reads.require_sites(name)
@@ -72,9 +73,11 @@ async def _cached_servers(call: Call, reads: ReadView, name: ServiceName) -> lis
         )
         # Traefik rejects an empty object, so each service states one of the defaults.
         parts = await json_array(servers, b'"passHostHeader":true,"servers":[')
-        return parts, sum(map(len, parts))
+        size = sum(map(len, parts))
+        return parts, size
 
-    # The key is a hash of the inputs, so the value is valid for any site and principal.
+    # The key is a hash of the inputs, so the value is valid for any site and principal. It never
+    # becomes outdated either, so its version is a constant.
     effect = None if rule is None else rule.effect
     key = "traefik", name, len(rows), hash((*rows, effect))
     return await call.state.responses.get(key, lambda: Version(0), build, name)
