@@ -5,7 +5,8 @@ Each layer imports only the layers listed before it:
 - ``tables``: one module per table, with its rows and indexes
 - ``state``: ``Catalog``, which holds the tables and the methods that read them
 - the command handlers: ``ownership``, ``lock_sessions``, ``checks``, ``nodes``, ``instances``,
-  ``leases``, ``identities``, ``trust``, ``draft``, ``events`` and ``transactions``
+  ``leases``, ``identities``, ``tokens``, ``workloads``, ``token_expiry``, ``configure``, ``trust``,
+  ``draft``, ``events`` and ``transactions``
 - ``apply``: ``apply_entry``, which dispatches each command of a log entry to its handler
 
 These layers use ``rows`` (encoded records), ``eviction`` (the table of evictions),

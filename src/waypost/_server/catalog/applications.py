@@ -1,4 +1,9 @@
-"""Store the records of the deployed applications, and find the replicas that they describe."""
+"""Store the records of the deployed applications, and find the replicas that they describe.
+
+An *application* is a set of programs that ``waypost deploy`` runs on machines, and is named by its
+``source``. A deploy writes the application's record several times. ``record.deploy`` identifies the
+deploy, and ``record.serial`` orders its writes.
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
@@ -26,8 +31,12 @@ from waypost.model import Health, ServiceName
 
 WHY_DEPARTED: Final = "a deploy has removed the program from its machine"
 
-_Holder = tuple[str, bool]
-"""The name of a token's holder, and whether the token is delegated."""
+
+class _Holder(NamedTuple):
+    """A machine that has its own token of a program's identity. See ``holders``."""
+
+    name: str
+    is_delegated: bool
 
 
 class Replica(NamedTuple):
@@ -95,8 +104,10 @@ def _end_tokens(catalog: Catalog, departures: Sequence[Departure]) -> bool:
     """End the tokens that machines hold of departed programs. Return True if there were any."""
     holders = dict[str, set[_Holder]]()
     for departure in departures:
+        # A departure names a holder only if the token is delegated. Otherwise, an admin has
+        # obtained the token under the machine's name.
         is_delegated = bool(departure.holder)
-        holder = (departure.holder or departure.machine, is_delegated)
+        holder = _Holder(departure.holder or departure.machine, is_delegated)
         holders.setdefault(departure.program, set()).add(holder)
 
     has_ended = False
@@ -115,13 +126,14 @@ def _end_tokens_of(catalog: Catalog, name: str, holders: set[_Holder]) -> bool:
         return False
 
     def is_ended(token: Credential) -> bool:
-        return (token.holder, token.is_delegated) in holders
+        return _Holder(token.holder, token.is_delegated) in holders
 
     after = without_tokens(before, is_ended)
     if after == before:
         return False
 
-    # The stamp stays, because a new one would end the certificates of the other machines.
+    # Keep the identity's ``stamp``, because a new one would invalidate the certificates of the
+    # other machines.
     catalog.identities.put(replace(after, generation=catalog.next_serial()))
     return True
 

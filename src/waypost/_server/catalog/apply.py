@@ -4,6 +4,9 @@
 produces an outcome, which may be a refusal. Entries are applied in index order, and an entry's
 index becomes the revision of everything that it changes. The current time is the highest entry
 timestamp applied so far, so the system clock is never read.
+
+An entry contains a batch of client writes, which the code calls *parts*. Each write is a list of
+commands. ``COMMANDS`` maps the type of a command to its handler.
 """
 
 from collections.abc import Callable
@@ -21,13 +24,15 @@ from waypost._protocol.native.commands import (
 from waypost._server.catalog import (
     applications,
     checks,
+    configure,
     crashes,
-    declarations,
     downtime,
     draft,
     enforcement,
     events,
     host_drains,
+    identities,
+    instances,
     leases,
     lock_sessions,
     nodes,
@@ -36,12 +41,13 @@ from waypost._server.catalog import (
     routing,
     runs,
     timeouts,
+    token_expiry,
+    tokens,
     transactions,
     trust,
     trust_rules,
+    workloads,
 )
-from waypost._server.catalog import identities as identity_table
-from waypost._server.catalog import instances as instance_commands
 from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.failed_entry import FailedEntry
 from waypost._server.catalog.history import Author, EntryChanges
@@ -67,6 +73,10 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
 
 
 def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
+    """Advance the time, run the writes, and then review their effects.
+
+    Every log entry passes here, so each optional step is skipped if its table is empty.
+    """
     catalog.revision = index
     before_ms = catalog.now_ms
     wall_before_ms = catalog.wall_ms
@@ -76,6 +86,7 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
             catalog.origins.expire(index)
         catalog.now_ms = batch.stamp_ms
 
+    # Expire the overrides of removed instances, and the unused drains of hosts.
     if catalog.overrides.gone:
         overrides.expire(catalog)
     if catalog.overrides.hosts:
@@ -87,17 +98,21 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     applied = Applied(entry=entry)
     catalog.applied = applied
 
-    # The revision is 0 if no identity has ever existed, and a wall clock is 0 if it is unknown.
+    # Correct the deadlines of tokens if the wall clock has jumped. The identities' revision is 0 if
+    # no identity has ever existed, and a wall clock is 0 if it is unknown.
     if catalog.identities.revision and batch.wall_ms and wall_before_ms:
         downtime.follow_clock(catalog, before_ms, wall_before_ms)
+
     # The service table records its changes directly in this entry's results.
     catalog.services.changes = entry.changes
     catalog.services.changed = applied.changed
 
-    # Bind the catalog with MethodType, which is faster to call than functools.partial.
+    # ``origins`` runs each write, unless it is a retry of one that has already been applied.
+    # MethodType binds the catalog like functools.partial, but is faster to call.
     run_part = MethodType(_run_part, catalog)
     applied.outcomes, applied.repeated = catalog.origins.apply(index, batch, run_part)
 
+    # Repeat the decisions that depend on the instances which the writes may have changed.
     if catalog.checks.timed_out:
         timeouts.review(catalog)
     if catalog.routing_rules:
@@ -106,7 +121,8 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
         crashes.review(catalog)
 
     if entry.changes:
-        # ``changed`` also lists the services of which only the routing has changed.
+        # The history needs the services whose instances have changed. ``applied.changed`` lists
+        # exactly those, unless the entry has also changed the routing of a service.
         services = entry.services() if applied.rerouted else applied.changed
         catalog.history.add(entry, services)
     if applied.touched is not None and catalog.owners.owned:
@@ -151,6 +167,7 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
 
 
 def _anonymous_refusal(catalog: Catalog, commands: list[Command]) -> Refused | None:
+    """Return a refusal if the registry is secured and the commands need an identity."""
     is_enforced = catalog.identities.is_enforced
     is_secured = is_enforced or catalog.identities.has_admin or catalog.trust.is_secured
     if is_secured and needs_identity(commands, is_enforced=is_enforced):
@@ -165,18 +182,18 @@ def _raise_version(catalog: Catalog, command: RaiseVersion) -> Outcome:
 
 _Handler = Callable[[Catalog, Any], Outcome]
 _HANDLERS: Final[tuple[_Handler, ...]] = (
-    instance_commands.register,
-    instance_commands.register_checked,
-    instance_commands.set_health,
+    instances.register,
+    instances.register_checked,
+    instances.set_health,
     overrides.override,
     host_drains.drain_host,
-    declarations.apply,
+    configure.apply,
     runs.record_run,
     applications.put_application,
     routing.set_routing,
     enforcement.set_mutual_tls,
-    instance_commands.deregister,
-    instance_commands.reap_check,
+    instances.deregister,
+    instances.reap_check,
     leases.attach,
     leases.detach,
     leases.suspect,
@@ -194,19 +211,19 @@ _HANDLERS: Final[tuple[_Handler, ...]] = (
     lock_sessions.close_lock_session,
     events.fire_event,
     transactions.transact,
-    identity_table.act_for,
-    identity_table.put_identity,
-    identity_table.add_credential,
-    identity_table.obtain_token,
-    identity_table.revoke_identity,
-    identity_table.expire_credentials,
+    identities.act_for,
+    identities.put_identity,
+    tokens.add_credential,
+    tokens.obtain_token,
+    identities.revoke_identity,
+    token_expiry.expire_credentials,
     trust_rules.put_trust_rule,
     trust_rules.drop_trust_rule,
     trust_rules.purge_revoked,
-    identity_table.log_in,
-    identity_table.end_login,
-    identity_table.log_out,
-    identity_table.set_access,
+    workloads.log_in,
+    workloads.end_login,
+    identities.log_out,
+    identities.set_access,
     trust.secure,
     trust.reopen,
     trust.rotate_secret,

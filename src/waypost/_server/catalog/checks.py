@@ -5,9 +5,11 @@ in its record is the worst of the declared health and the check results. The che
 stores the declared health separately, but only for instances that have a check or whose node has a
 check. In a registry without checks the table is empty, so it adds almost no overhead.
 
-A silent check is critical, but it only makes its instances suspect until they are evicted.
-``tables.checks`` defines these terms. An instance is *unconfirmed* if it comes from a restored
-backup and has not been heard since.
+A check is *silent* if it is critical only because nothing has arrived, such as a TTL check that
+was not renewed. It makes its instances *suspect*, and affects their health only once the leader has
+*evicted* them (see ``eviction``). An instance is *unconfirmed* if it comes from a restored backup
+and has shown no sign of life since. An agent's *session* is the TTL check of a node that the agent
+on that machine renews.
 
 A check belongs to an instance or to a node. In the private functions, ``record`` is the record of
 the owning instance, or None for a check of a node.
@@ -51,12 +53,17 @@ The limit bounds both memory use and the number of probes that the nodes must ru
 SIGNS_OF_LIFE: Final = frozenset(("ttl", "script", *DIALLED_KINDS))
 """The kinds of checks whose results show whether their target is running."""
 
+# The values in ``CheckTable.reported_at``, which tell the check runner what a log entry did.
+_REDEFINED: Final = True
+_HAS_NEW_RESULT: Final = False
+
 
 # Command handlers
 
 
 def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
-    record = _owner(catalog, command)
+    """Add a check to an instance or a node, or redefine it."""
+    record = _owning_record(catalog, command)
     if isinstance(record, Refused):
         return record
 
@@ -81,14 +88,14 @@ def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
 
     if state != before:
         _set_state(catalog, command.node, record, states, state)
-        # The Consul API writes an instance and then its checks. Watchers must not see the instance
-        # as passing between the two.
+        # The Consul API writes an instance and then its checks in one log entry. Merge the two
+        # changes, so that watchers do not see the instance as passing between them.
         if record is not None and record.revision == catalog.revision:
             catalog.services.merge_change(record)
 
     if before is not None:
-        is_redefined = checks.reported_at(catalog.revision)
-        is_redefined[_key(command, command.check.id)] = True
+        reported = checks.reported_at(catalog.revision)
+        reported[_key(command, command.check.id)] = _REDEFINED
     return 0
 
 
@@ -127,7 +134,7 @@ def _state_after(catalog: Catalog, command: PutCheck, before: CheckState | None)
 
 
 def drop_check(catalog: Catalog, command: DropCheck) -> Outcome:
-    record = _owner(catalog, command)
+    record = _owning_record(catalog, command)
     if isinstance(record, Refused):
         return record
 
@@ -141,7 +148,8 @@ def drop_check(catalog: Catalog, command: DropCheck) -> Outcome:
 
 
 def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
-    record = _owner(catalog, command)
+    """Store a result of a check."""
+    record = _owning_record(catalog, command)
     if isinstance(record, Refused):
         return record
 
@@ -150,12 +158,13 @@ def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
     if before is None:
         return _unknown_check(command)
 
-    is_redefined = catalog.checks.reported_at(catalog.revision)
-    is_redefined[_key(command, command.check_id)] = False
+    reported = catalog.checks.reported_at(catalog.revision)
+    reported[_key(command, command.check_id)] = _HAS_NEW_RESULT
 
+    # A check has failed if its target answered with a failure. That lasts while it is critical.
     has_failed = command.status == "critical" and (command.is_answered or before.has_failed)
     output = cut_output(command.output)
-    state = replace(_with_cause(before, command), output=output, has_failed=has_failed)
+    state = replace(_with_silence_flags(before, command), output=output, has_failed=has_failed)
     if before.status != command.status:
         state = replace(state, status=command.status, since_ms=catalog.now_ms)
         if state.is_silent and is_agent_session(state):
@@ -177,7 +186,7 @@ def confirmed_by(catalog: Catalog, state: CheckState) -> list[Record]:
     if not catalog.restored_as or state.check.kind not in SIGNS_OF_LIFE or is_agent_session(state):
         return []
 
-    if state.node:
+    if state.node:  # A node's check confirms the instances that cannot confirm themselves.
         keys = [key for key in catalog.nodes.on(state.node) if not _has_sign_of_life(catalog, key)]
     else:
         keys = [(state.service, state.id)]
@@ -205,8 +214,8 @@ def known_states(catalog: Catalog, key: InstanceKey, checks: Sequence[Check]) ->
     for check in checks:
         state = known.get(check.id)
         if state is not None:
-            is_redefined = catalog.checks.reported_at(catalog.revision)
-            is_redefined[service, instance_id, "", check.id] = True
+            reported = catalog.checks.reported_at(catalog.revision)
+            reported[service, instance_id, "", check.id] = _REDEFINED
 
         if state is None or (state.check.kind, state.check.target) != (check.kind, check.target):
             state = CheckState(
@@ -230,7 +239,7 @@ def set_checked(catalog: Catalog, record: Record, checked: CheckedInstance) -> N
     instance = record.instance
     key = key_of(record)
     if checked.checks != catalog.checks.own(key):
-        _changed(catalog, instance.service)
+        _mark_rechecked(catalog, instance.service)
     health, why = catalog.checks.put(key, instance.node, checked)
 
     _update_record(catalog, record, health, why, record.silence)
@@ -238,7 +247,7 @@ def set_checked(catalog: Catalog, record: Record, checked: CheckedInstance) -> N
 
 
 def set_silence(catalog: Catalog, record: Record, silence: Silence | None) -> None:
-    """Make an instance suspect or, with None, leave that to its checks."""
+    """Make an instance suspect. With None, it is suspect only if one of its checks is silent."""
     _update_record(catalog, record, record.health, record.why, silence)
 
 
@@ -254,7 +263,7 @@ def set_node_checks(catalog: Catalog, node: NodeName, states: States) -> None:
 
     for key in catalog.nodes.on(node):
         record = catalog.services.record(key)
-        checked = checks.instances.get(key) or _declared(record)
+        checked = checks.instances.get(key) or _first_entry(record)
         health, why = checks.put(key, node, checked)
         _update_record(catalog, record, health, why, record.silence)
     end_without_checks(catalog, node)
@@ -290,7 +299,7 @@ def instance_gone(catalog: Catalog, instance: Instance) -> None:
     had_checks = bool(checks.own(key))
     checks.store(key, None)
     if had_checks:
-        _changed(catalog, instance.service)
+        _mark_rechecked(catalog, instance.service)
         end_without_checks(catalog, instance.node)
 
     if instance.service not in catalog.services.by_name:
@@ -300,7 +309,7 @@ def instance_gone(catalog: Catalog, instance: Instance) -> None:
 # Helpers
 
 
-def _owner(
+def _owning_record(
     catalog: Catalog, command: PutCheck | DropCheck | ReportCheck
 ) -> Record | Refused | None:
     """Return the record of the instance that owns the check, or None for a node check."""
@@ -316,7 +325,7 @@ def _owner(
     return catalog.find(*key) or not_registered(catalog.services, *key)
 
 
-def _with_cause(before: CheckState, report: ReportCheck) -> CheckState:
+def _with_silence_flags(before: CheckState, report: ReportCheck) -> CheckState:
     """Return ``before`` with the values of ``is_silent`` and ``has_timed_out`` after a report."""
     is_critical = report.status == "critical"
     # A check that keeps timing out keeps its flags. That holds even if the probe could not connect,
@@ -336,7 +345,7 @@ def _with_cause(before: CheckState, report: ReportCheck) -> CheckState:
 
 
 def _undo_evictions(catalog: Catalog, session: CheckState) -> None:
-    """Undo the evictions that the silence of an agent explains. ``session`` is the agent's check.
+    """Undo the evictions on a node whose agent has fallen silent, which may be their real cause.
 
     An eviction is undone if the instance has silent checks, and all of them turned silent after the
     agent was last heard.
@@ -344,8 +353,8 @@ def _undo_evictions(catalog: Catalog, session: CheckState) -> None:
     heard_ms = session.since_ms - session.check.ttl_ms
     for key in catalog.nodes.on(session.node):
         checked = catalog.checks.instances[key]
-        times_ms = [state.since_ms for state in checked.checks if state.is_silent]
-        if checked.is_evicted and min(times_ms, default=heard_ms) > heard_ms:
+        silent_since_ms = [state.since_ms for state in checked.checks if state.is_silent]
+        if checked.is_evicted and silent_since_ms and min(silent_since_ms) > heard_ms:
             catalog.checks.store(key, replace(checked, is_evicted=False))
 
 
@@ -380,7 +389,7 @@ def _set_states(catalog: Catalog, node: NodeName, record: Record | None, states:
     if record is None:
         set_node_checks(catalog, node, states)
         return
-    checked = catalog.checks.instances.get(key_of(record)) or _declared(record)
+    checked = catalog.checks.instances.get(key_of(record)) or _first_entry(record)
     set_checked(catalog, record, replace(checked, checks=states))
 
 
@@ -388,6 +397,7 @@ def _update_record(
     catalog: Catalog, record: Record, health: Health, why: str, silence: Silence | None
 ) -> None:
     """Update an instance's record if any of the given values differs from the stored one."""
+    # A silence with another cause, such as a session, takes precedence over that of the checks.
     if silence is None or silence.is_of_checks:
         silence = catalog.checks.silence_of(key_of(record))
     has_failed = catalog.checks.has_failed(key_of(record))
@@ -395,7 +405,7 @@ def _update_record(
     if (health, why, silence, has_failed) == stored:
         return
 
-    shown = replace(
+    updated = replace(
         record,
         health=health,
         since_ms=record.since_ms if health == record.health else catalog.now_ms,
@@ -406,16 +416,17 @@ def _update_record(
         has_failed_check=has_failed,
     )
     service = catalog.services.by_name[record.instance.service]
-    catalog.services.put(service, record, shown)
+    catalog.services.put(service, record, updated)
 
 
-def _changed(catalog: Catalog, name: ServiceName) -> None:
+def _mark_rechecked(catalog: Catalog, name: ServiceName) -> None:
     """Record that a check of one of the service's instances has changed."""
-    catalog.checks.revision = catalog.checks.revisions[name] = catalog.revision
+    catalog.checks.revision = catalog.revision
+    catalog.checks.revisions[name] = catalog.revision
     catalog.applied.rechecked[name] = None
 
 
-def _declared(record: Record) -> CheckedInstance:
+def _first_entry(record: Record) -> CheckedInstance:
     """Build the check table entry for an instance that has had no checks until now.
 
     The record's current health becomes the instance's declared health.

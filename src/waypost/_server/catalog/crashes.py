@@ -55,12 +55,15 @@ def review(catalog: Catalog) -> None:
                 del crashes[name]
 
     since_ms = catalog.now_ms - CRASH_MS
+    # The dict is in the order of the crashes, so the oldest come first.
     too_old = list(takewhile(lambda name: crashes[name].at_ms <= since_ms, crashes))
     for name in too_old:
         del crashes[name]
 
     if len(crashes) > CRASHES_MAX:
-        # Every tenant keeps its latest crashes. The spare room makes this step rare.
+        # Order the crashes so that the tenants alternate, each with its latest crash first. Keep
+        # only 90% of the limit, so that this step is rare.
         ranked = in_turns(reversed(crashes), lambda name: crashes[name].owner)
-        for name in ranked[CRASHES_MAX * 9 // 10 :]:
+        kept_count = CRASHES_MAX * 9 // 10
+        for name in ranked[kept_count:]:
             del crashes[name]

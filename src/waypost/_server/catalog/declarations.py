@@ -1,12 +1,16 @@
-"""Apply a configuration, which changes all of its entries or none.
+"""Plan the changes that a configuration makes, without modifying the catalog.
 
-``plan`` decides on the changes without modifying the catalog, so ``waypost diff`` uses it too.
+``configure.apply`` carries a plan out, and ``waypost diff`` shows it.
+
+A configuration consists of *entries*: services, workers and jobs (together the ``NAMED_KINDS``),
+identities and trust rules. It is applied under a name, its *source*. To *prune* is to remove the
+entries that a source no longer contains.
 
 An entry belongs to the source that has created it, and to the identity that applied that source.
 Only they can change or prune it. An admin may act for any identity, and take entries over. An entry
 that already has the wanted value keeps its source, so applying an export changes nothing.
 
-A *source* is the name under which a configuration is applied. A plan gives each entry one action:
+A plan gives each entry one action:
 
 - "add", "change" and "remove" modify the entry.
 - "keep" leaves an entry that already has the wanted value.
@@ -17,24 +21,14 @@ A *source* is the name under which a configuration is applied. A plan gives each
 from collections.abc import Container, Iterator
 from typing import Final, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.access.identities import (
-    EVERYTHING,
-    IDENTITIES_MAX,
-    IMPLIED,
-    OPERATOR,
-    Grants,
-    Identity,
-)
-from waypost._protocol.access.trust_rules import TrustRule, oldest_first, rule_name_of
-from waypost._protocol.native.commands import Apply, Outcome, PurgeRevoked, Refused, SetMutualTls
+from waypost._protocol.access.identities import EVERYTHING, IDENTITIES_MAX, OPERATOR, Grants
+from waypost._protocol.access.trust_rules import oldest_first, rule_name_of
+from waypost._protocol.native.commands import Apply, Refused
 from waypost._protocol.native.declarations import (
     NAMED_KINDS,
-    DeclaredJob,
     DeclaredService,
-    DeclaredWorker,
     Entry,
     EntryAction,
     EntryChange,
@@ -43,22 +37,13 @@ from waypost._protocol.native.declarations import (
     key_text,
 )
 from waypost._server.catalog import enforcement, identities, trust_rules
-from waypost._server.catalog.holders import review_holders
 from waypost._server.catalog.permissions import may_declare
-from waypost._server.catalog.routing import announce, note_declared, recording_call_settings
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.tables.ownership import DECLARATION, Resource, Share
+from waypost._server.catalog.tables.ownership import DECLARATION, Resource
 from waypost.errors import Denied, Invalid, Rejected
 
 DECLARATIONS_MAX: Final = 4_096
 """The maximum number of services, workers and jobs in an open registry, which has no quotas."""
-_DECLARATION_BYTES: Final = 8 << 10
-"""The bytes that a declaration counts toward a quota, in addition to its own size.
-
-Every node monitors a declared service and exports its metrics, which costs more than its row.
-"""
-_RUNS_BYTES: Final = 64 << 10
-"""The further bytes that a worker or a job counts, which covers all its runs in ASCII."""
 _GROWTH: Final = {"add": 1, "change": 0, "remove": -1}
 """The effect on the number of entries, for each action that changes an entry's value."""
 
@@ -96,6 +81,8 @@ def applicant_of(catalog: Catalog, name: str) -> Applicant:
     identity = table.by_name.get(name)
     grants = Grants() if identity is None else identity.grants
 
+    # In an open registry, every client may operate all services. Until the registry has an admin,
+    # every client also counts as one.
     if name == OPERATOR or (is_open and not table.has_admin):
         grants = Grants(admin=True)
     elif is_open or not name:
@@ -169,8 +156,10 @@ def _plan_entry(
     if command.takes_over and source is not None:
         if not applicant.may_take(source):
             return _refused(key, _conflict(command, source, applicant))
-        if source.name != command.source and (refusal := _refusal_of_deployed(catalog, key)):
-            return refusal
+        if source.name != command.source:
+            refusal = _refusal_of_deployed(catalog, key)
+            if refusal is not None:
+                return refusal
 
     before = stored_entry(catalog, key, entry)
     written = entry.as_written if isinstance(entry, DeclaredService) else entry
@@ -277,38 +266,11 @@ def _refusal_of_result(
     catalog: Catalog, command: Apply, changes: list[EntryChange]
 ) -> Refused | None:
     """Return a refusal if the state after all changes would break a rule of the catalog."""
-    table = catalog.declarations
-    access = catalog.identities
-    count = len(table.services) + len(table.workers) + len(table.jobs)
-    identity_count = len(access.by_name)
-    rules = access.rules | command.trust
-    demoted = list[str]()
-
+    tally = _Tally(catalog, command)
     # Count the removals first, so that they make room for the additions.
     removed_first = sorted(changes, key=lambda change: change.action != "remove")
     for change in removed_first:
-        growth = _GROWTH.get(change.action)
-        if growth is None:  # The entry's value does not change.
-            continue
-
-        name = change.name
-        refused = None
-        if change.kind == "trust":
-            if growth < 0:
-                del rules[name]
-            else:
-                refused = trust_rules.refusal_of_rule(rules[name], rules)
-        elif change.kind == "identities":
-            if growth < 0 or not command.identities[name].admin:
-                demoted.append(name)
-            identity_count += growth
-            if identity_count > IDENTITIES_MAX and growth > 0:
-                refused = identities.TOO_MANY
-        elif not catalog.isolates_tenants:
-            count += growth
-            if count > DECLARATIONS_MAX and growth > 0:
-                message = f"The registry already has {DECLARATIONS_MAX} declarations. Prune some."
-                refused = Refused(Invalid.code, message)
+        refused = tally.count(change)
         if refused is not None:
             return _refused(change.key, refused)
 
@@ -316,131 +278,75 @@ def _refusal_of_result(
     if len({*catalog.enforced, *enforced}) > enforcement.ENFORCED_MAX:
         return enforcement.TOO_MANY
 
-    if demoted:
-        promoted = (
-            replace(access.by_name[name], grants=grants)
-            for name, grants in command.identities.items()
-            if name in access.by_name
-        )
-        if last := identities.last_admin(access, set(demoted), promoted):
-            return _refused(("identities", last), identities.only_admin(last))
+    if tally.non_admins:
+        return _refusal_of_losing_admins(catalog, command, tally.non_admins)
     return None
 
 
-def charges(catalog: Catalog, name: str, command: Apply) -> dict[Resource, Share]:
-    """Return the quota usage of the declarations that an identity's command writes or prunes."""
-    changes = plan(catalog, command, applicant_of(catalog, name))
-    if isinstance(changes, Refused):
-        return {}
-
-    wanted = command.entries()
-    shares = dict[Resource, Share]()
-    for change in changes:
-        if change.is_write and change.kind in NAMED_KINDS:
-            size = _charged_bytes(change, wanted.get(change.key))
-            shares[_resource(change.key)] = Share(name, bytes=size)
-    return shares
-
-
-def _charged_bytes(change: EntryChange, entry: Entry | None) -> int:
-    if entry is None:
-        return 0
-    size = _DECLARATION_BYTES + len(msgspec.msgpack.encode(entry))
-    return size if change.kind == "services" else size + _RUNS_BYTES
+def _refusal_of_losing_admins(
+    catalog: Catalog, command: Apply, non_admins: set[str]
+) -> Refused | None:
+    """Return a refusal if no admin would remain once ``non_admins`` are not admins."""
+    table = catalog.identities
+    with_new_grants = (
+        replace(table.by_name[name], grants=grants)
+        for name, grants in command.identities.items()
+        if name in table.by_name
+    )
+    last_admin = identities.last_admin(table, non_admins, with_new_grants)
+    if last_admin:
+        return _refused(("identities", last_admin), identities.only_admin(last_admin))
+    return None
 
 
-def _resource(key: EntryKey) -> Resource:
+class _Tally:
+    """Follows the changes of a plan one by one, and checks them against the catalog's limits."""
+
+    def __init__(self, catalog: Catalog, command: Apply) -> None:
+        table = catalog.declarations
+        self._command = command
+        self._has_quotas = catalog.isolates_tenants
+        self._declaration_count = len(table.services) + len(table.workers) + len(table.jobs)
+        self._identity_count = len(catalog.identities.by_name)
+        self._rules = catalog.identities.rules | command.trust
+        self.non_admins = set[str]()
+        """The identities that the changes remove, or write without the admin grant."""
+
+    def count(self, change: EntryChange) -> Refused | None:
+        """Count one change, and return a refusal if it is not allowed."""
+        growth = _GROWTH.get(change.action)
+        if growth is None:  # The entry's value does not change.
+            return None
+        if change.kind == "trust":
+            return self._count_rule(change.name, growth)
+        if change.kind == "identities":
+            return self._count_identity(change.name, growth)
+        return self._count_declaration(growth)
+
+    def _count_rule(self, name: str, growth: int) -> Refused | None:
+        if growth < 0:
+            del self._rules[name]
+            return None
+        return trust_rules.refusal_of_rule(self._rules[name], self._rules)
+
+    def _count_identity(self, name: str, growth: int) -> Refused | None:
+        if growth < 0 or not self._command.identities[name].admin:
+            self.non_admins.add(name)
+        self._identity_count += growth
+        if growth > 0 and self._identity_count > IDENTITIES_MAX:
+            return identities.TOO_MANY
+        return None
+
+    def _count_declaration(self, growth: int) -> Refused | None:
+        if self._has_quotas:
+            return None
+        self._declaration_count += growth
+        if growth > 0 and self._declaration_count > DECLARATIONS_MAX:
+            message = f"The registry already has {DECLARATIONS_MAX} declarations. Prune some."
+            return Refused(Invalid.code, message)
+        return None
+
+
+def resource_of(key: EntryKey) -> Resource:
+    """Return the name under which an entry counts toward a quota."""
     return DECLARATION, ".".join(key)
-
-
-def apply(catalog: Catalog, command: Apply) -> Outcome:
-    """Apply a configuration. The outcome is the number of entries that were written."""
-    author = catalog.services.author
-    sources = catalog.declarations.sources
-    applicant = applicant_of(catalog, author.name)
-    planned = plan(catalog, command, applicant)
-    if isinstance(planned, Refused):
-        return planned
-
-    changes = [change for change in planned if change.is_write]
-    wanted = command.entries()
-    for change in changes:
-        key = change.key
-        entry = wanted.get(change.key)
-        if entry is None:  # The entry is pruned.
-            del sources[key]
-            catalog.owners.release(_resource(key))
-            _remove(catalog, key)
-        else:
-            source = sources.get(key)
-            if source is None or command.takes_over:
-                source = sources[key] = applicant.source_of(command)
-            _store(catalog, change, entry, source)
-        catalog.applied.configured.append((author, command.source, change, entry))
-        if change.kind in ("workers", "jobs"):
-            catalog.crashes.pop(change.name, None)  # The name may have been that of a service.
-            catalog.applied.ran.append(change.name)
-
-    kinds = {change.kind for change in changes if change.action != "take"}
-    if "trust" in kinds:
-        trust_rules.purge_revoked(catalog, PurgeRevoked())
-    if kinds & {"identities", "trust"}:
-        identities.access_changed(catalog)
-
-    services = [change.name for change in changes if change.kind == "services"]
-    for service in services:
-        note_declared(catalog, service)
-    for service in sorted(services):
-        announce(catalog, service)
-    return len(changes)
-
-
-def _store(catalog: Catalog, change: EntryChange, entry: Entry, source: EntrySource) -> None:
-    name = change.name
-    table = catalog.declarations
-    match entry:
-        case DeclaredService():
-            with recording_call_settings(catalog, name):
-                table.services[name] = replace(entry, source=source.name, mtls=None)
-            if entry.mtls is not None:
-                enforcement.set_mutual_tls(catalog, SetMutualTls(name, entry.mtls == "enforced"))
-        case DeclaredWorker():
-            table.workers[name] = entry
-        case DeclaredJob():
-            table.jobs[name] = entry
-        case Grants() if change.action != "take":
-            _set_grants(catalog, name, entry)
-        case TrustRule() if change.action != "take":
-            trust_rules.store_rule(catalog, entry)
-        case _:
-            pass
-
-
-def _set_grants(catalog: Catalog, name: str, grants: Grants) -> None:
-    """Create an identity without a token, or change its grants and keep its tokens."""
-    generation = catalog.next_serial()
-    before = catalog.identities.by_name.get(name)
-    if before is None:
-        before = Identity(name, grants, generation=0, stamp=catalog.stamp())
-    catalog.identities.put(replace(before, grants=grants, generation=generation))
-    review_holders(catalog, before)
-
-
-def _remove(catalog: Catalog, key: EntryKey) -> None:
-    kind, name = key
-    match kind:
-        case "services":
-            with recording_call_settings(catalog, name):
-                del catalog.declarations.services[name]
-        case "workers":
-            del catalog.declarations.workers[name]
-            catalog.declarations.runs.pop(name, None)
-        case "jobs":
-            del catalog.declarations.jobs[name]
-            catalog.declarations.runs.pop(name, None)
-        case "identities" if name in IMPLIED:  # Deleting it would restore its default grants.
-            _set_grants(catalog, name, Grants())
-        case "identities":
-            identities.remove_identity(catalog, name)
-        case "trust":
-            trust_rules.remove_rule(catalog, name)

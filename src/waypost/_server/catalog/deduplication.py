@@ -64,7 +64,7 @@ BULK_BYTES_MAX: Final = 32 << 20
 _BULK_WRITE_BYTES: Final = 128
 """The approximate memory overhead of one saved write, which counts toward ``BULK_BYTES_MAX``."""
 _DOMINANT_SHARE: Final = 8
-"""A party dominates a table if it has the most entries, and more than 1/8 of the table.
+"""A tenant or identity dominates a table if it has the most entries, and more than 1/8 of all.
 
 Below that share, the oldest entries of all parties are old enough to be evicted.
 """
@@ -89,7 +89,8 @@ Window = deque[int | None]
 """A client's recent writes, flattened into triples of sequence number, revision and outcome.
 
 The outcome is None for a multi-command write or a refusal, whose outcomes are stored separately and
-may be evicted earlier.
+may be evicted earlier. For example, ``[7, 120, 0, 8, 125, None]`` says that write 7 was applied at
+revision 120 with the outcome 0, and write 8 at revision 125. A flat deque saves memory.
 """
 FIELDS: Final = 3
 """The number of items that one write has in a ``Window``."""
@@ -99,6 +100,8 @@ _REVISION: Final = 1
 _FULL: Final = WRITES_PER_CLIENT * FIELDS
 """The length of a full window. Appending to it discards its oldest write."""
 _Key = TypeVar("_Key")
+_WriteId = tuple[str, int]
+"""The client id and the sequence number of a write."""
 Run = Callable[[list[Command], str], list[Outcome]]
 """A function that applies one write. Its arguments are the commands and the protocol name."""
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -110,20 +113,52 @@ The outcomes are stored encoded, because decoded outcomes need eight times as mu
 """
 
 
+class _BulkTable:
+    """The saved refusals, and the saved outcomes of multi-command writes."""
+
+    __slots__ = ("_bytes", "_bytes_by_identity", "_count", "_count_max", "writes")
+
+    def __init__(self, count_max: int) -> None:
+        self.writes: dict[_WriteId, PackedOutcomes] = {}
+        """The outcomes of each write, in log order."""
+        self._count_max = count_max
+        self._count = 0
+        """The number of outcomes, with overhead. ``_count_max`` limits it."""
+        self._bytes = 0
+        """The size of the outcomes, with overhead. ``BULK_BYTES_MAX`` limits it."""
+        self._bytes_by_identity = Counter[str]()
+
+    def put(self, client: str, seq: int, count: int, packed: bytes) -> None:
+        # The key can already exist if the client has lost its window and then sent the same
+        # sequence number again. In that case, discard the old outcomes.
+        if (client, seq) in self.writes:
+            self.drop((client, seq))
+
+        size = len(packed) + _BULK_WRITE_BYTES
+        self.writes[client, seq] = count, packed
+        self._count += count + _BULK_WRITE_OUTCOMES
+        self._bytes += size
+        self._bytes_by_identity[_identity_of(client)] += size
+
+    def drop(self, write: _WriteId) -> None:
+        client, _ = write
+        count, packed = self.writes.pop(write)
+        size = len(packed) + _BULK_WRITE_BYTES
+        self._count -= count + _BULK_WRITE_OUTCOMES
+        self._bytes -= size
+        add_count(self._bytes_by_identity, _identity_of(client), -size)
+
+    def trim(self) -> None:
+        """Evict old writes until the table is within its limits."""
+        while self._count > self._count_max or self._bytes > BULK_BYTES_MAX:
+            for oldest in _keys_to_evict(self.writes, self._bytes_by_identity, _identity_of_write):
+                self.drop(oldest)
+
+
 class Origins:
     """The recent writes of the most recently active clients."""
 
-    __slots__ = (
-        "_bulk",
-        "_bulk_bytes",
-        "_bulk_count",
-        "_bulk_max",
-        "_bulk_size",
-        "_clients_max",
-        "_windows",
-        "is_read",
-        "mark",
-    )
+    __slots__ = ("_bulk", "_clients_max", "_windows", "is_read", "mark")
 
     def __init__(self, *, clients_max: int = CLIENTS_MAX, bulk_max: int = BULK_MAX) -> None:
         assert clients_max > 0
@@ -135,20 +170,9 @@ class Origins:
         self.mark: Revision = 0
         """The revision of the last call of ``expire``. The next call forgets earlier writes."""
         self._clients_max = clients_max
-        self._bulk_max = bulk_max
         self._windows: dict[str, Window] = {}
-        self._bulk: dict[tuple[str, int], PackedOutcomes] = {}
-        """The outcomes of multi-command writes, keyed by (client, sequence number), in log order.
-
-        This dict and ``_windows`` are pruned independently, so outcomes may remain here after their
-        client has been removed from ``_windows``.
-        """
-        self._bulk_count = 0
-        """The number of outcomes in ``_bulk``, with overhead. ``_bulk_max`` limits it."""
-        self._bulk_size = 0
-        """The number of bytes in ``_bulk``, with overhead. ``BULK_BYTES_MAX`` limits it."""
-        self._bulk_bytes: Counter[str] = Counter()
-        """The size of the entries in ``_bulk``, by identity."""
+        self._bulk = _BulkTable(bulk_max)
+        """Pruned independently of ``_windows``, so outcomes may outlive their client's window."""
 
     def __len__(self) -> int:
         return len(self._windows)
@@ -157,9 +181,9 @@ class Origins:
         """Iterate over a copy of the table, yielding each client id and its recent writes."""
         return zip(list(self._windows), list(self._windows.values()), strict=True)
 
-    def bulk(self) -> Iterator[tuple[tuple[str, int], PackedOutcomes]]:
+    def bulk(self) -> Iterator[tuple[_WriteId, PackedOutcomes]]:
         """Iterate over a copy of the saved outcomes of multi-command writes."""
-        return zip(list(self._bulk), list(self._bulk.values()), strict=True)
+        return zip(list(self._bulk.writes), list(self._bulk.writes.values()), strict=True)
 
     def apply(
         self, index: Revision, batch: LogBatch, run: Run
@@ -186,10 +210,11 @@ class Origins:
             client = origin.client
             seq = origin.seq
             window = windows.get(client)
+            # The fast path appends a write that is newer than all others of a known client.
             # ``window[-FIELDS]`` is the client's highest sequence number so far.
             if window is None or is_read or seq <= window[-FIELDS]:  # type: ignore[operator]
                 revision, results = self._apply_slow_path(index, part, origin, protocol, run)
-                if revision != index:
+                if revision != index:  # The write is a duplicate.
                     repeated[len(outcomes)] = revision
             else:
                 del windows[client]  # Move the client to the end of the order.
@@ -202,16 +227,19 @@ class Origins:
     def expire(self, index: Revision) -> None:
         """Forget the clients and the multi-command outcomes from before the previous call."""
         windows = self._windows
-        bulk = self._bulk
+        bulk = self._bulk.writes
         mark = self.mark
 
         def is_idle(client: str) -> bool:
             return max(_column(windows[client], _REVISION)) < mark
 
-        def is_old(write: tuple[str, int]) -> bool:
+        def is_old(write: _WriteId) -> bool:
             client, seq = write
             window = windows.get(client)
-            if window is None or seq < cast("int", window[_SEQ]):
+            if window is None:
+                return True
+            oldest_seq = cast("int", window[_SEQ])
+            if seq < oldest_seq:
                 return True
             revisions = dict(zip(_column(window, _SEQ), _column(window, _REVISION), strict=True))
             return revisions.get(seq, 0) < mark
@@ -219,7 +247,7 @@ class Origins:
         for client in list(takewhile(is_idle, islice(windows, _EXPIRED_MAX))):
             del windows[client]
         for write in list(takewhile(is_old, islice(bulk, _EXPIRED_MAX))):
-            self._drop_bulk(write)
+            self._bulk.drop(write)
         self.mark = index
 
     def restore_window(self, client: str, fields: list[int | None]) -> None:
@@ -228,7 +256,7 @@ class Origins:
 
     def restore_bulk(self, client: str, seq: int, outcomes: list[Outcome]) -> None:
         """Restore the outcomes of a multi-command write from a snapshot."""
-        self._put_bulk(client, seq, len(outcomes), _encode(outcomes))
+        self._bulk.put(client, seq, len(outcomes), _encode(outcomes))
 
     def drop_outcomes(self, identities: set[str]) -> None:
         """Remove the refusals and multi-command outcomes of the clients of some identities.
@@ -236,10 +264,10 @@ class Origins:
         Their windows stay until they expire. The identity may be created again in the meantime, and
         a retry must not take effect a second time.
         """
-        for client, seq in list(self._bulk):
+        for client, seq in list(self._bulk.writes):
             identity, slash, _ = client.partition("/")
             if slash and identity in identities:
-                self._drop_bulk((client, seq))
+                self._bulk.drop((client, seq))
 
     def _apply_slow_path(
         self,
@@ -264,7 +292,7 @@ class Origins:
             _, revision, outcome = fields[start : start + FIELDS]
             if outcome is not None:
                 return cast("Revision", revision), [outcome]
-            retained = self._bulk.get((client, seq))
+            retained = self._bulk.writes.get((client, seq))
             if retained is None:
                 return index, _too_old(origin, part)
             _, packed = retained
@@ -274,6 +302,7 @@ class Origins:
         if len(fields) == _FULL and seq < seqs[0]:
             return index, _too_old(origin, part)
 
+        # The write is new. Insert it in order, and move the client to the end of ``_windows``.
         results = run(part, protocol)
         start = FIELDS * bisect_left(seqs, seq)
         fields[start:start] = (seq, index, self._save(client, seq, results))
@@ -282,7 +311,7 @@ class Origins:
 
         if len(self._windows) > self._clients_max:
             usage = Counter(map(_identity_of, self._windows))
-            for oldest in _oldest(self._windows, usage, _identity_of):
+            for oldest in _keys_to_evict(self._windows, usage, _identity_of):
                 del self._windows[oldest]
         return index, results
 
@@ -291,40 +320,17 @@ class Origins:
 
         Long refusals are shortened in place, so that a retry receives the same response.
         """
-        if len(outcomes) == 1 and type(outcome := outcomes[0]) is int:
-            return outcome
+        if len(outcomes) == 1 and type(outcomes[0]) is int:
+            return outcomes[0]
 
         if Refused in map(type, outcomes):
             for position, result in enumerate(outcomes):
                 if type(result) is Refused:
                     outcomes[position] = Refused(result.code, shortened(result.message))
 
-        self._put_bulk(client, seq, len(outcomes), _encode(outcomes))
-        self._trim()
+        self._bulk.put(client, seq, len(outcomes), _encode(outcomes))
+        self._bulk.trim()
         return None
-
-    def _put_bulk(self, client: str, seq: int, count: int, packed: bytes) -> None:
-        # The key can already exist if the client was dropped from ``_windows`` and then sent the
-        # same sequence number again. In that case, discard the old outcomes.
-        if (client, seq) in self._bulk:
-            self._drop_bulk((client, seq))
-        self._bulk[client, seq] = count, packed
-        self._bulk_count += count + _BULK_WRITE_OUTCOMES
-        self._bulk_size += len(packed) + _BULK_WRITE_BYTES
-        self._bulk_bytes[_identity_of(client)] += len(packed) + _BULK_WRITE_BYTES
-
-    def _drop_bulk(self, write: tuple[str, int]) -> None:
-        client, _ = write
-        count, packed = self._bulk.pop(write)
-        size = len(packed) + _BULK_WRITE_BYTES
-        self._bulk_count -= count + _BULK_WRITE_OUTCOMES
-        self._bulk_size -= size
-        add_count(self._bulk_bytes, _identity_of(client), -size)
-
-    def _trim(self) -> None:
-        while self._bulk_count > self._bulk_max or self._bulk_size > BULK_BYTES_MAX:
-            for oldest in _oldest(self._bulk, self._bulk_bytes, _identity_of_write):
-                self._drop_bulk(oldest)
 
 
 def _column(window: Window, field: int) -> Iterator[int]:
@@ -333,29 +339,36 @@ def _column(window: Window, field: int) -> Iterator[int]:
 
 
 def _identity_of(client: str) -> str:
-    """Return the identity that ``Principal`` has prefixed to a client id, or "" if none."""
+    """Return the identity in a client id of the form "IDENTITY/ID", or "" if there is none."""
     identity, slash, _ = client.partition("/")
     return identity if slash else ""
 
 
-def _identity_of_write(write: tuple[str, int]) -> str:
+def _identity_of_write(write: _WriteId) -> str:
     client, _ = write
     return _identity_of(client)
 
 
-def _oldest(
+def _keys_to_evict(
     table: dict[_Key, Any], usage: Counter[str], identity_of: Callable[[_Key], str]
 ) -> list[_Key]:
-    """Return the keys to evict, which are those of the dominant party if there is one."""
-    keys: Iterable[_Key] = table
+    """Return the oldest keys of a full table. ``usage`` has each identity's part of the table.
+
+    If a tenant dominates the table, return only its keys. If one identity dominates that tenant's
+    part, return only the keys of that identity.
+    """
     by_tenant = Counter[str]()
     for identity, size in usage.items():
         by_tenant[tenant_of(identity)] += size
 
-    if (tenant := _dominant(by_tenant)) is not None:
-        own = Counter({name: size for name, size in usage.items() if tenant_of(name) == tenant})
-        subject = _dominant(own)
-        evicted = own.keys() if subject is None else {subject}
+    keys: Iterable[_Key] = table
+    tenant = _dominant(by_tenant)
+    if tenant is not None:
+        of_tenant = Counter(
+            {name: size for name, size in usage.items() if tenant_of(name) == tenant}
+        )
+        dominant_identity = _dominant(of_tenant)
+        evicted = of_tenant.keys() if dominant_identity is None else {dominant_identity}
         keys = (key for key in table if identity_of(key) in evicted)
 
     count = max(1, len(table) // _FORGOTTEN_SHARE)

@@ -1,16 +1,20 @@
 """Give tokens their time back if a wrong wall clock has overstated the downtime of the cluster.
 
-After all nodes were down, only a wall clock can tell how much time has passed, and cluster time
-never decreases. A clock that is far ahead therefore expires every token. Each token remembers the
-deadline that it would have without the downtime, and is retained until then. When a later entry
-shows that the wall clock was set back, the token expires when the corrected clock reaches its
-original deadline. The same step can undo a real downtime, so it is possible only for a short time.
+Tokens expire in *cluster time*, which never decreases. After all nodes were down, only a wall clock
+can tell how much time has passed, so a wall clock that is far ahead expires every token.
+
+For example, a token has 10 days left when the cluster stops. The cluster restarts a minute later
+with a clock that is a year ahead, and the token expires. The token is retained, and records its
+original deadline in a ``Downtime``. When a later log entry shows that the wall clock was set back,
+the token becomes valid again for the rest of its 10 days.
+
+Setting the clock back could also undo a real downtime, so this works only for a few days.
 
 Invariant: a correction returns only downtime. It never extends the time for which a token is valid
 on a running cluster, and it never undoes a revocation, a logout or the end of a rotation's overlap.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -37,42 +41,38 @@ An attacker who later sets the leader's clock back cannot revive a token.
 """
 
 
+class _ClockStep(NamedTuple):
+    """The cluster time and the wall time of the previous and the current log entry."""
+
+    before_ms: int
+    now_ms: int
+    wall_before_ms: int
+    wall_ms: int
+    was_down: bool
+    is_set_back: bool
+
+
 def follow_clock(catalog: Catalog, before_ms: int, wall_before_ms: int) -> None:
     """Update the tokens for the current entry, given the cluster and wall time of the last one."""
     now_ms = catalog.now_ms
     wall_ms = catalog.wall_ms
-    table = catalog.identities
     gap_ms = now_ms - before_ms
+    wall_gap_ms = wall_ms - wall_before_ms
     was_down = gap_ms > RECORD_EVERY_MS + JUMP_MS
-    is_set_back = gap_ms - (wall_ms - wall_before_ms) > JUMP_MS
+    is_set_back = gap_ms - wall_gap_ms > JUMP_MS
     if not (was_down or is_set_back):
         return
 
-    def updated(token: Credential) -> Credential:
-        if token.downtime and before_ms >= token.downtime.ended_ms + _CORRECTABLE_MS:
-            token = replace(token, downtime=None)
-
-        if was_down and token.until_ms:
-            began_ms = token.downtime.began_wall_ms if token.downtime else wall_before_ms
-            downtime = Downtime(
-                latest_ms=token.latest_ms + gap_ms,
-                until_wall_ms=token.until_ms - before_ms + wall_before_ms,
-                began_wall_ms=min(began_ms, wall_before_ms),
-                ended_ms=now_ms,
-            )
-            token = replace(token, downtime=downtime)
-
-        if is_set_back:
-            token = _with_time_returned(token, now_ms, wall_ms)
-        return token
-
+    step = _ClockStep(before_ms, now_ms, wall_before_ms, wall_ms, was_down, is_set_back)
+    table = catalog.identities
     is_changed = False
     for before in list(table.by_name.values()):
-        expired = list(map(updated, before.expired))
+        expired = [_updated(token, step) for token in before.expired]
+        valid = [_updated(token, step) for token in before.credentials]
         restored = [token for token in expired if token.until_ms > now_ms]
         identity = replace(
             before,
-            credentials=(*restored, *map(updated, before.credentials)),
+            credentials=(*restored, *valid),
             expired=tuple(token for token in expired if token.until_ms <= now_ms),
         )
         if identity != before:
@@ -83,6 +83,35 @@ def follow_clock(catalog: Catalog, before_ms: int, wall_before_ms: int) -> None:
         table.revision = catalog.revision
         table.recount()
         catalog.applied.has_new_access = True
+
+
+def _updated(token: Credential, step: _ClockStep) -> Credential:
+    # Forget a downtime that is too old to be corrected.
+    if token.downtime and step.before_ms >= token.downtime.ended_ms + _CORRECTABLE_MS:
+        token = replace(token, downtime=None)
+
+    if step.was_down and token.until_ms:  # A token whose ``until_ms`` is 0 never expires.
+        token = _with_downtime(token, step)
+    if step.is_set_back:
+        token = _with_time_returned(token, step.now_ms, step.wall_ms)
+    return token
+
+
+def _with_downtime(token: Credential, step: _ClockStep) -> Credential:
+    """Return a token that records the downtime which has just ended."""
+    began_wall_ms = step.wall_before_ms
+    if token.downtime:
+        began_wall_ms = min(token.downtime.began_wall_ms, began_wall_ms)
+
+    gap_ms = step.now_ms - step.before_ms
+    left_ms = token.until_ms - step.before_ms
+    downtime = Downtime(
+        latest_ms=token.latest_ms + gap_ms,
+        until_wall_ms=step.wall_before_ms + left_ms,
+        began_wall_ms=began_wall_ms,
+        ended_ms=step.now_ms,
+    )
+    return replace(token, downtime=downtime)
 
 
 def _with_time_returned(token: Credential, now_ms: int, wall_ms: int) -> Credential:

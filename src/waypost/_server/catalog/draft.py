@@ -3,6 +3,9 @@
 Each operation sees the effects of the previous operations. The key table changes only in
 ``commit``, which replays the same steps in the same order. A single-key command is a draft with one
 operation.
+
+A key can also be a lock. Its ``holder`` is the id of the lock session that has acquired it, or "",
+and its ``lock_index`` counts how often it has been acquired.
 """
 
 from collections.abc import Iterator
@@ -62,7 +65,7 @@ class Draft:
         """The staged state of each changed key. None marks a deleted key."""
         self._steps: list[Pair | DropKey] = []
         """The writes and deletions that ``commit`` replays, in order."""
-        self._room = READ_BYTES_MAX
+        self._bytes_left = READ_BYTES_MAX
         """The number of bytes that the transaction's results may still contain."""
 
     def operate(self, operation: KeyOperation) -> list[Pair] | Miss:
@@ -84,7 +87,7 @@ class Draft:
                 assert_never(operation)
 
         if not isinstance(result, Miss):
-            self._room -= sum(len(pair.value) + len(pair.key) for pair in result)
+            self._bytes_left -= sum(len(pair.value) + len(pair.key) for pair in result)
         return result
 
     def commit(self) -> None:
@@ -121,6 +124,7 @@ class Draft:
             yield pairs[key]
 
     def put(self, command: PutKey) -> Pair | Miss:
+        """Stage a write, which may also acquire or release the key's lock."""
         key = command.key
         lock_sessions = self._catalog.lock_sessions
         before = self._find(key)
@@ -139,15 +143,16 @@ class Draft:
 
         holder = old.holder
         lock_index = old.lock_index
+        # ``acquire`` and ``release`` are ids of lock sessions, or "".
         if command.acquire and command.acquire != holder:
             if lock_sessions.find(command.acquire) is None:
                 return Miss("unknown-holder", command.acquire)
             if holder:
                 return Miss("held", holder)
-            if lock_sessions.is_held_back(key, self._catalog.now_ms):
+            if lock_sessions.is_held_back(key, self._catalog.now_ms):  # The lock delay runs.
                 return Miss("delayed")
             holder = command.acquire
-            lock_index = lock_index + 1
+            lock_index += 1
         if command.release:
             if holder != command.release:
                 return Miss("not-held", holder)
@@ -156,7 +161,7 @@ class Draft:
         pair = Pair(
             key, command.value, command.flags, lock_index, holder, old.created, old.revision
         )
-        if pair != before:
+        if pair != before:  # A write that changes nothing keeps the key's revision.
             pair = msgspec.structs.replace(pair, revision=self._catalog.revision)
             self._changed[key] = pair
             self._steps.append(pair)
@@ -178,12 +183,12 @@ class Draft:
 
     def _read(self, operation: ReadKey) -> list[Pair] | Miss:
         pairs: list[Pair] = []
-        room = self._room
+        bytes_left = self._bytes_left
         if operation.is_prefix:
             for pair in self._under(operation.key):
                 pairs.append(pair)
-                room -= len(pair.value) + len(pair.key)
-                if room < 0:
+                bytes_left -= len(pair.value) + len(pair.key)
+                if bytes_left < 0:
                     return Miss("too-large")
             return pairs
 
@@ -193,7 +198,7 @@ class Draft:
                 operation.key, value=b"", flags=0, lock_index=0, holder="", created=0, revision=0
             )
             return [empty] if operation.may_miss else Miss("missing")
-        return [stored] if len(stored.value) <= room else Miss("too-large")
+        return [stored] if len(stored.value) <= bytes_left else Miss("too-large")
 
 
 def put_key(catalog: Catalog, command: PutKey) -> Outcome:
@@ -215,17 +220,20 @@ def drop_key(catalog: Catalog, command: DropKey) -> Outcome:
     return 1
 
 
-def _checked(found: Pair | None, operation: CheckKey) -> list[Pair] | Miss:
-    """Test a key's revision or holder. An operation with neither requires a missing key."""
+def _checked(pair: Pair | None, operation: CheckKey) -> list[Pair] | Miss:
+    """Test a key's revision or holder. An operation with neither requires a missing key.
+
+    A negative ``revision`` and a ``holder`` of None set no condition.
+    """
     if operation.revision < 0 and operation.holder is None:
-        return [] if found is None else Miss("exists")
-    if found is None:
+        return [] if pair is None else Miss("exists")
+    if pair is None:
         return Miss("missing")
-    if operation.revision >= 0 and found.revision != operation.revision:
-        return Miss("revision", str(found.revision))
-    if operation.holder is not None and found.holder != operation.holder:
-        return Miss("holder", found.holder)
-    return [_without_value(found)]
+    if operation.revision >= 0 and pair.revision != operation.revision:
+        return Miss("revision", str(pair.revision))
+    if operation.holder is not None and pair.holder != operation.holder:
+        return Miss("holder", pair.holder)
+    return [_without_value(pair)]
 
 
 def _without_value(pair: Pair) -> Pair:

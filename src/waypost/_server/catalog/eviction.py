@@ -1,20 +1,23 @@
 """The table that decides when a silent instance is evicted.
 
-Detectors only report. An instance is *silent*, which the APIs show as suspect, from the moment at
-which its connection breaks, its lease or TTL check expires, its agent's session expires, a probe
-cannot reach it or times out (see ``timeouts``), or a backup restores it. It is *heard* again as
-soon as that ends. A silent instance gets calls only if no heard one can replace it (see
-``_protocol.routing.offers``).
+An instance is *silent*, which the APIs show as suspect, while the registry has no sign of life from
+it. That begins when its connection breaks, its lease or TTL check expires, its agent's session
+expires, a probe cannot reach it or times out (see ``timeouts``), or a backup restores it. An
+instance that is not silent is *heard*. A silent instance gets calls only if no heard one can
+replace it (see ``_protocol.routing.offers``).
 
-A provider that falls silent may only have lost its route to the registry. The table does not guess
-the cause. It keeps an instance while its service cannot do without it, and counts no other service.
+A silent provider may only have lost its route to the registry. The table therefore keeps an
+instance while its service cannot do without it. The state of other services does not matter.
 
-An evicted instance is removed if its lease or connection is silent. Otherwise, it turns critical
-until its checks are heard again. A provider whose port refuses a connection is dead instead of
-silent, and its detector evicts it without this table. Locks never wait for the table.
+To *evict* an instance is to give up on it. It is removed if its lease or connection is silent.
+Otherwise, it turns critical until its checks are heard again.
 
-An address is a host and a port. For a check or an agent, the lease is the TTL, or else the interval
-plus the timeout. A single TTL check fails on time because Consul's users rely on that.
+Two cases bypass the table. A provider whose port refuses a connection is dead, and is evicted at
+once. Locks are released without waiting for an eviction.
+
+In the rows, an *address* is a host and a port. For a check or an agent, the *lease* is the TTL, or
+else the interval plus the timeout. A service's only instance is evicted as soon as its TTL check
+expires, because Consul's users rely on that.
 
 docs/explanation/outages.md has the same rows, and a test compares them.
 """
@@ -30,31 +33,50 @@ from waypost._protocol.routing.rules import RoutingRule
 from waypost.model import Record, Silence, is_resolvable
 
 HOLD_MS: Final = 3_600_000
-"""The default hold time. An hour is enough to be paged and to repair a firewall or an issuer."""
+"""The default *hold time*, which is the longest time for which a silent instance is kept.
+
+An hour is enough to be paged and to repair a firewall or an issuer.
+"""
+
+
+_Share = tuple[int, float]
+"""A sort key for a version's part of the calls, which is larger for a preferred version.
+
+It consists of the negated routing tier (a lower tier is better), and the share within that tier.
+"""
 
 
 class Census:
     """The heard and the silent instances of one service, without those that cannot take calls.
 
-    Without a split, all accepted versions count as one version, which has a larger share than a
-    canary. A rejected version has the smallest share.
+    The routing rule may split the calls among versions, which gives each version a *share*. Without
+    a split, all accepted versions count as one version, which has a larger share than a canary. A
+    rejected version has the smallest share.
     """
 
     def __init__(self, rule: RoutingRule | None) -> None:
         self._rule = rule or RoutingRule()
-        self._counts = Counter[tuple[str | None, bool]]()
-        """The number of instances, by their version and by whether they are silent."""
-        self._largest_heard: tuple[int, float] | None = None
-        """The largest ``_share_of`` a heard instance, or None if no instance is heard."""
+        self._heard = Counter[str | None]()
+        """The number of heard instances for each result of ``_version_of``."""
+        self._silent = Counter[str | None]()
+        self._largest_heard: _Share | None = None
+        """The largest share among the heard instances, or None if no instance is heard."""
         self.size = 0
 
     def add(self, record: Record) -> None:
-        if is_resolvable(record):
-            self.size += 1
-            self._counts[self._version_of(record), record.suspect] += 1
-            if not record.suspect:
-                share = self._share_of(record)
-                self._largest_heard = max(self._largest_heard or share, share)
+        if not is_resolvable(record):
+            return
+
+        self.size += 1
+        version = self._version_of(record)
+        if record.suspect:
+            self._silent[version] += 1
+            return
+
+        self._heard[version] += 1
+        share = self._share_of(record)
+        if self._largest_heard is None or share > self._largest_heard:
+            self._largest_heard = share
 
     @property
     def has_heard(self) -> bool:
@@ -63,8 +85,8 @@ class Census:
     def is_half_heard(self, record: Record) -> bool:
         """Return True if at least half of the instances of the record's version are heard."""
         version = self._version_of(record)
-        heard = self._counts[version, False]
-        silent = self._counts[version, True]
+        heard = self._heard[version]
+        silent = self._silent[version]
         return heard >= silent
 
     def has_heard_larger_share(self, record: Record) -> bool:
@@ -76,8 +98,7 @@ class Census:
         version = record.instance.version
         return version if rule.shares or not rule.accepts(version) else None
 
-    def _share_of(self, record: Record) -> tuple[int, float]:
-        """Return a value that orders the versions by their shares."""
+    def _share_of(self, record: Record) -> _Share:
         rule = self._rule
         version = record.instance.version
         default_share = 1.0 if rule.accepts(version) else 0.0

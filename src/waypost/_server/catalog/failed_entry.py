@@ -1,7 +1,7 @@
 """Describe a log entry that the state machine could not apply, and the writes that it contains.
 
-A description has only the names that ``serve --shut-out`` accepts, so it never has a token, a key's
-value or metadata.
+An operator passes names from the description to ``serve --shut-out``, to keep such writes away. A
+description has only those names, and never a token, a key's value or metadata.
 """
 
 from collections import Counter
@@ -25,9 +25,10 @@ class FailedEntry(CorruptData):
     """A bug interrupted the entry at ``index``, so the catalog must not be used any more."""
 
     def __init__(self, index: int, writes: Sequence[Sequence[Command]], error: Exception) -> None:
+        described = _short_list(map(_describe, writes))
         super().__init__(
-            f"Log entry {index} could not be applied, because {_some(map(_describe, writes))} "
-            f"raised {type(error).__name__}. This is a bug. Follow "
+            f"Log entry {index} could not be applied, because {described} raised "
+            f"{type(error).__name__}. This is a bug. Follow "
             "docs/reference/runbook.md#recover-from-a-failed-log-entry."
         )
         self.index = index
@@ -55,10 +56,11 @@ def describe_loss(payloads: Iterable[bytes | memoryview]) -> list[str]:
 
 def _describe(write: Sequence[Command]) -> str:
     author = "a node or an unauthenticated client"
-    if write and isinstance(first := write[0], ActFor):
+    first = write[0] if write else None
+    if isinstance(first, ActFor):
         author = f"{first.name} at {first.address}" if first.address else first.name
         write = write[1:]
-    return f"{_some(map(_label, write))} by {author}"
+    return f"{_short_list(map(_label, write))} by {author}"
 
 
 def _label(command: Command) -> str:
@@ -73,7 +75,7 @@ def _label(command: Command) -> str:
     return kind
 
 
-def _some(texts: Iterable[str]) -> str:
+def _short_list(texts: Iterable[str]) -> str:
     unique = list(dict.fromkeys(texts))
     more = len(unique) - _LISTED_MAX
     listed = ", ".join(unique[:_LISTED_MAX])

@@ -15,7 +15,7 @@ Invariants:
 """
 
 import struct
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Container, Iterable, Iterator
 from functools import lru_cache
@@ -115,13 +115,19 @@ class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 _decode_entries: Final = msgspec.msgpack.Decoder(list[EntryChanges]).decode
-_split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+"""Splits a MessagePack array into its items, without decoding them."""
 _split_entry: Final = msgspec.msgpack.Decoder(tuple[int, int, int, msgspec.Raw]).decode
+"""Decodes the three numbers of an ``EntryChanges``, and leaves its changes encoded."""
 _decode_change: Final = msgspec.msgpack.Decoder(tuple[ServiceName, ChangeKind, Author, Row]).decode
 
 
 class History:
-    """A bounded log of instance changes that can be queried by service."""
+    """A bounded log of instance changes that can be queried by service.
+
+    New entries collect in ``latest``. When there are enough of them, they are compressed into one
+    ``Block`` at the end of ``blocks``. The oldest blocks are dropped when the history is full.
+    """
 
     def __init__(self, *, changes_max: int = CHANGES_MAX) -> None:
         assert changes_max > 0
@@ -248,8 +254,9 @@ class History:
 
     def revision_before(self, at_ms: int) -> Revision:
         """Return a revision that precedes all changes at or after a cluster time."""
-        if count := bisect_left(self.latest, at_ms, key=attrgetter("at_ms")):
-            return self.latest[count - 1].revision
+        earlier_count = bisect_left(self.latest, at_ms, key=attrgetter("at_ms"))
+        if earlier_count:
+            return self.latest[earlier_count - 1].revision
         return max((block.revision for block in self.blocks if block.at_ms < at_ms), default=0)
 
     def backwards(self, service: ServiceName, before: Revision) -> Iterator[EntryChanges]:
@@ -262,6 +269,7 @@ class History:
         checksum = _checksums([service]) if service else b""  # Every block contains b"".
         yield from (entry for entry in self.latest[::-1] if entry.revision < before)
 
+        # Start with the first block that reaches ``before``, which may also have earlier entries.
         newest = bisect_left(blocks, before, key=attrgetter("revision"))
         for block in reversed(blocks[: newest + 1]):
             if checksum not in block.services:
@@ -308,19 +316,19 @@ def _entries_mentioning(service: ServiceName, block: Block) -> Iterator[EntryCha
 
 def _items_with(part: bytes, packed: bytes) -> Iterator[msgspec.Raw]:
     """Yield the items of a MessagePack array whose bytes contain ``part``, last item first."""
-    items = _split(packed)[::-1]
-    # For each item, the distance from its first byte to the end of the array.
-    distances = list(accumulate(map(len, items)))
-    start = len(packed) - distances[-1]
-    end = len(packed)
+    items = _split_array(packed)
+    header_size = len(packed) - sum(map(len, items))
+    starts = list(accumulate(map(len, items), initial=header_size))
 
-    # Search backward, and continue before the item that contains each match.
-    while (position := packed.rfind(part, start, end)) >= 0:
-        number = bisect_left(distances, len(packed) - position)
-        yield items[number]
-        end = len(packed) - distances[number]
+    # Search backward. After each match, continue before the item that contains it.
+    position = packed.rfind(part, header_size)
+    while position >= 0:
+        index = bisect_right(starts, position) - 1
+        yield items[index]
+        position = packed.rfind(part, header_size, starts[index])
 
 
 def _checksums(services: Iterable[ServiceName]) -> bytes:
+    """Return the CRC-32 checksums of the names, concatenated as 4 bytes each."""
     numbers = list(map(crc32, map(str.encode, services)))
     return struct.pack(f"<{len(numbers)}I", *numbers)

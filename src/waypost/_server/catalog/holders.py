@@ -1,8 +1,13 @@
 """The rules for tokens that have a holder, which is a machine that runs a program.
 
-A holder has at most one token of each identity, and a new one replaces only that token. An admin
-names any holder. An identity with the grant ``deploy`` is its own holder, and its tokens are
-*delegated*. A delegated token and an admin's token never replace each other, even under one name.
+For example, a deploy gives the machine "web1" its own token of the identity "billing". "web1" is
+then that token's *holder*. There are two ways to obtain such a token:
+
+- An admin obtains it for any holder name.
+- A machine whose own identity has the grant ``deploy`` for "billing" obtains it for itself. Such a
+  token is *delegated*.
+
+A new token replaces only the one that the same holder obtained in the same way.
 
 Invariants, which also cover the expired tokens, because a clock correction can restore those:
 
@@ -42,12 +47,15 @@ def review_holders(catalog: Catalog, before: Identity, *, has_leaked: bool = Fal
     """
     table = catalog.identities
     after = table.by_name.get(before.name)
+
+    # If the identity is a machine, end its delegated tokens of the programs that it has lost.
     still_granted = () if after is None or has_leaked else after.grants.deploy
     for name in before.grants.deploy:
-        # Renew the stamp even if no token is left, because a certificate can outlive its token.
+        # Call ``_end`` even if no token is left, because a certificate can outlive its token.
         if name not in still_granted and name in table.by_name:
             _end(catalog, name, lambda token: token.is_delegated and token.holder == before.name)
 
+    # If the identity has become an admin or may now deploy, end the tokens that others hold of it.
     if after is None or may_have_holders(after.grants):
         return
     if any(token.holder for token in after.credentials + after.expired):
@@ -55,7 +63,10 @@ def review_holders(catalog: Catalog, before: Identity, *, has_leaked: bool = Fal
 
 
 def _end(catalog: Catalog, name: str, is_ended: Callable[[Credential], bool]) -> None:
-    """End some tokens and all certificates of an identity. Its other clients renew theirs."""
+    """End some tokens and all certificates of an identity.
+
+    A new ``stamp`` invalidates the certificates. Clients that still have a token get new ones.
+    """
     identity = without_tokens(catalog.identities.by_name[name], is_ended)
     generation = catalog.next_serial()
     catalog.identities.put(replace(identity, generation=generation, stamp=catalog.stamp()))

@@ -47,12 +47,14 @@ def expire(catalog: Catalog, before_ms: int) -> None:
     ``before_ms`` is the cluster time of the previous log entry.
     """
     if catalog.now_ms // _REVIEW_MS == before_ms // _REVIEW_MS:
-        return
+        return  # Search only when the time passes a multiple of ``_REVIEW_MS``.
 
     table = catalog.overrides
     in_use = set[HostKey]()
     for (service, _), layer in table.layers.items():
-        if layer.provided is not None and layer.values.enabled is False:
+        is_registered = layer.provided is not None
+        is_drained = layer.values.enabled is False
+        if is_registered and is_drained:
             in_use.update(table.drains_of(layer.host, service))
 
     for key, drain in list(table.hosts.items()):

@@ -1,15 +1,10 @@
-"""Apply the commands that manage identities, credentials and the enforcement of grants.
+"""Apply the commands that create, change and revoke identities, and that enforce grants.
 
 Permissions are checked by the API before a write enters the log. Each write therefore records its
 identity and that identity's generation, and is refused at apply time if the identity has changed or
 was revoked. A write that follows a revocation in the log never takes effect.
 
-An expired token authenticates nobody, but is retained for a while, so that nodes can distinguish
-an expiry from a revocation. A revocation also deletes the expired tokens.
-
-A *workload* is an identity that a login under a trust rule has created. The numbers of identities
-and tokens are limited, and ``tenants.fair_room`` divides them among the rules. A *holder* is a
-machine that has obtained its own token of an identity. Other tokens are called *ordinary*.
+The modules ``tokens``, ``token_expiry`` and ``workloads`` handle rotations, expiry and logins.
 
 An identity's *generation* is the version number that writes record. Its *stamp* is a value in its
 certificates for mutual TLS, so a new stamp ends all of those certificates.
@@ -29,25 +24,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost._protocol.access.credentials import WITHOUT_TOKEN
-from waypost._protocol.access.identities import (
-    CREDENTIALS_MAX,
-    HOLDERS_MAX,
-    IDENTITIES_MAX,
-    OPERATOR,
-    Credential,
-    Identity,
-)
-from waypost._protocol.access.trust_rules import PRECEDENTS_MAX, rule_name_of
+from waypost._protocol.access.identities import IDENTITIES_MAX, Credential, Identity
+from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.native.commands import (
     ActFor,
-    AddCredential,
     CloseLockSession,
     Detach,
-    EndLogin,
-    ExpireCredentials,
-    LogIn,
     LogOut,
-    ObtainToken,
     Outcome,
     PutIdentity,
     Refused,
@@ -55,41 +38,16 @@ from waypost._protocol.native.commands import (
     SetAccess,
 )
 from waypost._server.catalog import host_drains, overrides
-from waypost._server.catalog.holders import may_have_holders, review_holders, without_tokens
+from waypost._server.catalog.holders import review_holders
 from waypost._server.catalog.instances import remove
 from waypost._server.catalog.leases import detach
 from waypost._server.catalog.lock_sessions import close_lock_session
-from waypost._server.catalog.permissions import may, session_of
+from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.tables.identities import IdentityTable, is_lasting_admin, retained_ms
+from waypost._server.catalog.tables.identities import IdentityTable, is_lasting_admin
 from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION, Resource
-from waypost._server.tenants import fair_room
-from waypost.errors import Denied, Invalid, Rejected, Unavailable
+from waypost.errors import Invalid, Rejected
 
-_RESERVED_IDENTITIES: Final = 1_000
-"""The number of identities that logins leave free, so that admins can still create some."""
-WORKLOAD_TOKENS_MAX: Final = 256
-"""The maximum number of tokens per workload identity, for shared and for unshared tokens each.
-
-Each Nomad task and service has its own token, so the limit covers a job with many allocations.
-"""
-_TOKENS_MAX: Final = 50_000
-"""The number of tokens that the trust rules share, for valid and for expired tokens each."""
-EXPIRY_TOKENS_MAX: Final = 15_000
-"""The number of workloads' tokens that one expiry reviews, in about 15 ms.
-
-The tokens of a rule expire together. The rest follow in the next seconds, and until then a node
-already refuses them on new connections.
-"""
-_IDENTITY_TOKENS: Final = 10
-"""The fixed cost of reviewing an identity, as a number of tokens."""
-EXPIRED_MAX: Final = 8
-"""The number of expired tokens that an identity retains while it has a valid one.
-
-With the default lifetime, they cover the last 40 minutes.
-"""
-_LOGOUT_MS: Final = 1_000
-"""The delay of a logout. An immediate one would cancel its own request before the response."""
 TOO_MANY: Final = Refused(
     Invalid.code,
     f"The limit of {IDENTITIES_MAX} identities has been reached. Revoke unused identities.",
@@ -120,9 +78,9 @@ def _create_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
 
     credentials: tuple[Credential, ...] = ()
     if command.sha256:
-        if refused := _duplicate_token(catalog, command.sha256, expired_of=name):
+        if refused := refusal_of_duplicate(catalog, command.sha256, expired_of=name):
             return refused
-        credentials = (Credential(command.sha256, _end_of(catalog, command.lifetime_ms)),)
+        credentials = (Credential(command.sha256, end_of_lifetime(catalog, command.lifetime_ms)),)
 
     generation = catalog.next_serial()
     identity = Identity(
@@ -139,14 +97,14 @@ def _create_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
 
 
 def _change_identity(catalog: Catalog, command: PutIdentity, before: Identity) -> Outcome:
+    """Change an identity's grants, token or lifetime. A new token replaces all earlier tokens."""
     name = command.name
     credentials = before.credentials
     expired = before.expired
     known_hashes = [token.sha256 for token in credentials]
     has_new_token = bool(command.sha256) and command.sha256 not in known_hashes
-    lifetime_ms = command.lifetime_ms
-    if not lifetime_ms and not has_new_token:
-        lifetime_ms = before.lifetime_ms
+    keeps_lifetime = not command.lifetime_ms and not has_new_token
+    lifetime_ms = before.lifetime_ms if keeps_lifetime else command.lifetime_ms
     has_new_lifetime = lifetime_ms != before.lifetime_ms
 
     if before.grants == command.grants and not has_new_token and not has_new_lifetime:
@@ -154,9 +112,9 @@ def _change_identity(catalog: Catalog, command: PutIdentity, before: Identity) -
     if refused := _refusal_of_change(command, before, has_new_token=has_new_token):
         return refused
 
-    until_ms = _end_of(catalog, command.lifetime_ms)
+    until_ms = end_of_lifetime(catalog, command.lifetime_ms)
     if has_new_token:
-        if refused := _duplicate_token(catalog, command.sha256, expired_of=name):
+        if refused := refusal_of_duplicate(catalog, command.sha256, expired_of=name):
             return refused
         credentials = (Credential(command.sha256, until_ms),)
         expired = ()
@@ -167,6 +125,7 @@ def _change_identity(catalog: Catalog, command: PutIdentity, before: Identity) -
                 f"The identity {name!r} has no valid token whose expiry could be set. Run "
                 f"'waypost rotate {name}' first.",
             )
+        # The lifetime applies to the token in the command, or else to the latest token.
         chosen = command.sha256 or credentials[-1].sha256
         credentials = tuple(_with_new_end(token, chosen, until_ms) for token in credentials)
         expired = tuple(ending_by(token, until_ms) for token in expired)
@@ -190,7 +149,7 @@ def _refusal_of_change(
 ) -> Refused | None:
     """Return a refusal if a command would change an identity without meaning to."""
     name = command.name
-    if command.previous not in (None, before.grants):
+    if command.previous is not None and command.previous != before.grants:
         return Refused(
             Rejected.code, f"The grants of {name!r} have changed in the meantime. Try again."
         )
@@ -217,114 +176,9 @@ def _with_new_end(token: Credential, chosen: bytes, until_ms: int) -> Credential
     return Credential(chosen, until_ms, holder=token.holder, is_delegated=token.is_delegated)
 
 
-def _end_of(catalog: Catalog, lifetime_ms: int) -> int:
+def end_of_lifetime(catalog: Catalog, lifetime_ms: int) -> int:
     """Return the time at which a new token expires, or 0 if it has no lifetime."""
     return catalog.now_ms + lifetime_ms if lifetime_ms else 0
-
-
-def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
-    """Rotate an identity's token. Earlier ordinary tokens last ``others_live_ms`` at most."""
-    table = catalog.identities
-    before = table.by_name.get(command.name)
-    if before is None or command.name in WITHOUT_TOKEN:
-        return _unknown(command.name)
-
-    latest = before.credentials[-1] if before.credentials else None
-    if latest is not None and latest.sha256 == command.sha256 and not latest.holder:
-        return 0  # The token has already been added.
-    if refused := _duplicate_token(catalog, command.sha256, expired_of=command.name):
-        return refused
-
-    older = _after_rotation(catalog, command, before.credentials)
-    expired = _after_rotation(catalog, command, before.expired)
-
-    until_ms = _end_of(catalog, before.lifetime_ms)
-    of_holders = [token for token in older if token.holder]
-    ordinary = [token for token in older if not token.holder]
-    ordinary.append(Credential(command.sha256, until_ms))
-    credentials = (*of_holders, *ordinary[-CREDENTIALS_MAX:])
-
-    generation = catalog.next_serial()
-    # If no earlier token remains, a new stamp also ends the certificates that were issued so far.
-    stamp = before.stamp if older else catalog.stamp()
-    table.put(
-        replace(
-            before, generation=generation, credentials=credentials, expired=expired, stamp=stamp
-        )
-    )
-    review_holders(catalog, before, has_leaked=not command.others_live_ms)
-    access_changed(catalog)
-    return 0
-
-
-def _after_rotation(
-    catalog: Catalog, command: AddCredential, tokens: tuple[Credential, ...]
-) -> tuple[Credential, ...]:
-    """Return the earlier tokens that remain after a rotation.
-
-    If ``others_live_ms`` is 0, none remains. Otherwise, the ordinary tokens expire after that time
-    at the latest, and the tokens of holders are unchanged.
-    """
-    if not command.others_live_ms:
-        return ()
-
-    end_ms = catalog.now_ms + command.others_live_ms
-    others = [token for token in tokens if token.sha256 != command.sha256]
-    return tuple(token if token.holder else ending_by(token, end_ms) for token in others)
-
-
-def obtain_token(catalog: Catalog, command: ObtainToken) -> Outcome:
-    """Add a holder's token to an identity, replacing the token that it obtained before."""
-    table = catalog.identities
-    name = command.name
-    author = catalog.services.author.name
-    writer = table.by_name.get(author)
-    is_admin = author == OPERATOR or (writer is not None and writer.grants.admin)
-    is_delegated = not is_admin and writer is not None and may(writer, command)
-    needs_no_grant = catalog.mode == "open" and not table.has_admin
-    if not (is_admin or is_delegated or needs_no_grant):
-        return Refused(
-            Denied.code,
-            f"Obtaining a token of {name!r} needs a grant. Ask an admin for '--deploy {name}'.",
-        )
-
-    before = table.by_name.get(name)
-    if before is None or name in WITHOUT_TOKEN or rule_name_of(name):
-        return _unknown(name)
-    if not may_have_holders(before.grants):
-        return Refused(
-            Rejected.code,
-            f"The identity {name!r} is an admin or has the grant 'deploy', so no machine may "
-            "obtain its tokens. Give the program its own identity.",
-        )
-
-    def is_replaced(token: Credential) -> bool:
-        return (token.holder, token.is_delegated) == (command.holder, is_delegated)
-
-    if any(
-        is_replaced(stored) and stored.sha256 == command.sha256 for stored in before.credentials
-    ):
-        return 0
-    if refused := _duplicate_token(catalog, command.sha256):
-        return refused
-
-    others = without_tokens(before, is_replaced)
-    of_holders = [stored for stored in others.credentials if stored.holder]
-    if len(of_holders) >= HOLDERS_MAX:
-        return Refused(
-            Rejected.code,
-            f"{HOLDERS_MAX} machines already hold a token of {name!r}. Revoke unused machines, or "
-            f"end all tokens with 'waypost rotate {name} --old 0s' and deploy again.",
-        )
-
-    until_ms = _end_of(catalog, before.lifetime_ms)
-    token = Credential(command.sha256, until_ms, holder=command.holder, is_delegated=is_delegated)
-    # The new token goes first, because ``credentials[-1]`` must remain the latest ordinary token.
-    # The stamp stays, because a holder must not be able to end the certificates of the others.
-    credentials = (token, *others.credentials)
-    table.put(replace(others, generation=catalog.next_serial(), credentials=credentials))
-    access_changed(catalog)
-    return 0
 
 
 def ending_by(credential: Credential, end_ms: int) -> Credential:
@@ -341,7 +195,7 @@ def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
     table = catalog.identities
     name = command.name
     if name not in table.by_name:
-        return _unknown(name)
+        return unknown_identity(name)
     if not command.has_operators and last_admin(table, {name}):
         return only_admin(name)
 
@@ -358,7 +212,8 @@ def remove_identity(catalog: Catalog, name: str) -> int:
     table.drop(name)
     if identity is not None:
         review_holders(catalog, identity)
-    if (rule := table.rules.get(rule_name_of(name))) is not None:
+    rule = table.rules.get(rule_name_of(name))  # Only a login's identity has a trust rule.
+    if rule is not None:
         table.rules[rule.name] = replace(rule, serial=catalog.next_serial())
 
     catalog.origins.drop_outcomes({name})
@@ -372,6 +227,7 @@ def end_resources(catalog: Catalog, name: str, resources: list[Resource]) -> Non
     for resource in resources:
         catalog.owners.release(resource)
 
+    # The resource of an instance is (service name, instance id). Any other is (kind, id).
     for kind, resource_id in resources:
         if kind == LOCK_SESSION:
             close_lock_session(catalog, CloseLockSession(resource_id))
@@ -379,206 +235,13 @@ def end_resources(catalog: Catalog, name: str, resources: list[Resource]) -> Non
             remove(catalog, service, service[resource_id], "its identity was revoked")
 
     for kind, resource_id in resources:
-        # A lease belongs to its instance, which another identity may have taken over.
+        # End only the identity's own client sessions. A lease is a session too, but it belongs to
+        # its instance, which another identity may have taken over.
         if kind == SESSION and resource_id.startswith(session_of(name, "")):
             detach(catalog, Detach(resource_id))
 
     overrides.drop_unused(catalog, resources)
     host_drains.drop_owned(catalog, resources)
-
-
-def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
-    """Expire the overdue tokens. The outcome is their number."""
-    table = catalog.identities
-    count = 0
-    room = EXPIRY_TOKENS_MAX
-    due = table.due(catalog.now_ms)
-    for name in due:
-        before = table.by_name[name]
-        if rule_name_of(name):
-            if room <= 0:  # A later expiry handles this workload.
-                continue
-            room -= _IDENTITY_TOKENS + len(before.credentials) + len(before.expired)
-        after = with_expiry(catalog, before)
-        table.put(after)
-        count += len(before.credentials) - len(after.credentials)
-
-    if _drop_idle_workloads(catalog) or due:
-        access_changed(catalog)
-    return count
-
-
-def with_expiry(catalog: Catalog, identity: Identity) -> Identity:
-    """Return an identity whose overdue tokens have expired, and whose old ones are forgotten."""
-    table = catalog.identities
-    now_ms = catalog.now_ms
-    of_rule = table.expired_by_rule[rule_name_of(identity.name)]
-    is_crowded = not fair_room(_TOKENS_MAX - len(table.by_expired_hash), of_rule)
-
-    # A token whose ``until_ms`` is 0 never expires.
-    valid = tuple(token for token in identity.credentials if not 0 < token.until_ms <= now_ms)
-    due = [token for token in identity.credentials if 0 < token.until_ms <= now_ms]
-
-    # Decide how many expired tokens to retain. Keep only one if the rule has used up its share.
-    if is_crowded:
-        limit = 1
-    elif valid:
-        limit = EXPIRED_MAX
-    else:
-        limit = WORKLOAD_TOKENS_MAX
-    expired = _retained(identity.name, [*identity.expired, *due], limit, now_ms)
-
-    generation = catalog.next_serial() if due else identity.generation
-    return replace(identity, generation=generation, credentials=valid, expired=expired)
-
-
-def _retained(
-    name: str, expired: list[Credential], limit: int, now_ms: int
-) -> tuple[Credential, ...]:
-    """Return the expired tokens to retain, which are the ``limit`` latest of the recent ones.
-
-    An older token is also retained if a correction of the wall clock could make it valid again (see
-    ``Credential.latest_ms``).
-    """
-    since_ms = now_ms - retained_ms(name)
-    recent = [token for token in expired if not token.is_logged_out and since_ms < token.latest_ms]
-    restorable = [token for token in recent[:-limit] if token.latest_ms > now_ms]
-    return (*restorable, *recent[-limit:])
-
-
-def log_in(catalog: Catalog, command: LogIn) -> Outcome:
-    table = catalog.identities
-    name = command.name
-    rule = table.rules.get(command.rule.name)
-    if rule is None or rule.as_issued != command.rule:
-        return Refused(Unavailable.code, "The trust rule changed during the login. Try again.")
-    if name in table.revoked:
-        return Refused(Unavailable.code, "The identity is still being revoked. Try again.")
-    if table.by_token_hash.get(command.sha256) == name:  # This login has already been applied.
-        return 0
-    if table.by_expired_hash.get(command.sha256) == name:
-        return Refused(Unavailable.code, "The login took longer than its token lasts. Try again.")
-    if refused := _duplicate_token(catalog, command.sha256):
-        return refused
-
-    token = Credential(
-        command.sha256, command.until_ms, claims=command.claims, is_shared=command.is_shared
-    )
-    if why := login_shortage(table, name, token):
-        return Refused(Rejected.code, why)
-
-    if command.precedents:
-        precedents = tuple(dict.fromkeys(rule.precedents + command.precedents))
-        table.rules[rule.name] = replace(rule, precedents=precedents[-PRECEDENTS_MAX:])
-
-    before = table.by_name.get(name)
-    older = () if before is None else before.credentials
-    expired = () if before is None else before.expired
-    # A renewal keeps the generation, so that it does not disturb the identity's other writes.
-    generation = before.generation if before and older else catalog.next_serial()
-    credentials = (*older, token)
-    stamp = before.stamp if before else catalog.stamp()
-    table.put(Identity(name, command.grants, generation, credentials, expired, stamp=stamp))
-    table.revision = catalog.revision
-    table.next_end_ms = min(table.next_end_ms or command.until_ms, command.until_ms)
-
-    # Attribute the login, with its outcome 0, to the identity that it has created or renewed.
-    author = ActFor(name, generation, catalog.services.author.protocol, command.address)
-    catalog.applied.attributed.append((author, [command], [0]))
-    return 0
-
-
-def login_shortage(table: IdentityTable, name: str, token: Credential) -> str:
-    """Return the reason why a workload's identity cannot have a token, or "" if it can."""
-    identity = table.by_name.get(name)
-    rule = rule_name_of(name)
-    if identity is None:
-        return identity_shortage(table, rule)
-
-    # Shared and unshared tokens have separate limits. Unshared tokens that clients have abandoned
-    # therefore cannot prevent a shared one.
-    same_kind = [stored for stored in identity.credentials if stored.is_shared == token.is_shared]
-    if len(same_kind) >= WORKLOAD_TOKENS_MAX:
-        return (
-            f"The identity {name!r} already has {WORKLOAD_TOKENS_MAX} tokens. Ask an admin to "
-            "revoke the identity."
-        )
-
-    # An identity with few shared tokens may renew even if its rule has used up its share of tokens.
-    # Otherwise, the rule's other identities could lock it out.
-    alike = [stored for stored in same_kind if bool(stored.claims) == bool(token.claims)]
-    if token.is_shared and len(alike) < CREDENTIALS_MAX:
-        return ""
-    return token_shortage(table, rule)
-
-
-def identity_shortage(table: IdentityTable, rule: str) -> str:
-    """Return the reason why a trust rule cannot have another identity, or "" if it can."""
-    count = table.identities_by_rule[rule]
-    if fair_room(_free_count(table), count):
-        return ""
-    return (
-        f"The trust rule {rule!r} has {count} identities, which is its share of the registry's "
-        "limit. Revoke unused identities."
-    )
-
-
-def token_shortage(table: IdentityTable, rule: str) -> str:
-    """Return the reason why a trust rule cannot have another token, or "" if it can."""
-    count = table.tokens_by_rule[rule]
-    # Renewals can take a rule beyond its share. Count each rule with at most half of the limit,
-    # which is the largest possible share, so that the excess does not reduce the other shares.
-    used = sum(min(tokens, _TOKENS_MAX // 2) for tokens in table.tokens_by_rule.values())
-    if fair_room(_TOKENS_MAX - used, count):
-        return ""
-    return (
-        f"The trust rule {rule!r} has {count} tokens, which is its share of the registry's limit. "
-        "Revoke unused identities, or shorten the rule's lifetime."
-    )
-
-
-def end_login(catalog: Catalog, command: EndLogin) -> Outcome:
-    table = catalog.identities
-    identity = table.by_name.get(command.name)
-    if identity is None:
-        return 0
-
-    end_ms = catalog.now_ms + _LOGOUT_MS
-    credentials = list(identity.credentials)
-    for position, token in enumerate(credentials):
-        if token.sha256 == command.sha256:
-            credentials[position] = replace(ending_by(token, end_ms), is_logged_out=True)
-    table.put(replace(identity, credentials=tuple(credentials)))
-
-    # Any tenant can log out at a high rate, so do not scan all identities as ``recount`` does.
-    ends_ms = [table.next_end_ms, *(token.until_ms for token in credentials)]
-    table.next_end_ms = min(filter(None, ends_ms), default=0)
-    return 0
-
-
-def _drop_idle_workloads(catalog: Catalog) -> bool:
-    """Delete the workloads that have no token left and own nothing. Return True if there were any.
-
-    An expired token keeps its identity only while the rule uses less than half of its share, so
-    that finished jobs cannot lock out new ones.
-    """
-    table = catalog.identities
-    before = len(table.by_name)
-    for name, identity in list(table.by_name.items()):
-        if identity.credentials:
-            continue
-        rule = rule_name_of(name)
-        if not rule:
-            continue
-        is_retained = identity.expired and 2 * table.identities_by_rule[rule] < _free_count(table)
-        if not (is_retained or catalog.owners.owns_any(name)):
-            table.drop(name)
-    return len(table.by_name) < before
-
-
-def _free_count(table: IdentityTable) -> int:
-    """Return the number of identities that logins may still create."""
-    return IDENTITIES_MAX - _RESERVED_IDENTITIES - len(table.by_name)
 
 
 def log_out(catalog: Catalog, command: LogOut) -> Outcome:
@@ -587,6 +250,11 @@ def log_out(catalog: Catalog, command: LogOut) -> Outcome:
 
 
 def set_access(catalog: Catalog, command: SetAccess) -> Outcome:
+    """Start or end the enforcement of grants.
+
+    Without an admin, enforcement needs ``has_operators``, which means that the cluster secret
+    gives admin access.
+    """
     table = catalog.identities
     if command.is_first:
         if table.revision:  # The command applies only if access has never been changed.
@@ -615,7 +283,9 @@ def access_changed(catalog: Catalog) -> None:
     catalog.applied.has_new_access = True
 
 
-def _duplicate_token(catalog: Catalog, sha256: bytes, *, expired_of: str = "") -> Refused | None:
+def refusal_of_duplicate(
+    catalog: Catalog, sha256: bytes, *, expired_of: str = ""
+) -> Refused | None:
     """Return a refusal if a token exists, unless it is an expired token of ``expired_of``."""
     table = catalog.identities
     owner = table.owner_of(sha256)
@@ -629,6 +299,8 @@ def _duplicate_token(catalog: Catalog, sha256: bytes, *, expired_of: str = "") -
 
 def last_admin(table: IdentityTable, old: Collection[str], new: Iterable[Identity] = ()) -> str:
     """Check whether a change would leave an enforced registry without a lasting admin.
+
+    A lasting admin has a token that never expires.
 
     The change removes the identities named in ``old``, and adds those in ``new``. Return the name
     of an admin that it would remove in that case, or "" if the change is safe.
@@ -646,7 +318,7 @@ def only_admin(name: str) -> Refused:
     )
 
 
-def _unknown(name: str) -> Refused:
+def unknown_identity(name: str) -> Refused:
     return Refused(
         Rejected.code,
         f"The identity {name!r} does not exist. Run 'waypost list identities' to see the names.",

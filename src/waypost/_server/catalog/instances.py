@@ -3,11 +3,16 @@
 An *incarnation* is a number that distinguishes the processes that use the same instance id. The
 higher one supersedes the lower one, and 0 in a registration asks the catalog to choose.
 
-Instance incarnations and session attachments come from one counter, as ``max(serial + 1, index)``.
-The result is usually the index of the log entry and is never reused. After a data loss, clients
-request incarnations that the counter has not reached. In an open registry, such a request raises
-the counter. In a secured one, it affects only its own instance, because all identities share the
-counter.
+The catalog chooses incarnations from a counter, ``catalog.serial``, which never repeats a number.
+After a data loss, clients may request incarnations that the counter has not reached. In an open
+registry, such a request raises the counter. In a secured one, it affects only its own instance,
+because all identities share the counter.
+
+A record shows the combination of three inputs: the provider's registration, an operator's
+``overrides``, and the results of the ``checks``. ``catalog.checks.declare`` stores the health from
+the first two, and returns the worst of that health and the check results.
+
+Registration is the most frequent write, so its steps are inline and skip the tables that are empty.
 
 Registering with checks is a separate command. Plain registrations thus have no extra cost, and an
 instance is never visible without its checks.
@@ -58,6 +63,7 @@ The upper half of the range stays free, so that a client cannot exhaust the coun
 
 
 def register(catalog: Catalog, command: Register) -> Outcome:
+    """Register an instance with its operator's override, if any. Return its incarnation."""
     table = catalog.overrides
     has_overrides = table.layers or table.hosts
     values = overrides.values_for(catalog, command) if has_overrides else None
@@ -71,9 +77,12 @@ def register(catalog: Catalog, command: Register) -> Outcome:
 
 
 def _register(catalog: Catalog, command: Register) -> Outcome:
+    """Add a new instance, or pass an existing one on to ``_register_again``."""
     instance = command.instance
-    if catalog.enforced and (refused := refusal_of_plaintext(catalog, instance)):
-        return refused
+    if catalog.enforced:  # Some services enforce mutual TLS.
+        refused = refusal_of_plaintext(catalog, instance)
+        if refused:
+            return refused
 
     service = catalog.services.by_name.get(instance.service)
     if service is None:
@@ -114,7 +123,7 @@ def _register(catalog: Catalog, command: Register) -> Outcome:
     health = command.health
     why = command.why
     silence = None
-    if instance.node:
+    if instance.node:  # The checks of the node apply to the new instance too.
         instance_moved(catalog, instance, left="")
         key = service.name, instance.id
         health, why = catalog.checks.declare(key, instance.node, health, why)
@@ -157,6 +166,7 @@ def _register_again(
         if session is None:
             return unknown_session(session_id)
 
+    # Choose the incarnation, or check the requested one.
     incarnation = instance.incarnation
     if incarnation == 0:
         incarnation = stored.incarnation
@@ -181,6 +191,7 @@ def _register_again(
     if is_unchanged:
         instance = stored
 
+    # Work out the health from the command, an earlier drain and the checks.
     health = command.health
     why = command.why
     cause = command.cause
@@ -204,9 +215,9 @@ def _register_again(
         since_ms = before.since_ms
         is_same_state = why == before.why and cause == before.cause and silence == before.silence
         if is_unchanged and is_same_session and is_same_state:
-            return incarnation
+            return incarnation  # The record would not change.
 
-    if not is_same_session and before.session:
+    if not is_same_session and before.session:  # The previous session has lost its instance.
         catalog.applied.superseded.append((overrides.as_provided(catalog, before), incarnation))
 
     is_suspect = bool(silence)
@@ -223,6 +234,7 @@ def _register_again(
         before.has_failed_check,
     )
 
+    # The routing rule must learn of a version that starts to serve.
     has_left_drain = before.health == "draining" and health != "draining"
     is_start = instance.version != stored.version or has_left_drain
     if is_start and instance.service in catalog.routing_rules:
@@ -243,6 +255,7 @@ def _accept_requested(catalog: Catalog, incarnation: int) -> None:
 
 
 def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
+    """Register an instance together with its checks, which replace any earlier ones."""
     registration = command.register
     checks = catalog.checks
     instance = registration.instance
@@ -265,8 +278,8 @@ def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
     # Register with the check results already included, so that the record never shows a better
     # health. ``set_checked`` then stores the declared health. Silent checks do not count.
     of_node = checks.of_node(instance.node)
-    heard = (state for state in (*states, *of_node) if not state.is_silent)
-    health, why = worst(registration.health, registration.why, heard)
+    results = (state for state in (*states, *of_node) if not state.is_silent)
+    health, why = worst(registration.health, registration.why, results)
     incarnation = _register(catalog, replace(registration, health=health, why=why))
     if isinstance(incarnation, Refused):
         return incarnation
@@ -284,10 +297,10 @@ def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
 
 
 def set_health(catalog: Catalog, command: SetHealth) -> Outcome:
-    found = _find(catalog, command)
-    if isinstance(found, Refused):
-        return found
-    service, before = found
+    target = _find(catalog, command)
+    if isinstance(target, Refused):
+        return target
+    service, before = target
 
     health = command.health
     why = command.why
@@ -295,7 +308,8 @@ def set_health(catalog: Catalog, command: SetHealth) -> Outcome:
     since_ms = catalog.now_ms
     instance = before.instance
     key = instance.service, instance.id
-    if (layer := catalog.overrides.layers.get(key)) is not None:
+    layer = catalog.overrides.layers.get(key)
+    if layer is not None:  # An operator's override may replace the provider's health.
         shown = overrides.note_health(catalog, layer, command)
         health = shown.health
         why = shown.why
@@ -316,21 +330,25 @@ def set_health(catalog: Catalog, command: SetHealth) -> Outcome:
 
 
 def deregister(catalog: Catalog, command: Deregister) -> Outcome:
-    found = _find(catalog, command)
+    target = _find(catalog, command)
     key = command.service, command.id
-    if isinstance(found, Refused):
+    if isinstance(target, Refused):
         if not command.crash:
             crashes.dismiss(catalog, key)
-        return found
+        return target
+    service, record = target
 
+    # Nomad may register a job's instance again, so report whose instance it has removed.
     author = catalog.identities.by_name.get(catalog.services.author.name)
-    if author and author.grants.nomad and (owner := catalog.owners.owner_of(key)):
-        catalog.applied.removed_by_nomad.append((key, owner))
+    if author and author.grants.nomad:
+        owner = catalog.owners.owner_of(key)
+        if owner:
+            catalog.applied.removed_by_nomad.append((key, owner))
 
     if command.crash:
-        remove(catalog, *found, f"crashed: {command.crash}", "crashed")
+        remove(catalog, service, record, f"crashed: {command.crash}", "crashed")
     else:
-        remove(catalog, *found, "deregistered")
+        remove(catalog, service, record, "deregistered")
     return 0
 
 
@@ -372,12 +390,12 @@ def unknown_session(session_id: SessionId) -> Refused:
     )
 
 
-def superseded(instance_id: InstanceId, requested: int, held: int) -> Refused:
+def superseded(instance_id: InstanceId, requested: int, current: int) -> Refused:
     """Build the error for a command that refers to an outdated incarnation of an instance."""
     return Refused(
         Superseded.code,
         f"Incarnation {requested} of the instance {instance_id!r} was superseded by incarnation "
-        f"{held}. Stop this process, or register without an incarnation to take over the id.",
+        f"{current}. Stop this process, or register without an incarnation to take over the id.",
     )
 
 
@@ -396,7 +414,8 @@ def _find(
     name = command.service
     instance_id = command.id
     incarnation = command.incarnation
-    if (record := catalog.find(name, instance_id)) is None:
+    record = catalog.find(name, instance_id)
+    if record is None:
         return not_registered(catalog.services, name, instance_id)
 
     current = record.instance.incarnation

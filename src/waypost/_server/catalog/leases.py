@@ -1,6 +1,11 @@
 """Apply the commands that open, suspend and end sessions, and update the sessions' instances.
 
-A silent session stays open while it has instances, and ``eviction`` decides how long that is.
+A *session* keeps a client's instances registered while the client is alive. A *lease* is a session
+that holds a single instance. Each time a client opens or resumes a session, the session gets a new
+*attachment* number, by which commands about an earlier connection are recognized and ignored.
+
+A session is *silent* when its client is no longer heard. Its instances are then suspect. It stays
+open while it has instances, and ``eviction`` decides how long that is.
 """
 
 from msgspec.structs import replace
@@ -28,6 +33,7 @@ WHY_LEASE_EXPIRED = "lease expired"
 
 
 def attach(catalog: Catalog, command: Attach) -> Outcome:
+    """Open or resume a session. The outcome is its new attachment number."""
     if not command.session:
         return Refused(
             Invalid.code,
@@ -35,6 +41,7 @@ def attach(catalog: Catalog, command: Attach) -> Outcome:
             "Use a random id.",
         )
 
+    # To save memory, sessions reuse equal objects: the stored id, and the values from ``shared``.
     before = catalog.sessions.find(command.session)
     session = Session(
         command.session if before is None else before.id,
@@ -49,7 +56,7 @@ def attach(catalog: Catalog, command: Attach) -> Outcome:
     catalog.sessions.put(session)
     catalog.applied.reattached.append(session.id)
     if before is not None:
-        _trust(catalog, session)
+        _end_silence(catalog, session)
     return session.attachment
 
 
@@ -67,8 +74,8 @@ def suspect(catalog: Catalog, command: Suspect) -> Outcome:
     if session is None:
         return 0
 
-    # As in Nacos, a lease with a grace period turns suspect at one deadline and ends at a second,
-    # its TTL. ``eviction`` waits for two leases, so report half of the TTL as the lease.
+    # As in Nacos, a lease with a grace period turns suspect after that period, and should end after
+    # its TTL. ``eviction`` waits for twice ``lease_ms``, so pass it half of the TTL.
     has_two_deadlines = (
         session.id.startswith(LEASE_PREFIX) and 0 < session.grace_ms < session.ttl_ms
     )
@@ -96,7 +103,7 @@ def sweep(catalog: Catalog, command: Sweep) -> Outcome:
     for name, instance_id, revision, why in command.evictions:
         record = catalog.find(name, instance_id)
         if record is None or record.revision != revision:
-            continue
+            continue  # The instance has changed since the leader decided to evict it.
         if has_silent_session(record):
             remove(catalog, catalog.services.by_name[name], record, why, "lost")
         elif checked := catalog.checks.instances.get((name, instance_id)):
@@ -118,9 +125,12 @@ def report_of_silence(
     A session without instances ends, so a lock is released on time.
     """
     report = Suspect(session_id, attachment, silent_ms)
-    if (session := _attached(catalog, report)) is None:
+    session = _attached(catalog, report)
+    if session is None:
         return None
-    if not (records := catalog.held(session)):
+
+    records = catalog.held(session)
+    if not records:
         return Expire(session_id, attachment)
     return None if all(map(has_silent_session, records)) else report
 
@@ -136,7 +146,7 @@ def _attached(catalog: Catalog, command: Suspect | Expire) -> Session | None:
     return session if is_current else None
 
 
-def _trust(catalog: Catalog, session: Session) -> None:
+def _end_silence(catalog: Catalog, session: Session) -> None:
     """End the silence of a session's instances after its client has attached again.
 
     An instance from a restored backup stays unconfirmed, unless the session is a lease.

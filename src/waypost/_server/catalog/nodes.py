@@ -82,8 +82,13 @@ def drop_node(catalog: Catalog, command: DropNode) -> Outcome:
 
 
 def remove_machine(catalog: Catalog, command: RemoveMachine) -> Outcome:
-    """Remove the instances that depend on an agent, and with the last of them the node."""
+    """Remove the instances that depend on an agent, and with the last of them the node.
+
+    If the command names a ``host``, only the instances at that host are removed, and the node
+    stays. The outcome is the number of instances that remain for a further command.
+    """
     name = command.node
+    # The agent's session is a TTL check of the node. A negative revision sets no condition on it.
     session = agent_session(catalog.checks.of_node(name))
     if command.revision >= 0 and (session is None or session.revision != command.revision):
         return Refused(Unavailable.code, f"The agent of {name!r} has changed meanwhile. Try again.")
@@ -103,7 +108,8 @@ def remove_machine(catalog: Catalog, command: RemoveMachine) -> Outcome:
     remaining = max(0, len(records) - REMOVED_AT_ONCE)
     if not (remaining or command.host):
         drop_node(catalog, DropNode(name))
-    elif records and (entry := catalog.nodes.entries.get(name)):
+    elif records and name in catalog.nodes.entries:
+        entry = catalog.nodes.entries[name]
         # If the agent returns now, the new revision makes it repeat its registrations.
         _set_entry(catalog, name, structs.replace(entry, revision=catalog.revision))
     return remaining

@@ -1,15 +1,19 @@
 """Apply an operator's values to instances, and keep them across registrations.
 
-A record always holds the combined values, so readers need not know about overrides. The model is
-the instance metadata of Nacos 2, which also outlives its instance for a short time.
+An *override* is the weight, metadata or drain that an operator has set for an instance. It is
+stored in a ``Layer``, together with the *provided* values, which are the registration that the
+instance's provider last sent. The instance's record holds the combination of both, so readers need
+not know about overrides. ``enabled=False`` in an override drains the instance.
 
-A ``Layer`` stores the operator's values together with the *provided* values, which the instance's
-provider last sent.
+An override outlives its instance for a while, as in Nacos 2, so that it applies again after a
+restart. ``catalog.overrides.gone`` is the queue of such overrides, oldest first.
 
-A *secondary id* is a generated instance id with a suffix (see ``generated_ids``). Its record leads
-to the same address as that of the id without the suffix, so an override's weight and maintenance
-are copied to it. No quota covers such a copy, so it has no metadata and is deleted with its
-instance. For the same reason, a drain that an instance inherits from its host is deleted with it.
+An instance can also get an override indirectly. No quota covers those, so they are deleted together
+with the instance:
+
+- If several processes serve one address, the older ones have *secondary ids*, which are the
+  generated primary id with a suffix. They get a copy of the primary's override, without metadata.
+- An instance that arrives at a drained host *inherits* the drain (see ``host_drains``).
 """
 
 from itertools import islice
@@ -58,6 +62,7 @@ COPIES_MAX: Final = 128
 
 
 def override(catalog: Catalog, command: Override) -> Outcome:
+    """Change the override of an instance and of its secondary ids."""
     outcome = _override(catalog, command)
     if not isinstance(outcome, Refused) and is_generated(command.id):
         _copy_to_secondary_ids(catalog, command)
@@ -75,26 +80,29 @@ def _copy_to_secondary_ids(catalog: Catalog, command: Override) -> None:
 
 
 def _override(catalog: Catalog, command: Override) -> Outcome:
+    """Change the override of one instance, and update its record if it is registered."""
     table = catalog.overrides
     key = (command.service, command.id)
     values = table.values_after(command)
     layer = table.layers.get(key)
-    if (size := len(pack(values))) > VALUES_BYTES_MAX:
+    size = len(pack(values))
+    if size > VALUES_BYTES_MAX:
         return Refused(
             Invalid.code,
             f"The override would have {size} bytes, but the limit is {VALUES_BYTES_MAX}. Use less "
             "metadata.",
         )
 
-    if (before := catalog.find(*key)) is None:
+    before = catalog.find(*key)
+    if before is None:
         if layer is None:
             return not_registered(catalog.services, *key)
-        _store(catalog, key, values, None)
+        _store(catalog, key, values, provided=None)
         return 0
 
     provided = _provided(catalog, before)
-    # A registration that was built from the record can put the maintenance into the provided
-    # values. Ending a maintenance or a drain must therefore also reset the provided health.
+    # The provided health can contain the operator's maintenance or drain, if the instance was
+    # registered again from a copy of its record. Ending either must therefore reset that health.
     ends_maintenance = "enabled" in command.reset and is_maintenance(provided.cause)
     ends_drain = command.values.enabled and overridden(provided, values).health == "draining"
     if ends_maintenance or ends_drain:
@@ -134,6 +142,7 @@ def values_for(catalog: Catalog, command: Register) -> OperatorValues | None:
     if not (catalog.overrides.hosts or is_inherited):
         return values
 
+    # The drains of hosts are looked up only when an instance is new or has changed its host.
     before = catalog.find(instance.service, instance.id)
     if before is not None and before.instance.host == instance.host:
         return values
@@ -147,7 +156,7 @@ def _on_arrival(
     table = catalog.overrides
     if values is not None:
         values = _without_inherited(values)
-        if values.enabled is False:
+        if values.enabled is False:  # The instance has a drain of its own.
             return values
 
     drains = table.drains_of(instance.host, instance.service)
@@ -158,13 +167,15 @@ def _on_arrival(
 
 
 def _without_inherited(values: OperatorValues) -> OperatorValues:
+    """Return the values without the drain that they have inherited from a host, if any."""
     return OperatorValues(values.weight, meta=values.meta) if values.is_inherited else values
 
 
 def _stored_values(catalog: Catalog, key: InstanceKey) -> OperatorValues | None:
     """Return an instance's own override, or else that of its primary id without the metadata."""
     service, instance_id = key
-    if (layer := catalog.overrides.layers.get(key)) is not None:
+    layer = catalog.overrides.layers.get(key)
+    if layer is not None:
         return layer.values
     layer = catalog.overrides.layers.get((service, primary_id(instance_id)))
     return None if layer is None else replace(layer.values, meta={})
@@ -173,11 +184,11 @@ def _stored_values(catalog: Catalog, key: InstanceKey) -> OperatorValues | None:
 def note_registered(catalog: Catalog, command: Register, values: OperatorValues) -> None:
     """Store the provider's values after an instance with an override was registered."""
     key = command.instance.service, command.instance.id
-    layer = catalog.overrides.layers.get(key) or Layer(values, None)
-    own = command
+    layer = catalog.overrides.layers.get(key) or Layer(values, provided=None)
+    provided = command
     if is_maintenance(command.cause):  # The command was built from the record, not by the provider.
-        own = layer.provided or Register(command.instance)
-    _store(catalog, key, values, replace(own, instance=command.instance, session=""))
+        provided = layer.provided or Register(command.instance)
+    _store(catalog, key, values, replace(provided, instance=command.instance, session=""))
     catalog.overrides.gone.pop(key, None)
 
 
@@ -192,13 +203,17 @@ def note_health(catalog: Catalog, layer: Layer, command: SetHealth) -> Register:
 def note_removed(catalog: Catalog, key: InstanceKey) -> None:
     """Start the retention period of a removed instance's override, if it has one."""
     _, instance_id = key
-    if primary_id(instance_id) != instance_id:
-        _store(catalog, key, NO_VALUES, None)
-    elif (layer := catalog.overrides.layers.get(key)) is not None:
+    is_secondary = primary_id(instance_id) != instance_id
+    if is_secondary:
+        _delete(catalog, key)
+        return
+
+    layer = catalog.overrides.layers.get(key)
+    if layer is not None:
         catalog.overrides.layers[key] = replace(layer, provided=None, removed_ms=catalog.now_ms)
         catalog.overrides.gone[key] = catalog.now_ms
         if layer.values.is_inherited:
-            _store(catalog, key, _without_inherited(layer.values), None)
+            _store(catalog, key, _without_inherited(layer.values), provided=None)
 
 
 def as_provided(catalog: Catalog, record: Record) -> Record:
@@ -206,8 +221,10 @@ def as_provided(catalog: Catalog, record: Record) -> Record:
     layer = catalog.overrides.layers.get(key_of(record))
     if layer is None or layer.provided is None:
         return record
-    own = layer.provided.instance
-    return replace(record, instance=replace(record.instance, weight=own.weight, meta=own.meta))
+    provided = layer.provided.instance
+    return replace(
+        record, instance=replace(record.instance, weight=provided.weight, meta=provided.meta)
+    )
 
 
 def expire(catalog: Catalog) -> None:
@@ -224,9 +241,10 @@ def expire(catalog: Catalog) -> None:
 
     for place, key in enumerate(due):
         if place < excess or expiry_ms(catalog, key) <= catalog.now_ms:
-            _store(catalog, key, NO_VALUES, None)
+            _delete(catalog, key)
         else:
-            # Move a drain to the end of the queue, so that it does not delay the other overrides.
+            # This override is a drain, which is retained for longer. Move it to the end of the
+            # queue, so that it does not delay the others.
             del gone[key]
             gone[key] = catalog.now_ms
 
@@ -243,7 +261,7 @@ def drop_unused(catalog: Catalog, resources: list[Resource]) -> None:
     for kind, name in resources:
         service, _, instance_id = name.rpartition("/")
         if kind == OVERRIDE and (service, instance_id) in catalog.overrides.gone:
-            _store(catalog, (service, instance_id), NO_VALUES, None)
+            _delete(catalog, (service, instance_id))
 
 
 def _store(
@@ -255,10 +273,14 @@ def _store(
     """
     table = catalog.overrides
     if values == NO_VALUES:
-        table.layers.pop(key, None)
-        table.gone.pop(key, None)
-        catalog.owners.release(override_resource(key))
+        _delete(catalog, key)
     elif provided is None:
         table.layers[key] = replace(table.layers[key], values=values)
     else:
         table.layers[key] = Layer(values, provided, provided.instance.host)
+
+
+def _delete(catalog: Catalog, key: InstanceKey) -> None:
+    catalog.overrides.layers.pop(key, None)
+    catalog.overrides.gone.pop(key, None)
+    catalog.owners.release(override_resource(key))

@@ -4,6 +4,9 @@ Any command or request without a rule requires an admin. A rule depends only on 
 command, so it gives the same result on every node. If a command does not name the services or keys
 that it affects, the grant must cover all of them.
 
+``may`` and ``may_request`` are the entry points. They look up their rules in ``COMMAND_RULES`` and
+``REQUEST_RULES`` at the end of this module.
+
 The prefix of a session id determines who may use the session:
 
 - ``by:IDENTITY:ID`` is a client's session, which only that identity may use.
@@ -95,11 +98,13 @@ NEEDS_TOKEN: Final = (
 _OWNED_SESSION: Final = "by:"
 _LEASE: Final = "lease:"
 _LOCK_SESSION: Final = "holder:"
-_SEAL_DIGITS: Final = 12
+_OWNER_HASH_DIGITS: Final = 12
 """The number of hex digits in the hash that binds a lock session id to its owner.
 
 The id is formatted as a UUID, and the hash is stored in the UUID's last group, which has 12 digits.
 """
+_SHOWN_NAME_MAX: Final = 200
+"""The number of characters of a client's service name that an error message shows."""
 _ALIASES: Final = frozenset(("eureka.vipAddress", "eureka.secureVipAddress", NACOS_ALIAS_KEY))
 """The metadata keys whose values are comma-separated aliases for an instance's service name."""
 
@@ -132,12 +137,15 @@ def lock_session_id_of(identity: str, random: bytes) -> str:
     # A random UUID has the version digit 4, and its fourth group starts with 8, 9, a or b.
     variant = "89ab"[int(digits[16], 16) % 4]
     head = f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-{variant}{digits[17:]}-"
-    return head + _seal(identity, head)
+    return head + _owner_hash(identity, head)
 
 
-def _seal(identity: str, head: str) -> str:
+def _owner_hash(identity: str, head: str) -> str:
     """Return the last group of a lock session id, which hashes its owner and the other groups."""
-    return sha256(f"lock session of {identity}: {head}".encode()).hexdigest()[:_SEAL_DIGITS]
+    return sha256(f"lock session of {identity}: {head}".encode()).hexdigest()[:_OWNER_HASH_DIGITS]
+
+
+# Entry points
 
 
 def may(identity: Identity, command: Command | Operation) -> bool:
@@ -159,15 +167,17 @@ def subject_of(command: Command) -> tuple[str, str] | None:
 
     The result is cached only for registrations without aliases, and for leases. A lease needs the
     same grant as a registration without a session, so all instances of a service share one key.
+    The key is (service, session), with the session "" for a lease or for no session.
     """
     if type(command) is Register:
         instance = command.instance
         session = command.session
         if _ALIASES.isdisjoint(instance.meta):
-            is_own_lease = session.rpartition("/")[0] == _LEASE + instance.service
+            before_id, _, _ = session.rpartition("/")
+            is_own_lease = before_id == _LEASE + instance.service
             return instance.service, "" if is_own_lease else session
     elif type(command) is Attach and command.session.startswith(_LEASE):
-        return _leased(command.session), ""
+        return _service_of_lease(command.session), ""
     return None
 
 
@@ -187,6 +197,9 @@ def may_operate(identity: Identity, service: ServiceName) -> bool:
 def may_inspect(identity: Identity, service: ServiceName) -> bool:
     """Return True if the identity may see who calls a service and who has changed it."""
     return identity.grants.viewer or may_operate(identity, service)
+
+
+# Error messages
 
 
 def denied(identity: Identity, what: str, option: str = "") -> OperationDenied:
@@ -216,6 +229,7 @@ def denied_lookup(identity: Identity, service: ServiceName) -> OperationDenied:
     if not re.fullmatch(r"\w[\w./-]*", service):
         return denied(identity, what)
 
+    # An identity in a namespace needs a leading slash to name a service without a namespace.
     is_outside = identity.grants.namespace and "/" not in service
     argument = f"/{service}" if is_outside else service
     error = denied(identity, what, f"--resolve {argument}")
@@ -240,7 +254,9 @@ def what_it_does(command: Command) -> str:
     rule = COMMAND_RULES.get(type(command))
     mirrored = _mirrored(command)
     action = _ADMIN_ACTION if rule is None else rule.action.format(_target_of(command))
-    return f"{action} with an alias check of {mirrored[0][:200]!r}" if mirrored else action
+    if mirrored:
+        return f"{action} with an alias check of {mirrored[0][:_SHOWN_NAME_MAX]!r}"
+    return action
 
 
 def _target_of(command: Command) -> str:
@@ -254,8 +270,8 @@ def _target_of(command: Command) -> str:
     names = [getattr(command, "service", "")]
     if isinstance(command, Register):
         names = [command.instance.service, *_aliases(command.instance)]
-    # Commands for node checks have no service.
-    return " and ".join(repr(name[:200]) for name in dict.fromkeys(names) if name) or "a node"
+    quoted = [repr(name[:_SHOWN_NAME_MAX]) for name in dict.fromkeys(names) if name]
+    return " and ".join(quoted) or "a node"  # Commands for node checks have no service.
 
 
 # Services
@@ -297,14 +313,13 @@ def _may_see_checks(grants: Grants, service: ServiceName) -> bool:
 def _may_register(identity: Identity, command: Register) -> bool:
     grants = identity.grants
     instance = command.instance
-    return (
-        may_register(grants, instance.service)
-        and (
-            _ALIASES.isdisjoint(instance.meta)
-            or all(may_register(grants, alias) for alias in _aliases(instance))
-        )
-        and (not command.session or _may_use_session(identity, command.session))
-    )
+    if not may_register(grants, instance.service):
+        return False
+
+    has_aliases = not _ALIASES.isdisjoint(instance.meta)
+    if has_aliases and not all(may_register(grants, alias) for alias in _aliases(instance)):
+        return False
+    return not command.session or _may_use_session(identity, command.session)
 
 
 def _may_record_run(identity: Identity, command: RecordRun) -> bool:
@@ -358,10 +373,14 @@ def _may_apply(identity: Identity, command: Apply) -> bool:
 def _aliases(instance: Instance) -> list[str]:
     """Return the other service names under which an instance's metadata publishes it."""
     texts = [instance.meta.get(key, "") for key in sorted(_ALIASES)]
-    # Eureka clients compare addresses in uppercase, and an address may have a namespace.
+    # Eureka clients compare aliases in uppercase, where "ß" equals "ss", so normalize the case via
+    # uppercase. An alias may have a namespace.
     aliases = ",".join(texts).upper().lower().split(",")
     names = [written_name(alias.strip()) for alias in aliases]
     return list(filter(None, names))
+
+
+# Sessions
 
 
 def _may_use_session(identity: Identity, session: str) -> bool:
@@ -371,7 +390,7 @@ def _may_use_session(identity: Identity, session: str) -> bool:
     alive, may be used by any identity that may register the instance's service.
     """
     if session.startswith(_LEASE):
-        return may_register(identity.grants, _leased(session))
+        return may_register(identity.grants, _service_of_lease(session))
     if session.startswith(_LOCK_SESSION):
         return _may_use_lock_session(identity, session.removeprefix(_LOCK_SESSION))
     is_own = session.startswith(session_of(identity.name, ""))
@@ -379,7 +398,7 @@ def _may_use_session(identity: Identity, session: str) -> bool:
     return is_own and (identity.name not in WITHOUT_TOKEN or bool(identity.grants.register))
 
 
-def _leased(session: str) -> ServiceName:
+def _service_of_lease(session: str) -> ServiceName:
     """Return the service name in a "lease:SERVICE/ID" session id, or "" for any other id."""
     is_lease = session.startswith(_LEASE)
     return session.removeprefix(_LEASE).rpartition("/")[0] if is_lease else ""
@@ -390,10 +409,13 @@ def _may_end_session(identity: Identity, command: Detach) -> bool:
 
     An identity that may remove an instance may also end that instance's lease session.
     """
-    service = _leased(command.session)
+    service = _service_of_lease(command.session)
     if service:
         return _may_change(identity.grants, service)
     return _may_use_session(identity, command.session)
+
+
+# Checks and nodes
 
 
 def _may_set_check(identity: Identity, command: PutCheck | DropCheck | ReportCheck) -> bool:
@@ -444,9 +466,9 @@ def _may_use_lock_session(identity: Identity, lock_session_id: str) -> bool:
     if covers_all(keys, full_key("", namespace_of(lock_session_id))):
         return True
 
-    head = short_key(lock_session_id)[:-_SEAL_DIGITS]
-    seal = lock_session_id[-_SEAL_DIGITS:]
-    return seal == _seal(identity.name, head)
+    head = short_key(lock_session_id)[:-_OWNER_HASH_DIGITS]
+    last_group = lock_session_id[-_OWNER_HASH_DIGITS:]
+    return last_group == _owner_hash(identity.name, head)
 
 
 def _covers_key(identity: Identity, patterns: tuple[str, ...], operation: KeyOperation) -> bool:
@@ -464,6 +486,9 @@ def _may_put_key(identity: Identity, command: PutKey) -> bool:
 
 def _may_read_key(identity: Identity, operation: ReadKey | CheckKey) -> bool:
     return _covers_key(identity, identity.grants.keys + identity.grants.keys_read, operation)
+
+
+# The tables of rules
 
 
 @dataclass(frozen=True)

@@ -36,14 +36,10 @@ from waypost._protocol.native.commands import (
     PutTrustRule,
     Refused,
 )
-from waypost._server.catalog.identities import (
-    access_changed,
-    end_resources,
-    ending_by,
-    with_expiry,
-)
+from waypost._server.catalog.identities import access_changed, end_resources, ending_by
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import SESSION, Resource
+from waypost._server.catalog.token_expiry import with_expiry
 from waypost.errors import Invalid, Rejected
 
 PURGE_MAX: Final = 500

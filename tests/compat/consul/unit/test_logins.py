@@ -21,7 +21,7 @@ from waypost._protocol.access.identities import (
 )
 from waypost._protocol.access.trust_rules import TrustRule
 from waypost._server.app import Server
-from waypost._server.catalog import identities
+from waypost._server.catalog import workloads
 
 pytestmark = pytest.mark.slow
 
@@ -57,7 +57,7 @@ async def test_consul_logout_ends_only_its_own_token(node: Server, rule: TrustRu
 async def test_one_login_cannot_end_the_tokens_of_others(
     node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(identities, "WORKLOAD_TOKENS_MAX", 1)
+    monkeypatch.setattr(workloads, "WORKLOAD_TOKENS_MAX", 1)
     await administer(node, "trust", rule=rule)
     shared = bearer((await log_in(node, signed())).token)
     url = f"http://{node.addresses['http']}/v1/"
@@ -76,7 +76,7 @@ async def test_one_login_cannot_end_the_tokens_of_others(
 async def test_forgotten_tokens_block_no_login_and_stay_valid(
     node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
-    monkeypatch.setattr(identities, limit, value)
+    monkeypatch.setattr(workloads, limit, value)
     await administer(node, "trust", rule=replace(rule, lifetime_ms=86_400_000))
     url, body = f"http://{node.addresses['http']}/v1/", {"BearerToken": signed()}
     async with httpx2.AsyncClient(base_url=url, timeout=30, verify=False) as http:

@@ -139,7 +139,7 @@ def check_invariants(catalog: Catalog) -> None:
         assert seqs == sorted(set(seqs))
     _check_checks(catalog)
     bulk = sum(count + 8 for _, (count, _) in catalog.origins.bulk())
-    assert catalog.origins._bulk_count == bulk
+    assert catalog.origins._bulk._count == bulk
 
 
 def _check_checks(catalog: Catalog) -> None:

@@ -210,7 +210,7 @@ def test_evicted_client_may_reuse_sequence_numbers() -> None:
         assert write(origins, f"c-{index % 2}", 7, index, 3) is None
 
     assert [key for key, _ in origins.bulk()] == [("c-0", 7), ("c-1", 7)]
-    assert origins._bulk_count == 2 * (3 + 8)
+    assert origins._bulk._count == 2 * (3 + 8)
 
 
 def test_snapshot_is_isolated_from_later_windows() -> None:

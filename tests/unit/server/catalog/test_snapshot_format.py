@@ -105,7 +105,7 @@ def test_workload_fills_the_snapshots_tables() -> None:
     assert catalog.services.silent
     assert len(catalog.sessions) > 0
     assert len(catalog.origins) > 3
-    assert len(catalog.origins._bulk) > 3
+    assert len(catalog.origins._bulk.writes) > 3
     assert any(len(window) == 16 * 3 for _, window in catalog.origins.windows())
     assert len(catalog.keys) > 3
     assert catalog.keys.tombstones()

@@ -12,7 +12,7 @@ from waypost._protocol.native.commands import (
     Register,
     RevokeIdentity,
 )
-from waypost._server.catalog import identities
+from waypost._server.catalog import token_expiry, workloads
 from waypost._server.catalog.tables.ownership import Share
 from waypost.model import Instance
 
@@ -71,10 +71,10 @@ def test_removed_rule_ends_silent_and_permanent_instances_at_once() -> None:
 def test_expired_tokens_and_their_identities_are_forgotten() -> None:
     cluster = Cluster()
     table = cluster.catalog.identities
-    for _ in range(3 * identities.EXPIRED_MAX):
+    for _ in range(3 * token_expiry.EXPIRED_MAX):
         log_in(cluster, 2)
         cluster.run(1)
-    assert len(table.by_expired_hash) == identities.EXPIRED_MAX
+    assert len(table.by_expired_hash) == token_expiry.EXPIRED_MAX
     cluster.run(3)
 
     cluster.now_ns += 3_600 * 10**9
@@ -84,7 +84,7 @@ def test_expired_tokens_and_their_identities_are_forgotten() -> None:
 
 
 def test_finished_jobs_do_not_lock_out_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(identities, "IDENTITIES_MAX", 1_030)
+    monkeypatch.setattr(workloads, "IDENTITIES_MAX", 1_030)
     cluster = Cluster()
     for number in range(40):
         log_in(cluster, 1, name := f"job{number}@prod")

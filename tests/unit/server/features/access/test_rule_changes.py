@@ -40,7 +40,7 @@ from waypost._protocol.native.commands import (
     Refused,
     Register,
 )
-from waypost._server.catalog import identities, trust_rules
+from waypost._server.catalog import token_expiry, trust_rules, workloads
 from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.features.access import issuers, workload_logins
@@ -300,7 +300,7 @@ async def test_older_rule_can_neither_copy_nor_block_the_key_of_another_cluster(
 
 
 def test_large_expiry_takes_several_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(identities, "EXPIRY_TOKENS_MAX", 1)
+    monkeypatch.setattr(token_expiry, "EXPIRY_TOKENS_MAX", 1)
     feed = Feed()
     table = feed.catalog.identities
     for until_ms, name in enumerate(("b@prod", "a@prod", "static"), 1):
@@ -314,7 +314,7 @@ def test_large_expiry_takes_several_entries(monkeypatch: pytest.MonkeyPatch) -> 
 def test_expired_tokens_of_one_rule_displace_none_of_another(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(identities, "_TOKENS_MAX", 40)
+    monkeypatch.setattr(workloads, "_TOKENS_MAX", 40)
     feed = Feed()
     for name in *(f"{number}@evil" for number in range(12)), "web@prod":
         tokens = tuple(Credential(f"{name}{number}".encode(), 1) for number in range(5))

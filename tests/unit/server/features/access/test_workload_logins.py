@@ -59,7 +59,7 @@ from waypost._protocol.native.commands import (
     PutTrustRule,
 )
 from waypost._server.app import Server
-from waypost._server.catalog import identities
+from waypost._server.catalog import workloads
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.identities import IdentityTable
@@ -338,7 +338,7 @@ async def test_missing_keys_are_a_problem_before_any_login(node: Server, rule: T
 async def test_rule_at_its_limit_is_a_problem(
     node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(identities, "_TOKENS_MAX", 2)
+    monkeypatch.setattr(workloads, "_TOKENS_MAX", 2)
     await administer(node, "trust", rule=rule)
     assert not login_problems(node)
 
@@ -647,7 +647,7 @@ async def test_keys_follow_a_rotation_and_outlast_an_outage_for_a_while() -> Non
 def test_one_rule_leaves_room_for_the_others(
     limit: str, value: int, subjects: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(identities, limit, value)
+    monkeypatch.setattr(workloads, limit, value)
     feed, hashes = Feed(), (sha256_of(str(number)) for number in range(1_000))
 
     def accepted(rule_name: str) -> int:
@@ -667,13 +667,13 @@ def test_one_rule_leaves_room_for_the_others(
 def test_renewals_of_one_rule_do_not_use_up_the_tokens_of_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(identities, "_TOKENS_MAX", 10)
+    monkeypatch.setattr(workloads, "_TOKENS_MAX", 10)
     table = IdentityTable()
     for number in range(10):
         table.put(Identity(f"s{number}@greedy", Grants(), 1, (Credential(bytes([number])),)))
 
-    assert identities.token_shortage(table, "greedy")
-    assert not identities.token_shortage(table, "other")
+    assert workloads.token_shortage(table, "greedy")
+    assert not workloads.token_shortage(table, "other")
 
 
 def test_one_rule_covers_the_agents_of_a_large_fleet() -> None:
