@@ -148,8 +148,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "16",
         "conflict-hint-ignores-terms",
         _C + "log",
-        "return self.base + bisect_right("
-        "self._entries, ballot, hi=upto - self.base, key=_ballot_of)",
+        "return self.base + not_later_count",
         "return upto - 1",
     ),
     # Elections
@@ -305,15 +304,15 @@ MUTANTS: tuple[Mutant, ...] = (
         "30",
         "leader-with-a-stalled-disk-stays",
         _C + "leader",
-        "if stalled > 2 * election and",
-        "if stalled > 2000 * election and",
+        "if stalled > 2 * election:",
+        "if stalled > 2000 * election:",
     ),
     Mutant(
         "30",
         "slow-leader-resigns-although-no-disk-is-faster",
         _C + "leader",
-        "if stalled > 2 * election and",
-        "if stalled > 5 * election // 2:\n            return False\n        if False and",
+        "if stalled > 2 * election:",
+        "if stalled > 5 * election // 2:\n            return False\n        if False:",
         ("tests/system/simulator/test_slow_disks.py", "simulate"),
     ),
     Mutant(
@@ -498,8 +497,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "59",
         "refusal-lowers-the-match-index",
         _C + "leader",
-        "peer.match = max(peer.match, ack.match)",
-        "peer.match = ack.match",
+        "peer.match = max(peer.match, rejection.match)",
+        "peer.match = rejection.match",
     ),
     Mutant(
         "57",
@@ -617,8 +616,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "E2",
         "epoch-forgets-earlier-members",
         _C + "epoch",
-        "        epoch.members,\n        proposed.settings,\n",
-        "        {},\n        proposed.settings,\n",
+        "sources=epoch.members,",
+        "sources={},",
         ("tests/unit/consensus/epochs/test_handover.py",),
     ),
     Mutant(

@@ -125,6 +125,7 @@ class HardState(msgspec.Struct, frozen=True, gc=False):
     promised: Ballot = NO_BALLOT
     """The highest ballot that this node has voted for or followed. It rejects lower ballots."""
     accepted: Ballot = NO_BALLOT
+    """The latest ballot with whose leader the log has been synchronized (Paxos only)."""
     commit: Index = 0
     """A lower bound on the commit index."""
     suspect: bool = False

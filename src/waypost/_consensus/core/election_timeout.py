@@ -37,7 +37,11 @@ class ElectionTimeout:
     __slots__ = ("_election", "_period_end", "_planned", "_previous_worst", "_worst", "limit")
 
     def __init__(self, election: Ns, planned: Ns = 0) -> None:
-        """``planned`` is subtracted from each gap, so that rare heartbeats delay no failover."""
+        """``election`` is the configured timeout.
+
+        ``planned`` is the part of each gap between messages that is expected, and is therefore not
+        counted as a pause. Otherwise, a long heartbeat interval alone would delay failover.
+        """
         self._election = election
         self._planned = planned
         # The longest pauses of the current and the previous period of SAMPLES_MAX timeouts.

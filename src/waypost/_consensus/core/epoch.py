@@ -64,8 +64,9 @@ class Epoch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def first_ballot(self) -> Ballot:
         """The ballot that every member implicitly promises when the epoch starts."""
-        leads = 1 if self.first_leader else 0
-        return Ballot(self.number, leads, self.first_leader)
+        # A first leader starts as if it had won round 1. Round 0 has no leader.
+        round_ = 1 if self.first_leader else 0
+        return Ballot(self.number, round_, self.first_leader)
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -100,13 +101,13 @@ def after(epoch: Epoch, seal: Index, ballot: Ballot, proposed: Proposed) -> Epoc
     """
     assert proposed.number == epoch.number + 1, "A Seal entry must describe the next epoch."
     return Epoch(
-        epoch.lineage,
-        proposed.number,
-        proposed.engine,
-        proposed.members,
-        seal + 1,
-        proposed.first_leader,
-        ballot,
-        epoch.members,
-        proposed.settings,
+        lineage=epoch.lineage,
+        number=proposed.number,
+        engine=proposed.engine,
+        members=proposed.members,
+        first=seal + 1,
+        first_leader=proposed.first_leader,
+        seal_ballot=ballot,
+        sources=epoch.members,
+        settings=proposed.settings,
     )

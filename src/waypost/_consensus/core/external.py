@@ -1,5 +1,7 @@
 """A core for epochs whose log is stored in an external system, such as etcd.
 
+An *epoch* is a part of the log with fixed members and one engine, and a Seal entry ends it.
+
 This core runs no consensus protocol and is independent of the external system. An adapter collects
 proposals from ``take_requests``, submits them to the external log, and passes committed entries
 to ``entry`` in order. The core keeps a copy of the log in memory, and on disk if the node has one.
@@ -14,15 +16,12 @@ Invariants: Every entry in the log is committed. All entries of the epoch have t
 point will never be committed.
 """
 
-import msgspec
-
 from waypost._consensus.core.contract import (
     FOREVER,
     KIND_BATCH,
     KIND_SEAL,
     Ballot,
     Boot,
-    Done,
     Entry,
     HardState,
     Index,
@@ -39,56 +38,24 @@ from waypost._consensus.core.contract import (
 )
 from waypost._consensus.core.entry import encode
 from waypost._consensus.core.epoch import Epoch
+from waypost._consensus.core.external_requests import ExternalRequest, ExternalRequests
 from waypost._consensus.core.log import Log
 from waypost._consensus.core.messages import Ack
 from waypost._consensus.core.settings import Settings
 from waypost.errors import CorruptData, Invalid, WaypostError
 
-TAKEN_WITHIN: Ns = 3_000_000_000
-"""The maximum time that a request may be queued before it is submitted to the external log.
-
-After this time, the request is rejected. During an outage, callers therefore get an error instead
-of blocking until the outage ends.
-"""
-
-
-class ExternalRequest(msgspec.Struct, frozen=True, gc=False):
-    """An append or read request for the external log."""
-
-    number: int
-    """A number that identifies the request.
-
-    The adapter includes the number when it reports the result.
-    """
-    kind: int | None
-    """The kind of entry to append, or None for a read."""
-    payload: bytes
-
-
-class _PendingRequest(msgspec.Struct, frozen=True, gc=False):
-    request_id: RequestId
-    is_read: bool
-    size: int
-    until: Ns
-    """The time at which the request is rejected unless the adapter has taken it."""
-
 
 class ExternalCore:
     """A core that mirrors an external log instead of running consensus itself.
 
-    Each proposal or read gets a request number. The request is in ``_outbox`` until the adapter
-    takes it, and in ``_pending`` until ``_settle`` reports its result.
+    The adapter calls the methods in the first section. The second section implements the ``Core``
+    protocol of ``contract``, in which the driver calls ``ready`` to collect all pending work.
     """
 
     def __init__(self, me: Nid, epoch: Epoch, boot: Boot, *, now: Ns, settings: Settings) -> None:
         assert me in epoch.members, f"Node {me:#x} is not a member of epoch {epoch.number}."
         self._me = me
         self._first = epoch.first
-        self._opening = 0
-        """The number of the pending request to append the epoch's first entry, or 0 if none.
-
-        Every epoch starts with an empty entry.
-        """
         self._others = tuple(sorted(nid for nid in epoch.members if nid != me))
 
         self._ballot = Ballot(epoch.number, round=1, node=0)
@@ -107,27 +74,22 @@ class ExternalCore:
             log.truncate(self._truncate_from)
         self._durable = log.last
 
+        # The changes for the next disk write, and the writes in flight.
         self._unwritten: list[Entry] = []
         self._unwritten_snap: SnapshotMeta | None = None
-        self._restore: SnapshotMeta | None = None
         self._seq: Seq = 0
-        self._writing: list[tuple[Seq, Index]] = []  # Writes in flight, as (seq, last index).
+        self._writing: list[tuple[Seq, Index]] = []  # Each item is (seq, last index).
 
-        self._last_number = 0
-        self._outbox: list[ExternalRequest] = []
-        self._pending: dict[int, _PendingRequest] = {}  # Ordered from oldest to newest.
-        self._waiting_bytes = 0
-        self._has_space = True
-        self._fresh: Ns = 0
-        self._matches: dict[Nid, Index] = {}
-        self._next_beat = now  # The time of the next progress broadcast.
+        self._requests = ExternalRequests(me, log, epoch.first, settings)
+        self._fresh: Ns = 0  # The latest time at which the local log was known to be complete.
+        self._matches: dict[Nid, Index] = {}  # The durable index of each other member.
+        self._next_broadcast = now
 
+        # The output for the next call of ``ready``.
         self._send: list[tuple[Nid, Message]] = []
-        self._done: list[Done] = []
-        self._reads: list[tuple[RequestId, Index]] = []
-        self._reads_failed: list[RequestId] = []
+        self._restore: SnapshotMeta | None = None
         self._status_is_due = True
-        self._handed: Index = boot.snap.index  # The last index reported as committed.
+        self._reported_commit: Index = boot.snap.index
 
     # Interface for the external log adapter
 
@@ -153,15 +115,7 @@ class ExternalCore:
 
     def take_requests(self) -> list[ExternalRequest]:
         """Remove and return the requests to submit to the external log, oldest first."""
-        if self._opening and self._log.last >= self._first:
-            # Another member has already appended the epoch's first entry, so cancel this node's
-            # request to append it.
-            self._outbox = [request for request in self._outbox if request.number != self._opening]
-            self._settle(self._opening, "refused")
-
-        requests = self._outbox
-        self._outbox = []
-        return requests
+        return self._requests.take()
 
     def entry(self, now: Ns, index: Index, kind: int, payload: bytes, number: int = 0) -> None:
         """Append an entry that the external log has committed.
@@ -181,21 +135,18 @@ class ExternalCore:
         entry = encode(index, self._ballot, kind, payload, log.chain)
         log.append(entry)
         self._unwritten.append(entry)
-        self._settle(number, "committed", index)
+        self._requests.settle(number, "committed", index)
 
         if kind == KIND_SEAL:
             self._status_is_due = True
-            self._outbox.clear()
-            for pending_number, request in list(self._pending.items()):
-                if not request.is_read:  # Pending reads will be retried in the next epoch.
-                    self._settle(pending_number, "lost")
+            self._requests.end_epoch()
 
     def completed(
         self, now: Ns, number: int, what: Outcome, why: WaypostError | None = None
     ) -> None:
         """Report that request ``number`` failed or that its outcome is unknown."""
         self._set_time(now)
-        self._settle(number, what, why=why)
+        self._requests.settle(number, what, why=why)
 
     def confirmed(self, now: Ns, number: int) -> None:
         """Complete read request ``number``.
@@ -204,47 +155,21 @@ class ExternalCore:
         started.
         """
         self._set_time(now)
-        self._settle(number, "committed", self._log.last)
+        self._requests.settle(number, "committed", self._log.last)
 
     def fresh_at(self, timestamp: Ns) -> None:
         """Record that the local log has every entry committed before ``timestamp``."""
         self._fresh = max(self._fresh, timestamp)
-
-    def _settle(
-        self, number: int, what: Outcome, index: Index = 0, why: WaypostError | None = None
-    ) -> None:
-        """Report the result of request ``number``, unless it is no longer pending."""
-        request = self._pending.pop(number, None)
-        if request is None:
-            return
-
-        if number == self._opening:
-            self._opening = 0
-        self._waiting_bytes -= request.size
-
-        if not request.is_read:
-            self._done.append(Done(request.request_id, what, index, self._me, why))
-        elif what == "committed":
-            self._reads.append((request.request_id, index))
-        else:
-            self._reads_failed.append(request.request_id)
 
     # Core interface
 
     @property
     def deadline(self) -> Ns:
         """The time of the next progress broadcast or request timeout, whichever is earlier."""
-        needs_beat = bool(self._others) or self._log.last < self._first
-        next_beat = self._next_beat if needs_beat else FOREVER
-        return min(next_beat, self._oldest_request_expiry)
-
-    @property
-    def _oldest_request_expiry(self) -> Ns:
-        """The time at which the oldest request that is not submitted yet is rejected."""
-        if not self._outbox:
-            return FOREVER
-        oldest = self._outbox[0]
-        return self._pending[oldest.number].until
+        # A single member needs the timer only until the epoch's first entry has been appended.
+        needs_timer = bool(self._others) or self._log.last < self._first
+        next_broadcast = self._next_broadcast if needs_timer else FOREVER
+        return min(next_broadcast, self._requests.oldest_expiry)
 
     @property
     def status(self) -> Status:
@@ -268,22 +193,20 @@ class ExternalCore:
     def tick(self, now: Ns) -> None:
         """Broadcast this node's progress and reject requests that were not submitted in time."""
         self._set_time(now)
-        if now >= self._next_beat:
-            self._next_beat = now + self._settings.election // 2
+        if now >= self._next_broadcast:
+            self._next_broadcast = now + self._settings.election // 2
             # This ack is a progress report, not a response to a heartbeat. Its heartbeat round
             # number is therefore 0.
             ack = Ack(
                 self._ballot, ok=True, match=self._durable, held=self._log.last, round=0, sent=now
             )
             self._send += [(nid, ack) for nid in self._others]
-            if self._log.last < self._first and not self._opening:
+            if self._log.last < self._first and not self._requests.opening_number:
                 # The epoch's first entry is still missing. Report the status again, which prompts
                 # the caller to propose that entry again.
                 self._status_is_due = True
 
-        while self._outbox and self._oldest_request_expiry <= now:
-            expired = self._outbox.pop(0)
-            self._settle(expired.number, "refused")
+        self._requests.refuse_expired(now)
 
     def receive(self, now: Ns, src: Nid, message: Message) -> None:
         """Record another member's progress."""
@@ -293,51 +216,18 @@ class ExternalCore:
 
     def propose(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
         """Queue a batch for the external log."""
-        self._send_request(now, KIND_BATCH, payload, request_id)
+        self._set_time(now)
+        self._requests.add(now, KIND_BATCH, payload, request_id)
 
     def seal(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
         """Queue the Seal entry for the external log."""
-        self._send_request(now, KIND_SEAL, payload, request_id)
+        self._set_time(now)
+        self._requests.add(now, KIND_SEAL, payload, request_id)
 
     def read(self, now: Ns, request_id: RequestId) -> None:
         """Queue a request for the external log's last index."""
-        self._send_request(now, None, b"", request_id)
-
-    def _send_request(
-        self, now: Ns, kind: int | None, payload: bytes, request_id: RequestId
-    ) -> None:
-        """Queue a request for the adapter, or reject it. ``kind`` is None for a read."""
         self._set_time(now)
-
-        size = len(payload)
-        is_full = (
-            bool(self._waiting_bytes)
-            and self._waiting_bytes + size > self._settings.uncommitted_bytes_max
-        )
-        is_read = kind is None
-        if is_read and self._log.seal:
-            self._reads_failed.append(request_id)
-            return
-        accepts_writes = self._has_space and not is_full and not self._log.seal
-        if not is_read and not accepts_writes:
-            self._done.append(Done(request_id, "refused", hint=self._me))
-            return
-
-        is_opening = kind == KIND_BATCH and not payload
-        if is_opening and (self._opening or self._log.last >= self._first):
-            # An empty batch is only used as the first entry of an epoch. That entry is already
-            # pending or committed, so reject this duplicate.
-            self._done.append(Done(request_id, "refused", hint=self._me))
-            return
-
-        self._last_number += 1
-        if is_opening:
-            self._opening = self._last_number
-        self._pending[self._last_number] = _PendingRequest(
-            request_id, is_read, size, now + TAKEN_WITHIN
-        )
-        self._waiting_bytes += size
-        self._outbox.append(ExternalRequest(self._last_number, kind, payload))
+        self._requests.add(now, None, b"", request_id)
 
     def transfer(self, now: Ns, to: Nid) -> None:
         """Raise ``Invalid``, because an external log has no leader."""
@@ -389,7 +279,8 @@ class ExternalCore:
         """Drop the entries that ``snap`` covers, and record the snapshot in the next write."""
         if snap.index > self._snap.index:
             self._log.drop(snap.index)
-            self._snap = self._unwritten_snap = snap
+            self._snap = snap
+            self._unwritten_snap = snap
 
     def snapshot_staged(self, now: Ns, src: Nid, snap: SnapshotMeta) -> None:  # noqa: ARG002
         """Replace the local log with ``snap`` if the snapshot is ahead of the log."""
@@ -402,8 +293,10 @@ class ExternalCore:
             self._truncate_from = min(self._truncate_from or FOREVER, log.base + 1)
         log.restart(snap)
         self._unwritten.clear()
-        self._snap = self._unwritten_snap = self._restore = snap
-        self._handed = snap.index
+        self._snap = snap
+        self._unwritten_snap = snap
+        self._restore = snap
+        self._reported_commit = snap.index
 
     def snapshot_sent(self, now: Ns, to: Nid, index: Index, ok: bool) -> None:  # noqa: ARG002
         """Ignore the result of a snapshot transfer.
@@ -417,19 +310,20 @@ class ExternalCore:
 
         While the disk is full, this core rejects new proposals but still stores committed entries.
         """
-        self._has_space = ok or has_reserve
+        self._requests.has_space = ok or has_reserve
 
     def ready(self) -> Ready | None:
         """Return the pending work for the driver, or None if there is none."""
         write = self._next_write()
+        requests = self._requests
         log = self._log
         is_due = (
             self._send
-            or self._done
-            or self._reads
-            or self._reads_failed
+            or requests.done
+            or requests.reads
+            or requests.reads_failed
             or self._status_is_due
-            or self._handed < log.last
+            or self._reported_commit < log.last
         )
         if write is None and not is_due:
             return None
@@ -438,21 +332,22 @@ class ExternalCore:
             commit=log.last,
             send=tuple(self._send),
             write=write,
-            done=tuple(self._done),
-            reads=tuple(self._reads),
-            reads_failed=tuple(self._reads_failed),
+            done=tuple(requests.done),
+            reads=tuple(requests.reads),
+            reads_failed=tuple(requests.reads_failed),
             restore=self._restore,
             status=self.status if self._status_is_due else None,
         )
 
-        self._handed = log.last
+        self._reported_commit = log.last
         self._restore = None
         self._status_is_due = False
-        for output in (self._send, self._done, self._reads, self._reads_failed):
+        for output in (self._send, requests.done, requests.reads, requests.reads_failed):
             output.clear()
         return ready
 
     def _next_write(self) -> Write | None:
+        """Return a write with all unwritten changes, or None if there are none."""
         if not self._unwritten and self._unwritten_snap is None and self._truncate_from is None:
             return None
 
@@ -465,7 +360,8 @@ class ExternalCore:
 
         self._writing.append((self._seq, self._log.last))
         self._unwritten.clear()
-        self._unwritten_snap = self._truncate_from = None
+        self._unwritten_snap = None
+        self._truncate_from = None
         return write
 
     def _set_time(self, now: Ns) -> None:

@@ -1,11 +1,13 @@
-"""The follower role.
+"""The follower role: acknowledge the leader's appends, and forward reads to the leader.
 
 ``verified`` is the index up to which an append in the current ballot has shown the log to match the
-leader's log. The commit index never passes it, and an ack reports only its durable part (guarantees
-G6 and G7 in ``contract``).
+leader's log. The commit index never passes it, and an ack's ``match`` reports only the part that is
+on disk (guarantees G6 and G7 in ``contract``).
 
 An ack is sent only when it carries new information, which for most appends is as soon as they are
-durable. If an ack is lost, the next heartbeat triggers another.
+durable. If an ack is lost, the next heartbeat triggers another. The methods only mark an ack
+as *due*, and ``flush`` sends it. A due ack waits until the verified entries are on disk, unless it
+is also *urgent*, as is the response to a heartbeat or the rejection of an append.
 """
 
 from waypost._consensus.core.contract import RequestId
@@ -76,11 +78,16 @@ class Follower:
         if message.round >= self._round:
             if message.round > self._round:
                 self._round = message.round
-                self._is_ack_due = self._is_ack_urgent = True
+                self._is_ack_due = True
+                self._is_ack_urgent = True
             self.leader_is_connected = message.connected
 
         if message.frames:
             self._is_ack_due = True
+
+        # The leader sent this message after it had received the ack whose send time is ``echo``. A
+        # quorum had confirmed the leader ``age`` before it sent the message. ``confirmed_at`` is
+        # thus a lower bound for that confirmation, on this node's clock.
         if message.echo:
             confirmed_at = state.time_of_echo(message.echo) - message.age
             if confirmed_at > 0:
@@ -101,7 +108,9 @@ class Follower:
         """
         state = self._state
         self._hint = max(state.log.hint(prev, ballot), min(state.commit, prev))
-        self._is_probed = self._is_ack_due = self._is_ack_urgent = True
+        self._is_probed = True
+        self._is_ack_due = True
+        self._is_ack_urgent = True
 
     @property
     def match(self) -> Index:
@@ -111,7 +120,8 @@ class Follower:
     def persisted(self) -> None:
         """Schedule an ack if more entries have become durable."""
         if self.leader and self.match > self._acked:
-            self._is_ack_due = self._is_ack_urgent = True
+            self._is_ack_due = True
+            self._is_ack_urgent = True
 
     def read(self, request_id: RequestId) -> None:
         """Queue a read for the leader to confirm.
@@ -135,7 +145,8 @@ class Follower:
     def lose_leader(self) -> None:
         """Forget the current leader and fail the pending reads."""
         self.leader = 0
-        self._is_ack_due = self._is_ack_urgent = False
+        self._is_ack_due = False
+        self._is_ack_urgent = False
         self._state.reads_failed += self.pending_reads.give_up()
 
     def flush(self) -> None:
@@ -153,21 +164,24 @@ class Follower:
                 state.is_promising_slowly and not journal.suspect
             )
             if may_ack and (self._is_ack_urgent or state.durable >= self.verified):
-                self._is_ack_due = self._is_ack_urgent = False
+                self._is_ack_due = False
+                self._is_ack_urgent = False
                 state.send(self.leader, self._ack())
 
-        # The response takes two round trips, which can exceed an election timeout on slow links.
+        # Request a read index if one is needed (``number`` is 0 otherwise). The deadline is long,
+        # because the response takes two round trips, which can exceed an election timeout.
         number = self.pending_reads.next(state.now + LONGEST * state.settings.election)
         if number:
             state.send(self.leader, Read(self.ballot, number))
 
     def _ack(self) -> Ack:
+        """Build the next ack, which is a rejection if ``reject`` has left a hint."""
         state = self._state
         hint = self._hint
         self._hint = None
 
-        # A node whose disk may have lost data must not count toward a quorum, so it reports zero
-        # for its match index and heartbeat round.
+        # A node must not count toward a quorum if its disk may have lost data (``suspect``) or its
+        # promise is not on disk yet. It then reports zero for its match index and heartbeat round.
         journal = state.journal
         is_promising = not journal.hard_state_is_durable
         is_voter = not journal.suspect and not is_promising

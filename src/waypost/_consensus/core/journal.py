@@ -1,14 +1,16 @@
-"""Ordered disk writes, and the durability gate for outgoing messages.
+"""Turn a member's changes into ordered disk writes, and delay messages until those are durable.
 
-The journal records changes to the hard state, the log and the snapshot, and ``take`` returns all
-pending changes as one ``Write``. Entries are read from the log at that point, so they are never
-queued twice. Durability is reported by write number rather than by index, so an entry that was
-overwritten during its fsync is not mistaken for its replacement (``newStorageAppendRespMsg`` in
-etcd-io/raft describes this ABA problem).
+The journal records changes to the log, the snapshot and the *hard state* (the ballots and flags
+that must survive a restart). ``take`` returns all pending changes as one ``Write`` with a sequence
+number, and ``persisted`` is called when that write is durable.
 
-``durable <= written <= log.last`` always holds, and ``durable`` only covers entries that are
-identical in memory and on disk. A held message is released once every write that it may depend on
-is durable (guarantee G1 in ``contract``).
+Durability is reported by sequence number rather than by log index. Otherwise, an entry that was
+overwritten during its fsync could be mistaken for its replacement (see ``newStorageAppendRespMsg``
+in etcd-io/raft). ``durable <= _written <= log.last`` always holds, and ``durable`` only covers
+entries that are identical in memory and on disk.
+
+A message that reports state, such as a vote, is passed to ``hold``. ``released`` returns it once
+every write that it may depend on is durable (guarantee G1 in ``contract``).
 """
 
 from collections import deque
@@ -64,21 +66,26 @@ class Journal:
         """The highest ballot that this node has promised. In Raft, this is (currentTerm, votedFor).
         """
         self.accepted = hard.accepted
+        """The latest ballot with whose leader the log has been synchronized (Paxos only)."""
         self.suspect = hard.suspect
         """True if the disk may have lost votes or acknowledged entries."""
 
         self.seq: Seq = 0
         """The sequence number of the last write returned by ``take``."""
         self.durable_seq: Seq = 0
+        """The sequence number of the last write that is durable."""
         self.hard_seq: Seq = 0
         """The sequence number of the write that contains the latest hard state."""
         self.durable: Index = log.last
+        """The index up to which the log is on disk."""
         self._written: Index = log.last  # The last index submitted to the disk.
 
+        # The changes for the next write. It also includes the log's entries after ``_written``.
         self._truncate: Index | None = None
         self._snap: SnapshotMeta | None = None
         self._is_restarted = False  # True if _snap replaces the whole log.
         self._hard_state_is_due = False
+
         self._pending: deque[_PendingWrite] = deque()
         self._held: deque[_HeldMessage] = deque()
         self.last_latency: Ns = 0
@@ -99,6 +106,7 @@ class Journal:
 
     @property
     def _is_due(self) -> bool:
+        """True if there are changes that ``take`` has not returned yet."""
         return (
             self._written < self._log.last
             or self._hard_state_is_due
@@ -199,8 +207,10 @@ class Journal:
 
         self._written = last
         self._pending.append(_PendingWrite(self.seq, last, now))
-        self._truncate = self._snap = None
-        self._is_restarted = self._hard_state_is_due = False
+        self._truncate = None
+        self._snap = None
+        self._is_restarted = False
+        self._hard_state_is_due = False
         return write
 
     def persisted(self, now: Ns, seq: Seq) -> None:

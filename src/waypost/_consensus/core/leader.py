@@ -1,15 +1,15 @@
 """The leader role: log replication, commitment, read confirmation and stepping down.
 
-Raft and Multi-Paxos share this code and differ only in two constructor arguments. ``base`` is the
-last index of the log that the leader took over (Paxos). ``counts_from`` is the lowest index that
-may be committed by counting acks (Raft, section 5.4.2, allows this only for entries of the leader's
-own term).
+The leader keeps a ``Progress`` for each peer. ``flush`` sends each peer the entries that it lacks,
+``on_ack`` records the peer's response, and ``committed`` derives the commit index from those
+responses. Only durable entries count toward a quorum, even on the leader itself.
 
-Heartbeats are numbered in *rounds*, and a round is *confirmed* once a quorum has acknowledged it
-(see ``reads``). A *probe* is an append that searches for the last entry that two logs share.
+Heartbeats are numbered in *rounds*, and a round is *confirmed* once a quorum has acknowledged it.
+That proves that this node was still the leader, so it may serve the reads that arrived before the
+round began. A *probe* is an append that searches for the last entry that two logs share.
 
-A new ``Leader`` is created for each ballot, so no state carries over from an earlier leadership.
-Only durable entries count toward a quorum, even on the leader itself.
+Raft and Multi-Paxos share this code. A new ``Leader`` is created for each ballot (term), so no
+state carries over from an earlier leadership.
 """
 
 from waypost._consensus.core.contract import RequestId
@@ -53,7 +53,7 @@ class Leader:
         "_base",
         "_confirmed_when",
         "_counts_from",
-        "_handed_over",
+        "_has_sent_handoff",
         "_peers",
         "_rounds",
         "_state",
@@ -69,6 +69,12 @@ class Leader:
     def __init__(
         self, state: MemberState, ballot: Ballot, *, barrier: Index, base: Index, counts_from: Index
     ) -> None:
+        """Start leading in ``ballot``.
+
+        ``base`` is the last index of the log that the leader took over. ``counts_from`` is the
+        lowest index that may be committed by counting acks. Raft (section 5.4.2) allows this only
+        for entries of the leader's own term.
+        """
         now = state.now
         self._state = state
         self._confirmed_when = now  # The time at which the last round was confirmed.
@@ -83,14 +89,16 @@ class Leader:
         self._peers = {nid: Progress(nid, base + 1, now) for nid in state.peers}
         self._rounds = ReadRounds()
         self.next_heartbeat: Ns = now + state.settings.heartbeat
+        self._was_connected = True  # The value of is_connected at the last flush.
+
         self.target: Nid = 0
         """The target of the current leadership transfer, or 0 if no transfer is in progress."""
         self.target_until: Ns = 0
         """The time at which the leader abandons the transfer."""
-        self._handed_over = False  # True if a Handoff was sent since the last heartbeat.
-        self._was_connected = True  # The value of is_connected at the last flush.
+        self._has_sent_handoff = False  # True if a Handoff was sent since the last heartbeat.
         self.retry_space: Ns = 0
         """The earliest time at which a leader with a full disk retries the leadership transfer."""
+
         self._begin_round()
 
     # Peer progress
@@ -130,6 +138,8 @@ class Leader:
         peer.echo = ack.sent
         peer.disk = ack.disk
 
+        # An ack without a round shows no contact that counts, unless the peer is only waiting for
+        # its promise to reach the disk.
         if ack.round or ack.promising:
             peer.last_contact = self._state.now
             if ack.round > peer.acked_round:
@@ -145,19 +155,24 @@ class Leader:
 
         if ack.ok:
             peer.matched(ack.match, ack.held)
-            return peer.match > previous_match
+        else:
+            self._probe_earlier(peer, ack)
+        return peer.match > previous_match
 
-        peer.match = max(peer.match, ack.match)
-        # The peer rejected the append. Use its hint to skip all conflicting entries in one step
-        # (Raft, section 5.3), and always move back by at least one entry.
-        possible_match = self._state.log.hint(ack.hint, ack.hint_ballot)
+    def _probe_earlier(self, peer: Progress, rejection: Ack) -> None:
+        """Continue the search for a common entry, after a peer has rejected an append."""
+        peer.match = max(peer.match, rejection.match)
+
+        # Use the peer's hint to skip all conflicting entries in one step (Raft, section 5.3), and
+        # always move back by at least one entry.
+        possible_match = self._state.log.hint(rejection.hint, rejection.hint_ballot)
         refused_next = peer.next
         peer.probe(min(refused_next - 1, possible_match + 1))
+
         # If ``peer.next`` did not decrease, the peer has rejected entries that it acknowledged
         # earlier. This happens while a peer recovers lost entries. Wait for the next heartbeat
         # instead of retrying in a tight loop.
         peer.is_paused = peer.next >= refused_next
-        return peer.match > previous_match
 
     def forget(self, src: Nid, hello: LogHello) -> None:
         """Reset the replication progress of a peer that may have lost data.
@@ -182,8 +197,7 @@ class Leader:
     def tick(self) -> bool:
         """Send heartbeats if they are due. Return False if the leader must step down."""
         state = self._state
-        now = self._state.now
-        election = state.settings.election
+        now = state.now
         if now < self.next_heartbeat:
             return True
 
@@ -200,23 +214,34 @@ class Leader:
         if now - self.last_contact > state.election_timeout.limit * 3 // 2:
             return False
 
-        self._handed_over = False  # Resend the Handoff message, which may have been lost.
+        self._has_sent_handoff = False  # Resend the Handoff message, which may have been lost.
         if now >= self.target_until:
             self.target = 0
+        return self._check_disk()
 
-        # A leader whose disk is stalled can still send heartbeats, so the followers would never
-        # replace it (see hashicorp/raft#503). Try to transfer leadership first, and step down if
-        # the stall continues. If no peer has a faster disk, a new leader would not help.
-        stalled = state.journal.waited(now)
-        if stalled > 2 * election and (successor := self._peer_with_faster_disk(stalled)):
+    def _check_disk(self) -> bool:
+        """Transfer leadership if the disk is stalled or full. Return False to step down instead.
+
+        A leader whose disk is stalled can still send heartbeats, so the followers would never
+        replace it (see hashicorp/raft#503). It tries to transfer leadership first, and steps down
+        if the stall continues. If no peer has a faster disk, a new leader would not help.
+        """
+        state = self._state
+        election = state.settings.election
+        stalled = state.journal.waited(state.now)
+        successor = None
+        if stalled > 2 * election:
+            successor = self._peer_with_faster_disk(stalled)
+
+        if successor is not None:
             # This is the length of the stall at which the transfer was first attempted.
             transfer_began = max(2 * election, _FASTER_DISK * successor.disk)
             if stalled > transfer_began + election // 2:
                 return False
             if not self.target:
                 self.transfer(successor.nid)
-        elif not state.has_space and now >= self.retry_space:
-            self.retry_space = now + _FULL_DISK_RETRY * election
+        elif not state.has_space and state.now >= self.retry_space:
+            self.retry_space = state.now + _FULL_DISK_RETRY * election
             self._hand_over_to_anyone()
         return True
 
@@ -226,9 +251,10 @@ class Leader:
         The peers get half an election timeout to respond before the leader steps down.
         """
         state = self._state
-        grace = state.now - state.settings.election
+        # ``tick`` steps down after 1.5 timeouts, so treat the last contact as one timeout old.
+        assumed_contact = state.now - state.settings.election
         for peer in self._peers.values():
-            peer.last_contact = max(peer.last_contact, grace)
+            peer.last_contact = max(peer.last_contact, assumed_contact)
         self.next_heartbeat = state.now
 
     # Leadership transfer
@@ -240,7 +266,7 @@ class Leader:
         """
         state = self._state
         self.target = to
-        self._handed_over = False
+        self._has_sent_handoff = False
         self.target_until = state.now + state.settings.election
         self._peers[to].is_due = True
 
@@ -289,6 +315,7 @@ class Leader:
             self._respond(requester, request_id, ok=False)
 
     def _respond(self, requester: Nid, request_id: int, *, ok: bool, index: Index = 0) -> None:
+        """Report a read's result to the follower ``requester``, or locally if that is 0."""
         state = self._state
         if requester:
             state.send(requester, ReadAt(self.ballot, request_id, ok, index))
@@ -326,6 +353,7 @@ class Leader:
 
     def flush(self) -> None:
         """Send pending entries, commit index updates and heartbeats to each peer."""
+        # Waiting reads need a new round, which starts early unless a round is still in flight.
         if self._rounds.is_wanted and self._rounds.is_idle:
             self._begin_round()
             self.serve()
@@ -342,8 +370,9 @@ class Leader:
             if peer.is_due or (is_idle and peer.sent_commit < state.commit):
                 self._append(peer, ())
 
-            if peer.nid == self.target and not self._handed_over and peer.match >= last:
-                self._handed_over = True
+            # The target of a transfer is asked to start its election once it has the whole log.
+            if peer.nid == self.target and not self._has_sent_handoff and peer.match >= last:
+                self._has_sent_handoff = True
                 state.send(peer.nid, Handoff(self.ballot))
 
     def _stream(self, peer: Progress, last: Index) -> None:
@@ -358,9 +387,11 @@ class Leader:
             return
 
         bytes_max = _PROBE_BYTES_MAX if peer.is_probing else settings.append_bytes_max
+        # ``peer.window`` holds the appends that the peer has not acknowledged yet.
         while peer.next <= last and (not peer.window or peer.window_bytes < settings.window_bytes):
             frames, size = state.log.frames(peer.next, bytes_max)
             if peer.is_probing:
+                # Send one probe and wait. If its first entry alone is too large, send it empty.
                 self._append(peer, frames if size <= bytes_max else ())
                 peer.is_paused = True
                 return
@@ -370,6 +401,7 @@ class Leader:
             peer.sent(end, size)
 
     def _append(self, peer: Progress, frames: tuple[bytes, ...]) -> None:
+        """Send a peer an ``Append`` with these entries, or a heartbeat if there are none."""
         state = self._state
         rounds = self._rounds
         log = state.log

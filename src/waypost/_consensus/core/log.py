@@ -6,7 +6,10 @@ an index are therefore equal up to that index. This is Raft's Log Matching prope
 also holds for Sequence Paxos, where an entry keeps the ballot in which it was created.
 
 An entry that is damaged on disk keeps its position and is listed in ``faulty`` until it is
-repaired. This module tracks neither durability (see ``journal``) nor commitment.
+repaired. Each entry has a checksum, its ``chain``. A Seal entry ends an *epoch*, which is a part of
+the log with fixed members.
+
+This module tracks neither durability (see ``journal``) nor commitment.
 """
 
 from bisect import bisect_left, bisect_right
@@ -39,6 +42,7 @@ class Log:
     ) -> None:
         self._epoch = epoch
         self._entries: list[Entry] = []
+        """The entries in memory. The entry at an index has the position ``index - base - 1``."""
         self.faulty: list[Index] = []
         """The indexes of the damaged entries, in ascending order."""
         self.seal: Index = 0
@@ -55,7 +59,7 @@ class Log:
         self.last: Index
         """The index of the last entry, or ``base`` if the log is empty."""
 
-        self.restart(snap)
+        self.restart(snap)  # Sets the four attributes above.
         self._entries += entries
         self.last += len(entries)
         self.faulty += sorted(faulty)
@@ -133,7 +137,7 @@ class Log:
     def put(self, entries: Sequence[Entry]) -> None:
         """Append entries from another member. If they overlap the log, truncate the log first."""
         first = entries[0].index
-        previous_position = first - self.base - 2
+        previous_position = first - self.base - 2  # The position of entry ``first - 1``.
         previous = self._entries[previous_position] if previous_position >= 0 else None
         # An unreadable entry has the chain 0, and its successor's ``prev`` cannot be checked.
         chain = previous.chain if previous else self._chain
@@ -193,7 +197,8 @@ class Log:
         """Discard all entries, so that the log continues directly after ``snap``."""
         self._entries.clear()
         self.faulty.clear()
-        self.base = self.last = snap.index
+        self.base = snap.index
+        self.last = snap.index
         self.seal = 0
         self.rebase(snap)
 
@@ -216,7 +221,8 @@ class Log:
         upto = min(prev, self.last)
         if upto <= self.base:
             return upto
-        return self.base + bisect_right(self._entries, ballot, hi=upto - self.base, key=_ballot_of)
+        not_later_count = bisect_right(self._entries, ballot, hi=upto - self.base, key=_ballot_of)
+        return self.base + not_later_count
 
     def may_be(self, index: Index, chain: int) -> bool:
         """Return True if the damaged entry at ``index`` could have the header checksum ``chain``.

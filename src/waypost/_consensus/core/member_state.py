@@ -1,5 +1,9 @@
 """State shared by all roles of a member, including its log, journal and pending output.
 
+The member belongs to one *epoch*, a part of the log with fixed members that a Seal entry ends. The
+journal schedules the member's disk writes. An entry that is damaged on disk is first repaired in
+memory, with a copy from a peer, and then written again.
+
 ``snap.index <= applied <= visible <= commit <= log.last`` always holds.
 """
 
@@ -73,12 +77,12 @@ class MemberState:
         self.quorum = majority(len(epoch.members))
         self.settings = settings
         self.election_timeout = ElectionTimeout(
-            settings.election, settings.heartbeat - settings.stagger
+            settings.election, planned=settings.heartbeat - settings.stagger
         )
         self.random = random
         self.now = now
         self._started = now
-        self._echo_shift = int(random() * (1 << 60))
+        self._echo_shift = int(random() * (1 << 60))  # See ``echo_of``.
 
         self.log = Log(epoch.number, boot.snap, boot.entries, boot.faulty)
         self.journal = Journal(self.log, _in_epoch(boot.hard, epoch))
@@ -90,6 +94,7 @@ class MemberState:
 
         hard = boot.hard
         committed = max(hard.commit, boot.snap.index, epoch.first - 1)
+        # If ``_in_epoch`` has raised a ballot, the disk does not have the new value yet.
         if (self.journal.promised, self.journal.accepted) != (hard.promised, hard.accepted):
             self.journal.note_hard_state()
         if committed > self.log.last:
@@ -110,6 +115,7 @@ class MemberState:
         self.proposals = PendingProposals(me)
         self.freshness = Freshness()
 
+        # The pending output for the driver. ``Ready`` in ``contract`` describes each item.
         self.outbox: list[tuple[Nid, Message]] = []
         self.reads: list[tuple[RequestId, Index]] = []
         self.reads_failed: list[RequestId] = []
@@ -140,7 +146,7 @@ class MemberState:
 
     @property
     def is_promising_slowly(self) -> bool:
-        """True if the hard state has been waiting for the disk for more than one heartbeat."""
+        """True if the hard state is not on disk yet, and a write is taking unusually long."""
         journal = self.journal
         return (
             not journal.hard_state_is_durable and journal.waited(self.now) > self.settings.stagger
@@ -205,7 +211,8 @@ class MemberState:
         settings = self.settings
         log = self.log
         log.drop(snap.index - settings.trailing_entries)
-        log.drop(log.bytes_behind(snap.index, settings.trailing_bytes) - 1)
+        first_kept = log.bytes_behind(snap.index, settings.trailing_bytes)
+        log.drop(first_kept - 1)
 
     def install(self, snap: SnapshotMeta) -> bool:
         """Install a peer's snapshot. Return False if the snapshot is ignored.
@@ -228,26 +235,37 @@ class MemberState:
             # copies of all entries that the snapshot covers.
             return True
 
-        # Damaged entries must not count as durable until the snapshot is recorded on disk.
-        missing = min(log.first_fault, self.repaired_from or FOREVER)
+        first_damaged = min(log.first_fault, self.repaired_from or FOREVER)
         if is_same:
             if snap.index > self.journal.durable:
                 return False
-            self.journal.mark(snap)
-            self.journal.doubt(missing)
-            log.rebase(snap)
-            if self.repaired_from:
-                self.repaired_from = max(self.repaired_from, snap.index + 1)
-            self.write_repairs()
+            self._replace_start_of_log(snap, first_damaged)
         else:
-            self.journal.restart(snap, self.commit)
-            self.journal.doubt(missing)
-            log.restart(snap)
-            self.repaired_from = 0
+            self._replace_whole_log(snap, first_damaged)
 
-        self.snap = self.restore = snap
+        self.snap = snap
+        self.restore = snap
         self.applied = snap.index
         return True
+
+    def _replace_start_of_log(self, snap: SnapshotMeta, first_damaged: Index) -> None:
+        """Replace the entries that a snapshot covers, and keep the later entries."""
+        self.journal.mark(snap)
+        # Damaged entries must not count as durable until the snapshot is recorded on disk.
+        self.journal.doubt(first_damaged)
+        self.log.rebase(snap)
+
+        # The repaired entries that the snapshot covers no longer need to be written.
+        if self.repaired_from:
+            self.repaired_from = max(self.repaired_from, snap.index + 1)
+        self.write_repairs()
+
+    def _replace_whole_log(self, snap: SnapshotMeta, first_damaged: Index) -> None:
+        """Discard all entries, so that the log continues after a snapshot."""
+        self.journal.restart(snap, self.commit)
+        self.journal.doubt(first_damaged)
+        self.log.restart(snap)
+        self.repaired_from = 0
 
     def drained(self) -> None:
         """Clear the pending output after the core has passed it to the driver."""

@@ -18,7 +18,7 @@ def merge(state: MemberState, prev: Index, frames: tuple[bytes, ...]) -> Index:
     """
     log = state.log
     end = prev + len(frames)
-    first = prev + 1
+    first = prev + 1  # The first index to store. The frames that the log already has are skipped.
     if prev < log.last:
         first = _first_difference(state, first, frames)
     if first > end:
@@ -38,11 +38,13 @@ def merge(state: MemberState, prev: Index, frames: tuple[bytes, ...]) -> Index:
 def _first_difference(state: MemberState, first: Index, frames: tuple[bytes, ...]) -> Index:
     """Return the index of the first frame that is missing from the local log or conflicts with it.
 
-    As a side effect, damaged local entries are replaced with the matching frames.
+    ``first`` is the index of ``frames[0]``. If the log has every frame, the result is the index
+    after the last frame. As a side effect, damaged local entries are replaced with the matching
+    frames.
     """
     log = state.log
-    # Skip committed entries. They always match, and compaction may already have removed them from
-    # the local log. See openraft issue 511.
+    # Skip committed entries, up to the first damaged one. They always match, and compaction may
+    # already have removed them from the local log. See openraft issue 511.
     end = first + len(frames)
     last_skipped = min(state.commit, log.first_fault - 1)
     for index in range(max(first, last_skipped + 1), end):
@@ -55,6 +57,7 @@ def _first_difference(state: MemberState, first: Index, frames: tuple[bytes, ...
         if index not in log.faulty:
             return index
 
+        # The local entry is damaged. Repair it, unless the frame cannot be a copy of that entry.
         entry = parse(frame)
         if entry.index != index or not log.may_be(index, entry.chain):
             return index

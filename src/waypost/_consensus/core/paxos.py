@@ -15,6 +15,8 @@ over). At that point, all unverified entries are trimmed. Otherwise, stale entri
 accepted in the new ballot, and the next proposer would prefer that longer log.
 """
 
+from msgspec.structs import replace
+
 from waypost._consensus.core.campaign import Campaign
 from waypost._consensus.core.entry import Ballot, Index, Nid
 from waypost._consensus.core.follower import Follower
@@ -41,6 +43,8 @@ class PaxosCore(ReplicatedCore):
         """
         state = self._state
         ballot = message.ballot
+        # Refuse an outdated ballot. Also refuse to replace a leader that is still alive, unless the
+        # election is part of a leadership transfer (``force``).
         if not self._admits(ballot) or (not message.force and self._is_loyal_against(src)):
             accepted, last = self._credentials()
             refusal = Promise(
@@ -77,22 +81,23 @@ class PaxosCore(ReplicatedCore):
         """
         log = self._state.log
         accepted, last = self._credentials()
+        promise = Promise(message.ballot, message.pre, ok=True, accepted=accepted, last=last)
         first = message.commit + 1
+        # The candidate needs no entries if its log is as recent, or if it has committed them all.
         if (accepted, last) <= (message.accepted, message.last) or last < first:
-            return Promise(message.ballot, message.pre, True, accepted, last)
+            return promise
 
         is_compacted = first <= log.base
         is_damaged = bool(log.faulty) and log.faulty[-1] >= first
-        if is_compacted or is_damaged:
-            return Promise(message.ballot, message.pre, True, accepted, last, withheld=True)
-
-        frames, _ = log.frames(first, self._state.settings.suffix_bytes_max)
-        is_too_large = first + len(frames) <= last
-        if is_too_large:
-            return Promise(message.ballot, message.pre, True, accepted, last, withheld=True)
-        return Promise(message.ballot, message.pre, True, accepted, last, first, frames)
+        if not is_compacted and not is_damaged:
+            frames, _ = log.frames(first, self._state.settings.suffix_bytes_max)
+            has_all_entries = first + len(frames) > last
+            if has_all_entries:
+                return replace(promise, first=first, suffix=frames)
+        return replace(promise, withheld=True)
 
     def _credentials(self) -> tuple[Ballot, Index]:
+        """Return how recent the local log is. Of two logs, the greater pair is the more recent."""
         return self._state.journal.accepted, self._state.log.last
 
     # Phase 1, proposer
@@ -131,6 +136,7 @@ class PaxosCore(ReplicatedCore):
         self._trim(end)
 
     def _lead_first(self) -> None:
+        """Become the epoch's first leader, which needs no election."""
         state = self._state
         state.journal.accept(state.journal.promised)
         last = state.log.last
@@ -178,6 +184,7 @@ class PaxosCore(ReplicatedCore):
         follower.is_synchronised = True
 
     def _trim(self, last: Index) -> None:
+        """Remove the entries after ``last`` from memory and from the disk."""
         state = self._state
         assert last >= state.commit, (
             f"Cannot trim to {last}, below the commit index {state.commit}."
