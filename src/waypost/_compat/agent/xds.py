@@ -32,7 +32,7 @@ from waypost._compat.agent.xds_client import ClientStream, Context
 from waypost._compat.agent.xds_fallback import CacheFallback
 from waypost._compat.xds import tunnel as frames
 from waypost._compat.xds.front import INNER_HOST, Front, FrontClient
-from waypost._compat.xds.server import (
+from waypost._compat.xds.grpc_server import (
     STOP_S,
     Handler,
     ending_with_status,
@@ -112,7 +112,7 @@ class XdsProxy:
                 return self._is_stopping or client.is_cut_off
 
             async with self._admitted(context, client) as (request, client_info):
-                # Otherwise the first write sends the headers (see ``_compat.xds.server``).
+                # Otherwise the first write sends the headers (see ``xds.stream_handler``).
                 await context.send_initial_metadata(())
                 stream = ClientStream(context, method, client_info)
                 status = await _Relay(self._session, self._cache, stream, request, is_cut_off).run()

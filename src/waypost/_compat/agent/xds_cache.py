@@ -29,9 +29,9 @@ from waypost._compat.xds.messages import DELTA_REQUEST, DELTA_RESPONSE, SOTW_RES
 from waypost._compat.xds.names import service_of
 from waypost._compat.xds.nodes import NAMESPACE_PREFIX
 from waypost._compat.xds.resources import EDS, LDS, Kind, Resource
+from waypost._compat.xds.responses import Response
 from waypost._compat.xds.schema import ANY, Message, encode, parse
 from waypost._compat.xds.server import SERVICE
-from waypost._compat.xds.stream import Response
 from waypost._compat.xds.tunnel import Opening, Status, Tunnel
 from waypost._protocol.native.change_counters import counter_of, stamp_of
 from waypost._server.indexes import add_count

@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable, Iterable
 
 from waypost._compat.agent.xds_cache import XdsCache
 from waypost._compat.agent.xds_client import ClientStream
+from waypost._compat.xds.grpc_server import room_for
 from waypost._compat.xds.messages import decode_sotw, encode_sotw
 from waypost._compat.xds.resources import Kind
-from waypost._compat.xds.server import room_for
-from waypost._compat.xds.stream import Response
+from waypost._compat.xds.responses import Response
 from waypost._compat.xds.tunnel import Status
 
 

@@ -1,8 +1,8 @@
 """The xDS API, which pushes service discovery updates to Envoy and proxyless gRPC clients.
 
 The package has three layers. ``names``, ``endpoints`` and ``resources`` convert records to xDS
-resources. ``stream``, ``sotw`` and ``delta`` implement the stream protocols without I/O.
-``messages``, ``streams`` and ``server`` connect them to gRPC.
+resources. ``subscription``, ``stream``, ``sotw`` and ``delta`` implement the stream protocols
+without I/O. ``messages``, ``streams``, ``stream_handler`` and ``server`` connect them to gRPC.
 """
 
 from waypost._extensions import Command, Extension

@@ -3,22 +3,9 @@
 from collections.abc import Iterable
 from typing import Final
 
-from waypost._compat.xds.names import (
-    GRPC,
-    full_resource,
-    service_of,
-    short_resource,
-    variant_of,
-)
-from waypost._compat.xds.resources import (
-    CDS,
-    Assignments,
-    FilteredResources,
-    Kind,
-    Resource,
-    ResourceCache,
-    encode_resource,
-)
+from waypost._compat.xds.names import GRPC, full_resource, service_of, short_resource, variant_of
+from waypost._compat.xds.resource_cache import FilteredResources, ResourceCache
+from waypost._compat.xds.resources import CDS, Assignments, Kind, Resource, encode_resource
 from waypost.model import ServiceName
 
 _EJECTING_LIBRARIES: Final = ("gRPC C-core", "gRPC Go", "gRPC Node")

@@ -6,7 +6,9 @@ A client consumes the services whose endpoints it requests and may see.
 from collections.abc import Callable
 from typing import Any, Final
 
-from waypost._compat.xds.stream import Receipt, Subscription, XdsStream
+from waypost._compat.xds.receipts import Receipt
+from waypost._compat.xds.stream import XdsStream
+from waypost._compat.xds.subscription import Subscription
 from waypost._protocol.reports.traffic import CONSUMER_CHARS_MAX
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.needs import RESOLVE

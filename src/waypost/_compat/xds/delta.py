@@ -9,23 +9,18 @@ receives the differences.
 - Resubscribing, by name or by wildcard, resends the resource, because the client may have discarded
   it.
 
-``Subscription`` in ``stream`` describes the state: ``dirty``, ``sent`` and ``owes``.
+``Subscription`` describes the state: ``dirty``, ``sent`` and ``owes``.
 
 See "Incremental xDS" in the xDS protocol specification.
 """
 
 import msgspec
 
+from waypost._compat.xds.name_limits import validate_name
 from waypost._compat.xds.resources import FULL_STATE_KINDS, IN_ORDER, Kind, Resource
-from waypost._compat.xds.stream import (
-    RESPONSE_BYTES_MAX,
-    WILDCARD,
-    Nack,
-    Response,
-    Subscription,
-    XdsStream,
-    validate_name,
-)
+from waypost._compat.xds.responses import RESPONSE_BYTES_MAX, Nack, Response
+from waypost._compat.xds.stream import XdsStream
+from waypost._compat.xds.subscription import WILDCARD, Subscription
 
 _GONE = ""
 """The version recorded for a resource that has been reported as removed."""

@@ -13,8 +13,8 @@ leads a proxyless gRPC client to the routes and the cluster ``orders:grpc``.
 For a client whose default namespace is ``team-a``, the name ``orders`` also refers to that service.
 ``full_resource`` and ``short_resource`` convert such names. The other functions know no default.
 
-Clients repeat two other names in their reports. The name of a route contains its cluster, and the
-sub-zone of a locality contains the version of its instances.
+The module also defines two names that clients send back in their reports on calls. The name of a
+route contains its cluster, and the sub-zone of a group of instances contains their version.
 """
 
 from collections.abc import Callable
@@ -44,9 +44,10 @@ def service_of(name: str) -> ServiceName:
 
 
 def _parse(name: str) -> ServiceName:
-    bare, _, port = name.partition(":")
+    bare, _, suffix = name.partition(":")
+    is_port_or_variant = suffix.isdecimal() or suffix in (HTTP1, HTTP2, GRPC)
     # "*" is the xDS wildcard, not a service name.
-    if not (port.isdecimal() or port in (HTTP1, HTTP2, GRPC)) or bare == "*":
+    if not is_port_or_variant or bare == "*":
         return ""
     try:
         return validate_service(unquote(bare))
@@ -80,16 +81,23 @@ def name_of(service: ServiceName, variant: Variant = HTTP1) -> str:
 
 
 def full_resource(name: str, namespace: str) -> str:
-    """Return the resource name without a default namespace that equals a client's name."""
+    """Apply a client's default namespace to a resource name that the client has sent.
+
+    In the namespace ``team-a``, ``orders:h2`` becomes ``orders.service.team-a.ns:h2``.
+    """
     return _renamed(name, full_name, namespace)
 
 
 def short_resource(name: str, namespace: str) -> str:
-    """Return the name under which a client with a default namespace receives a resource."""
+    """Return the name under which a client with a default namespace receives a resource.
+
+    This is the reverse of ``full_resource``.
+    """
     return _renamed(name, short_name, namespace)
 
 
 def _renamed(name: str, convert: Callable[[str, str], str], namespace: str) -> str:
+    """Convert the service in a resource name, and keep the suffix. An invalid name is unchanged."""
     service = service_of(name) if namespace else ""
     if not service:
         return name

@@ -1,11 +1,15 @@
-"""The balancing, ejections, protocols and limits of clusters. ``route_policy`` has the rest.
+"""Build the policy fields of xDS clusters: balancing, ejection, protocols and limits.
 
-The policy follows the Python client as far as a client can apply it safely. Envoy's does not depend
-on the instances, because Envoy drains the connections of a cluster whenever the cluster changes.
+To *eject* an instance is to stop calling it for a while because it fails, which xDS calls outlier
+detection. ``route_policy`` builds the timeouts and retries, which belong to the routes.
 
-A client rejects a whole response because of one field. grpc-go and grpc-java reject some fields
-that Envoy needs, so proxyless gRPC clients have their own routes and clusters. No resource names a
-file or a secret, which a client might lack.
+The settings imitate Waypost's Python client, as far as an xDS client can apply them safely. The
+settings for Envoy do not depend on the instances, because Envoy drains the connections of a cluster
+whenever the cluster changes.
+
+A client rejects a whole response if it cannot accept one field. grpc-go and grpc-java reject some
+fields that Envoy needs, so proxyless gRPC clients have their own routes and clusters. No resource
+names a file or a secret, which a client might lack.
 
 See gRFC A32 (limits), A42 (ring hash) and A50 (outliers), and Envoy's v3 API.
 """
@@ -23,7 +27,7 @@ CONNECT_TIMEOUT_S: Final = 5
 _IDLE_CONNECTION_S: Final = 4
 """How long Envoy keeps an idle HTTP/1.1 connection.
 
-uvicorn and Node close theirs after 5 s, and a request that crosses the closing would fail.
+uvicorn and Node close theirs after 5 s, and a request sent at that moment would fail.
 """
 _UNLIMITED: Final = 2**31 - 1
 """Replaces the default limit of 1,024 calls. Every client's integers can hold the value."""
@@ -34,7 +38,7 @@ _RETRIES_OPEN_MIN: Final = 16
 
 A crash fails all requests on an instance at once, which is more than 20% of a small service's.
 """
-_UNREACHED: Final = 2
+_CONNECT_FAILURES_TO_EJECT: Final = 2
 """The failed connections in a row that eject an instance, as in the Python client."""
 _FAILING_PERCENT: Final = 90
 """The share of failed calls that ejects an instance.
@@ -42,16 +46,19 @@ _FAILING_PERCENT: Final = 90
 It is high, because clients do not compare the instance with its peers, and gRPC counts statuses
 such as ``NOT_FOUND`` as failures.
 """
-_JUDGED_S: Final = 3
+_MEASURING_PERIOD_S: Final = 3
 """The period over which the share of failed calls is measured."""
-_JUDGED_CALLS_MIN: Final = 5
+_MEASURED_CALLS_MIN: Final = 5
 """The calls that an instance needs in one period, so that one bad request cannot eject it."""
 _EJECTED_PERCENT_MAX: Final = 33
 """The share of the instances that may be ejected. A general overload must not halve a service."""
 _SERVER_NAME_CHARS_MAX: Final = 255
 """The longest TLS server name that Envoy accepts."""
 _RING_SIZE: Final = 4_096
-"""The entries of a hash ring, as in gRPC's limit. Uneven weights could cost Envoy 8 million."""
+"""The number of entries in a hash ring, which is gRPC's limit.
+
+Without a fixed size, uneven weights could make Envoy build a ring of 8 million entries.
+"""
 
 _HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 _TLS_CONTEXT: Final = "envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext"
@@ -69,7 +76,10 @@ _RING_HASH: Final[Message] = {
     },
 }
 _LOCALITY_FIRST: Final[Message] = {"common_lb_config": {"locality_weighted_lb_config": {}}}
-"""Keeps the shares of versions under a policy that ignores or adjusts the weights of endpoints."""
+"""Makes Envoy pick a locality (a group of endpoints) by its weight, and then an endpoint in it.
+
+Each version thus keeps its share, even if the policy ignores or adjusts the weights of endpoints.
+"""
 _ENVOY_BALANCING: Final[dict[PolicyName | None, Message]] = {
     "affinity": _RING_HASH,
     "least_response_time": {"lb_policy": "LEAST_REQUEST", **_LOCALITY_FIRST},
@@ -78,13 +88,13 @@ _ENVOY_BALANCING: Final[dict[PolicyName | None, Message]] = {
 """The fields for the policies that differ from weighted round robin."""
 
 _FAILING_OUTLIERS: Final[Message] = {
-    "interval": duration(_JUDGED_S),
+    "interval": duration(_MEASURING_PERIOD_S),
     "base_ejection_time": duration(EJECTED_NS / 1e9),
     "max_ejection_time": duration(EJECTED_NS_MAX / 1e9),
     "max_ejection_percent": {"value": _EJECTED_PERCENT_MAX},
     "enforcing_failure_percentage": {"value": 100},
     "failure_percentage_threshold": {"value": _FAILING_PERCENT},
-    "failure_percentage_request_volume": {"value": _JUDGED_CALLS_MIN},
+    "failure_percentage_request_volume": {"value": _MEASURED_CALLS_MIN},
     "failure_percentage_minimum_hosts": {"value": 2},  # Another instance must be serving calls.
     # Disable the success rate rule. It ejects an instance for any number of errors if its peers
     # have none, which would hide a faulty version from its rollout.
@@ -95,12 +105,17 @@ _FAILING_OUTLIERS: Final[Message] = {
 def grpc_cluster_policy(calls: CallSettings, *, has_peers: bool) -> Message:
     """Return the policy fields of a cluster for proxyless gRPC clients.
 
-    gRPC would fail every call if the only instance were ejected. Omitting the outlier detection
-    also ends an earlier ejection of that instance.
+    Outlier detection is only included if the service has several instances (``has_peers``), because
+    gRPC would fail every call if the only instance were ejected. Omitting it also ends an earlier
+    ejection of that instance.
     """
     limits = {"circuit_breakers": {"thresholds": [{"max_requests": {"value": _UNLIMITED}}]}}
-    fields: Message = {**limits, **_RING_HASH} if grpc_hash_policy(calls) else limits
-    return {**fields, "outlier_detection": _FAILING_OUTLIERS} if has_peers else fields
+    fields: dict[str, object] = dict(limits)
+    if grpc_hash_policy(calls):
+        fields.update(_RING_HASH)
+    if has_peers:
+        fields["outlier_detection"] = _FAILING_OUTLIERS
+    return fields
 
 
 def envoy_cluster_policy(calls: CallSettings, variant: Variant, name: str) -> Message:
@@ -146,7 +161,7 @@ def envoy_cluster_policy(calls: CallSettings, variant: Variant, name: str) -> Me
             **_FAILING_OUTLIERS,
             "always_eject_one_host": {"value": True},
             "split_external_local_origin_errors": True,
-            "consecutive_local_origin_failure": {"value": _UNREACHED},
+            "consecutive_local_origin_failure": {"value": _CONNECT_FAILURES_TO_EJECT},
             "enforcing_local_origin_success_rate": {"value": 0},
             # Disable this rule, or five requests for a broken path would eject a healthy instance.
             "enforcing_consecutive_5xx": {"value": 0},

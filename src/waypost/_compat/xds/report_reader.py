@@ -1,4 +1,9 @@
-"""The part that Envoy's access logs and gRPC's load reports share: counting one stream's calls."""
+"""The base class of the readers for Envoy's access logs and gRPC's load reports.
+
+A reader counts the calls in one stream's messages. It reads a message in short *steps*, between
+which the event loop can do other work. The *cost* of a step estimates its CPU time, in units of the
+time to read one entry of an access log.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
@@ -16,7 +21,7 @@ from waypost.model._limits import STRING_CHARS_MAX
 STEP_COST: Final = 32
 """The cost at which a step ends. The step then takes about 0.15 ms, and its overhead is small."""
 CHARS_PER_ENTRY: Final = 16
-"""The length of a percent-encoded name that takes as long to decode as an entry takes to read."""
+"""The length of a percent-encoded name that has a cost of 1 to decode."""
 
 AddressesOf = Callable[[ServiceName], Steps[ServiceAddresses] | None]
 """A function that finds a service's addresses, or returns None if the client may not see them."""
@@ -34,7 +39,7 @@ class ReportReader(ABC):
         self.client = ""
         """The name that the client has given itself."""
         self.age_s = 0.0
-        """How long before its arrival the latest message began to count."""
+        """How long before the latest message's arrival the period that it covers began."""
 
     @property
     def size(self) -> int:

@@ -1,64 +1,37 @@
-"""Encode and cache the listener, route, cluster and endpoint resources of a service.
+"""Encode the listener, route, cluster and endpoint resources of a service.
+
+A client follows these four resources in order: the listener names the routes, the routes name a
+cluster, and the cluster names the endpoints. xDS calls their types LDS, RDS, CDS and EDS. The
+endpoints are grouped in *localities*, each of which has a weight.
 
 The listener depends only on the service name, the routes and clusters also on the call settings,
-and the endpoints on the instances and the split. Each resource is encoded once for all streams and
-cached until its service changes. Its version is a hash of its content, so it is the same on every
-node.
-
-A client may have a default namespace, so the code distinguishes these names:
-
-- ``requested`` is the resource name as the client has sent it. The resource is returned under it.
-- ``full_name`` is that name with the namespace applied, and ``service`` is the service that it
-  refers to in the catalog.
-- ``referred_as`` is the name by which the resource refers to the service's other resources.
+and the endpoints on the instances and the split. A resource's version is a hash of its content, so
+it is the same on every node. ``resource_cache`` caches the results.
 
 Some fields look redundant but are required. For example, gRPC rejects a listener without the router
 filter and skips a locality without a weight.
-
-Updates follow the "make before break" order, so clusters and endpoints are sent before the
-listeners and routes that refer to them.
 
 See gRFC A27, A28 and A42, Envoy's v3 API, and "Eventual consistency considerations" in the xDS
 protocol specification.
 """
 
-import asyncio
 import hashlib
-import logging
-from collections.abc import Callable, Collection, Iterable, Iterator
-from typing import Final, NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from waypost._compat.xds import policy
-from waypost._compat.xds.endpoints import (
-    Locality,
-    XdsEndpoint,
-    localities_of,
-    numeric,
-)
-from waypost._compat.xds.names import (
-    GRPC,
-    HTTP1,
-    HTTP2,
-    ROUTE_PREFIX,
-    full_resource,
-    is_canonical,
-    name_of,
-    service_of,
-    short_resource,
-    variant_of,
-)
+from waypost._compat.xds.endpoints import Locality, XdsEndpoint, localities_of
+from waypost._compat.xds.names import GRPC, HTTP1, ROUTE_PREFIX, name_of, variant_of
 from waypost._compat.xds.route_policy import envoy_routes, grpc_hash_policy, grpc_routes
 from waypost._compat.xds.schema import ANY, TYPE_PREFIX, Message, class_of, encode, pack
 from waypost._net.name_caches import name_cache
 from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._protocol.routing.rules import RoutingRule
-from waypost._server.registry.reads.catalog_reader import CatalogReader
-from waypost._server.runtime.chunking import Steps, at_once, in_slices, is_large
-from waypost.model import Record, Revision, ServiceName
-from waypost.model._limits import STRING_CHARS_MAX
+from waypost._server.runtime.chunking import Steps
+from waypost.model import Record, ServiceName
 
 Kind = str
 """The type URL of a resource type."""
@@ -69,7 +42,10 @@ CDS: Final[Kind] = TYPE_PREFIX + "envoy.config.cluster.v3.Cluster"
 EDS: Final[Kind] = TYPE_PREFIX + "envoy.config.endpoint.v3.ClusterLoadAssignment"
 
 IN_ORDER: Final = (CDS, EDS, LDS, RDS)
-"""The resource types in the order in which updates are sent."""
+"""The resource types in the order in which updates are sent.
+
+Clusters and endpoints precede the listeners and routes that refer to them ("make before break").
+"""
 FULL_STATE_KINDS: Final = frozenset((LDS, CDS))
 """The resource types for which a state-of-the-world response must list every resource.
 
@@ -88,20 +64,11 @@ _MANAGER: Final = (
 _ROUTER: Final = "envoy.extensions.filters.http.router.v3.Router"
 _LOCALITY: Final = "envoy.config.endpoint.v3.LocalityLbEndpoints"
 _BY_ADS: Final[Message] = {"ads": {}, "resource_api_version": "V3"}
+"""Tells the client to request a resource on the same aggregated discovery (ADS) stream."""
 _SAME_SERVER: Final = class_of("envoy.config.core.v3.ConfigSource")()
-_SAME_SERVER.self.SetInParent()  # The constructors of pure-Python protobuf reject this name.
-log = logging.getLogger("waypost.api.xds")
-_NAMES_PER_SERVICE_MAX: Final = 48
-"""The maximum number of cached resources per service.
-
-A client can append any port to a service name, so one service can have a very large number of
-resource names.
-"""
-_WARNED_MAX: Final = 1_000
-"""The maximum number of services for which ``_warn_unreachable`` logs a warning.
-
-The limit bounds both the log output and the memory used to track the warnings.
-"""
+"""Tells the client to use the xDS server that it is connected to."""
+# The field is called "self", which the constructors of pure-Python protobuf reject as a keyword.
+_SAME_SERVER.self.SetInParent()
 
 
 def short(kind: Kind) -> str:
@@ -133,28 +100,16 @@ class Assignments(msgspec.Struct, frozen=True):
     """The service's call settings. ``ResourceCache.find`` adds them just before it encodes."""
 
 
-_EMPTY: Final = Assignments()
-
-
-class _CacheKey(NamedTuple):
-    """What distinguishes the cached resources of one service. See the module's docstring."""
-
-    kind: Kind
-    requested: str
-    referred_as: str
-
-
-class _Prepared(NamedTuple):
-    """The assignments of a large service, and the service's revision when they were encoded."""
-
-    revision: Revision | None
-    assignments: Assignments
+NO_ASSIGNMENTS: Final = Assignments()
 
 
 def encode_resource(
-    kind: Kind, name: str, service: ServiceName, assignments: Assignments = _EMPTY
+    kind: Kind, name: str, service: ServiceName, assignments: Assignments = NO_ASSIGNMENTS
 ) -> Resource:
-    """Encode a service's resource of the given type, under the name that the client requested."""
+    """Encode a service's resource of the given type, under the name that the client requested.
+
+    ``service`` is the name by which the resource refers to the service's other resources.
+    """
     encoded = encode(kind, _BUILDERS[kind](name, service, assignments))
     body = encode(ANY, {"type_url": kind, "value": encoded})
     version = hashlib.blake2b(body, digest_size=8).hexdigest()
@@ -179,16 +134,17 @@ def _routes(name: str, service: ServiceName, assignments: Assignments) -> Messag
         cluster = name_of(service, variant)
         match = {**path, "headers": headers}
         route = {"cluster": cluster, **action}
-        # Only the route's name shows for which cluster Envoy has found no instance.
+        # If Envoy finds no instance, its access log shows the cluster only in the route's name.
         routes.append({"name": ROUTE_PREFIX + cluster, "match": match, "route": route})
 
-    everything = {"name": name_of(service), "domains": ["*"], "routes": routes}
-    return {"name": name, "virtual_hosts": [everything]}
+    virtual_host = {"name": name_of(service), "domains": ["*"], "routes": routes}
+    return {"name": name, "virtual_hosts": [virtual_host]}
 
 
 def _cluster(name: str, service: ServiceName, assignments: Assignments) -> Message:
     variant = variant_of(name)
-    # If two clusters shared their endpoints, Envoy would wait for them to be sent again.
+    # Each variant has its own endpoint resource. If two clusters shared one, Envoy would wait for
+    # it to be sent again.
     endpoints = name_of(service, variant)
     if variant == GRPC:
         fields: Message = {
@@ -221,7 +177,7 @@ def _assignment(name: str, _: ServiceName, assignments: Assignments) -> Message:
 def assignments_of(
     records: Iterable[Record], rule: RoutingRule | None, calls: CallSettings = NO_CALL_SETTINGS
 ) -> Steps[Assignments]:
-    """Encode the localities of a service.
+    """Encode the localities of a service, yielding wherever the caller may pause.
 
     ``calls`` only decides whether ring hash needs its own localities. The result does not include
     these settings, because a large service's result stays in use after they have changed.
@@ -265,7 +221,10 @@ def _ring_localities(localities: list[Locality]) -> Iterator[Locality]:
 def _localities(
     localities: Iterable[Locality], *, is_grpc: bool = False
 ) -> Steps[tuple[bytes, ...]]:
-    """Encode the entries of a ``ClusterLoadAssignment``'s ``endpoints`` field."""
+    """Encode the entries of a ``ClusterLoadAssignment``'s ``endpoints`` field.
+
+    With ``is_grpc``, an instance that has another port for gRPC is listed with that port.
+    """
     encoded: list[bytes] = []
     for locality in localities:
         place = {"region": locality.site, "zone": locality.zone, "sub_zone": locality.sub_zone}
@@ -300,254 +259,4 @@ def _endpoint(endpoint: XdsEndpoint) -> bytes:
     return encode(_LOCALITY, {"lb_endpoints": [entry]})
 
 
-def _referred_as(kind: Kind, requested: str, namespace: str) -> str:
-    """Return the name of the service in a resource's references to other resources.
-
-    A resource normally uses the name that the client has requested, because an agent groups the
-    resources in its cache by that name. Envoy's routes are the exception. Envoy gets its clusters
-    from a wildcard subscription, which lists them by their short names, so the routes use those.
-    """
-    if kind == RDS and variant_of(requested) != GRPC:
-        full_name = full_resource(requested, namespace)
-        return service_of(short_resource(full_name, namespace))
-    return service_of(requested)
-
-
-def _uses_instances(kind: Kind, name: str) -> bool:
-    """Return True if a resource depends on the service's instances.
-
-    A gRPC cluster does, because its policy depends on whether there are several endpoints.
-    """
-    return kind == EDS or (kind == CDS and variant_of(name) == GRPC)
-
-
 _BUILDERS: Final = {LDS: _listener, RDS: _routes, CDS: _cluster, EDS: _assignment}
-
-
-class ResourceCache:
-    """A node's cache of encoded resources, shared by all streams.
-
-    There are three caches, all indexed by service:
-
-    - ``_cache`` holds finished resources. ``find`` fills it, unless the service is unknown or the
-      resource is already outdated. ``forget`` removes a service's entry when the service changes.
-    - ``_current`` holds the assignments of small services. ``find`` encodes them on demand, and
-      ``forget`` removes them too.
-    - ``_prepared`` holds the assignments of large services, which take too long to encode in one
-      step, so ``prepare`` encodes them in time slices. They remain in use after a change, until
-      ``prepare`` replaces them, or the service becomes small or disappears.
-    """
-
-    def __init__(
-        self,
-        catalog: Callable[[], CatalogReader],
-        missing_sites: Callable[[ServiceName], Collection[str]] = lambda _: (),
-    ) -> None:
-        self._missing_sites = missing_sites
-        self._catalog = catalog
-        self._cache: dict[ServiceName, dict[_CacheKey, Resource]] = {}
-        self._current: dict[ServiceName, Assignments] = {}
-        self._prepared: dict[ServiceName, _Prepared] = {}
-        self._warned: set[ServiceName] = set()
-        self._preparing = asyncio.Lock()
-
-    async def prepare(self, kind: Kind, requested: str, namespace: str = "") -> None:
-        """Encode a resource ahead of ``find``, in time slices if its service is large.
-
-        If a large service changes meanwhile, ``find`` returns the earlier state, and
-        ``is_outdated`` returns True.
-        """
-        full_name = full_resource(requested, namespace)
-        service = service_of(full_name)
-        key = _CacheKey(kind, requested, _referred_as(kind, requested, namespace))
-        if not self._is_known(service) or key in self._cache.get(service, ()):
-            return
-
-        if _uses_instances(kind, full_name) and is_large(self._catalog().rows(service)):
-            await self._prepare_assignments(kind, full_name)
-
-        # The result is not needed yet. This call caches it, so that the caller's ``find`` is quick.
-        self.find(kind, requested, namespace)
-
-    async def _prepare_assignments(self, kind: Kind, full_name: str) -> None:
-        """Encode a large service's assignments into ``_prepared``, unless they are recent."""
-        service = service_of(full_name)
-        before = self._prepared.get(service)
-        async with self._preparing:
-            catalog = self._catalog()
-            if before is not None and not self.is_outdated(kind, full_name):
-                return
-            # If another stream has prepared the service while this one waited for the lock, that
-            # result is recent enough.
-            if self._prepared.get(service) is not before:
-                return
-
-            revision = catalog.service_revision(service)
-            rule = catalog.routing(service)
-            calls = catalog.call_settings(service)
-            assignments = await in_slices(assignments_of(catalog.records(service), rule, calls))
-            self._prepared[service] = _Prepared(revision, assignments)
-
-    def is_outdated(self, kind: Kind, name: str) -> bool:
-        """Return True if a large service has changed since this resource was prepared."""
-        service = service_of(name)
-        prepared = self._prepared.get(service)
-        if prepared is None or not _uses_instances(kind, name):
-            return False
-        return prepared.revision != self._catalog().service_revision(service)
-
-    def _is_known(self, service: ServiceName) -> bool:
-        return self._catalog().service(service) is not None
-
-    def find(self, kind: Kind, requested: str, namespace: str = "") -> Resource | None:
-        """Return the resource with this name, or None if the name is not a valid service name.
-
-        A service without instances still has a listener, routes and a cluster, but no endpoints.
-        Calls to such a service fail immediately, whereas gRPC would wait 15 s for a missing
-        listener. Keeping the listener also avoids a problem in grpc-js 1.14, which ignores a
-        listener that is deleted and later restored unchanged.
-        """
-        full_name = full_resource(requested, namespace)
-        service = service_of(full_name)
-        if not service:
-            return None
-
-        referred_as = _referred_as(kind, requested, namespace)
-        # Don't cache resources for unknown services, because clients can request any number of
-        # names.
-        if not self._is_known(service):
-            self._prepared.pop(service, None)
-            without_instances = Assignments(calls=self.call_settings(service))
-            return encode_resource(kind, requested, referred_as, without_instances)
-
-        cached = self._cache.setdefault(service, {})
-        key = _CacheKey(kind, requested, referred_as)
-        resource = cached.get(key)
-        if resource is None:
-            assignments = self._assignments(kind, full_name)
-            assignments = replace(assignments, calls=self.call_settings(service))
-            resource = encode_resource(kind, requested, referred_as, assignments)
-            if len(cached) < _NAMES_PER_SERVICE_MAX and not self.is_outdated(kind, full_name):
-                cached[key] = resource
-        return resource
-
-    def call_settings(self, service: ServiceName) -> CallSettings:
-        return self._catalog().call_settings(service)
-
-    def awaits_site(self, name: str) -> bool:
-        """Return True if the endpoints are unknown until a remote site has been copied."""
-        service = service_of(name)
-        return bool(service and self._missing_sites(service))
-
-    def _assignments(self, kind: Kind, name: str) -> Assignments:
-        """Return the data that a resource needs about the instances, and cache it if it is new."""
-        catalog = self._catalog()
-        service = service_of(name)
-        if catalog.service(service) is None or not _uses_instances(kind, name):
-            return _EMPTY
-
-        if service in self._prepared and is_large(catalog.rows(service)):
-            return self._prepared[service].assignments
-
-        self._prepared.pop(service, None)
-        if service not in self._current:
-            records = (catalog.service(service) or {}).values()
-            self._warn_unreachable(service, [record.instance.host for record in records])
-            rule = catalog.routing(service)
-            calls = catalog.call_settings(service)
-            self._current[service] = at_once(assignments_of(records, rule, calls))
-        return self._current[service]
-
-    def further_clusters(self, service: ServiceName) -> list[str]:
-        """Return the names of Envoy's clusters for a service, except for the plain name."""
-        return [name_of(service, HTTP2)] if self.lists(name_of(service)) else []
-
-    def lists(self, name: str) -> bool:
-        """Return True if the name is the canonical name of a cluster that has instances."""
-        service = service_of(name)
-        catalog = self._catalog()
-        # Envoy would request the endpoints of an overlong name, which would end its stream.
-        is_valid = len(name) <= STRING_CHARS_MAX and is_canonical(name)
-        if not is_valid or not self._is_known(service):
-            return False
-
-        # A name such as 'orders.SITE' selects one site of a service, and is not a service itself.
-        # For such a name, ``granted_as`` returns the underlying service, 'orders', instead.
-        underlying_services = catalog.granted_as(service)
-        return service in underlying_services
-
-    def names(self) -> Iterable[str]:
-        """Return the resource names of all services, for wildcard subscriptions."""
-        return map(name_of, self._catalog().service_names())
-
-    def forget(self, services: Iterable[ServiceName]) -> None:
-        for service in services:
-            self._cache.pop(service, None)
-            self._current.pop(service, None)
-            if service in self._prepared and self._catalog().service(service) is None:
-                del self._prepared[service]
-
-    def forget_all(self) -> None:
-        """Clear the cache."""
-        self._cache.clear()
-        self._current.clear()
-        self._prepared.clear()
-
-    def filtered_by(self, catalog: Callable[[], CatalogReader]) -> "FilteredResources":
-        """Return a view of this cache that only exposes the services visible in ``catalog``."""
-        return FilteredResources(self, catalog)
-
-    def _warn_unreachable(self, service: ServiceName, hosts: list[str]) -> None:
-        """Log a warning, once per service, if an instance's host is not an IP address."""
-        named = [host for host in hosts if not numeric(host)]
-        if named and service not in self._warned and len(self._warned) < _WARNED_MAX:
-            self._warned.add(service)
-            log.warning(
-                "Service %s has %d of %d instances registered with a host name, such as %r. xDS "
-"omits them because it only supports IP addresses. Register them by IP address.",
-                service, len(named), len(hosts), named[0],
-            )  # fmt: skip
-
-
-class FilteredResources:
-    """The xDS resources that one principal may see.
-
-    A service that the principal may not see appears to have no endpoints. An error cannot be used
-    instead, because xDS errors close the whole stream, which would break the client's calls to
-    other services.
-    """
-
-    def __init__(self, whole: ResourceCache, catalog: Callable[[], CatalogReader]) -> None:
-        self._whole = whole
-        self._catalog = catalog
-
-    def find(self, kind: Kind, name: str, namespace: str = "") -> Resource | None:
-        """Return the resource with this name.
-
-        If the principal may not see the service, the resource has no endpoints.
-        """
-        service = service_of(full_resource(name, namespace))
-        if service and not self._catalog().shows(service):
-            return encode_resource(kind, name, _referred_as(kind, name, namespace))
-        return self._whole.find(kind, name, namespace)
-
-    def call_settings(self, service: ServiceName) -> CallSettings:
-        """Return a service's call settings, or none if the principal may not see the service."""
-        is_shown = self._catalog().shows(service)
-        return self._whole.call_settings(service) if is_shown else NO_CALL_SETTINGS
-
-    def further_clusters(self, service: ServiceName) -> list[str]:
-        """Return the names of Envoy's clusters for a service, except for the plain name."""
-        return self._whole.further_clusters(service) if self._catalog().shows(service) else []
-
-    def awaits_site(self, name: str) -> bool:
-        """Return True if the endpoints are unknown until a remote site has been copied."""
-        return self._whole.awaits_site(name) and self._catalog().shows(service_of(name))
-
-    def lists(self, name: str) -> bool:
-        """Return True if a wildcard subscription includes this name."""
-        return self._catalog().shows(service_of(name)) and self._whole.lists(name)
-
-    def names(self) -> Iterable[str]:
-        """Return the resource names of all visible services."""
-        return map(name_of, self._catalog().service_names())

@@ -25,7 +25,7 @@ _IS_IDEMPOTENT: Final = {
     "name": ":method",
     "string_match": {"safe_regex": {"regex": "|".join(sorted(IDEMPOTENT_METHODS))}},
 }
-_HAS_KEY: Final = {"name": "idempotency-key", "present_match": True}
+_HAS_IDEMPOTENCY_KEY: Final = {"name": "idempotency-key", "present_match": True}
 _ANY_PATH: Final[Message] = {"prefix": ""}
 
 
@@ -39,7 +39,11 @@ class Route(NamedTuple):
 
 
 def envoy_routes(calls: CallSettings) -> list[Route]:
-    """Return Envoy's routes. The request decides the protocol, as few instances declare theirs."""
+    """Return Envoy's routes, of which Envoy uses the first that matches a request.
+
+    gRPC requests go to the HTTP/2 cluster and all others to the HTTP/1.1 cluster, because few
+    instances declare their protocol. Within each group, the idempotent requests come first.
+    """
     attempts = calls.max_attempts or DEFAULT_MAX_ATTEMPTS
     timeout_ms = calls.attempt_timeout_ms
     if calls.deadline_ms:
@@ -50,18 +54,19 @@ def envoy_routes(calls: CallSettings) -> list[Route]:
 
     # A request that is not idempotent is retried only if it has not reached an instance.
     sent_once = _forwarding(calls, "reset-before-request", DEFAULT_MAX_ATTEMPTS, timeout_ms)
-    # No status is retried. Envoy's budget limits only concurrent retries, so each proxy with few
-    # open requests would triple its load on a service that responds with 503.
+    # An idempotent request is also retried after a reset, but never because of its HTTP status.
+    # Envoy's budget limits only concurrent retries, so each proxy with few open requests would
+    # triple its load on a service that responds with 503.
     repeatable = _forwarding(calls, "reset", attempts, timeout_ms) if attempts > 1 else sent_once
 
-    return [
-        *(Route(path, [_IS_GRPC], HTTP2, repeatable) for path in _grpc_matches(calls)),
-        Route(_ANY_PATH, [_IS_GRPC], HTTP2, sent_once),
-        Route(_ANY_PATH, [_IS_IDEMPOTENT], HTTP1, repeatable),
-        Route(_ANY_PATH, [_HAS_KEY], HTTP1, repeatable),
-        *(Route(path, headers, HTTP1, repeatable) for path, headers in _http_matches(calls)),
-        Route(_ANY_PATH, [], HTTP1, sent_once),
-    ]
+    routes = [Route(path, [_IS_GRPC], HTTP2, repeatable) for path in _grpc_matches(calls)]
+    routes.append(Route(_ANY_PATH, [_IS_GRPC], HTTP2, sent_once))
+
+    routes.append(Route(_ANY_PATH, [_IS_IDEMPOTENT], HTTP1, repeatable))
+    routes.append(Route(_ANY_PATH, [_HAS_IDEMPOTENCY_KEY], HTTP1, repeatable))
+    routes += [Route(path, headers, HTTP1, repeatable) for path, headers in _http_matches(calls)]
+    routes.append(Route(_ANY_PATH, [], HTTP1, sent_once))
+    return routes
 
 
 def _forwarding(
@@ -89,7 +94,10 @@ def _forwarding(
 
 
 def grpc_routes(calls: CallSettings) -> list[Route]:
-    """Return the routes for proxyless gRPC, which itself repeats a call that no server has seen."""
+    """Return the routes for proxyless gRPC.
+
+    Only idempotent calls get a retry policy. gRPC itself repeats any call that no server has seen.
+    """
     action: dict[str, object] = {"hash_policy": grpc_hash_policy(calls)}
     if calls.deadline_ms:
         action["max_stream_duration"] = {"max_stream_duration": duration(calls.deadline_ms / 1000)}
@@ -152,7 +160,8 @@ def _path_match(glob: str) -> Message | None:
         case [prefix, ""]:
             return {"prefix": prefix}
         case parts if len(glob) <= _REGEX_GLOB_CHARS_MAX:
-            # A dot would also match UTF-8, which takes many more instructions.
+            # Each "*" matches printable ASCII. ".*" would also match other characters, which takes
+            # many more of the instructions that Envoy limits.
             return {"safe_regex": {"regex": "[!-~]*".join(map(re.escape, parts))}}
         case _:
             return None

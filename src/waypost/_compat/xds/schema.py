@@ -38,6 +38,7 @@ def _load_classes() -> dict[str, Any]:
     messages = list[Any]()
     for file in files:
         messages.extend(pool.AddSerializedFile(file).message_types_by_name.values())
+    # The loop also visits the types that it appends, so it finds those that are nested deeper.
     for message in messages:
         messages.extend(message.nested_types)
 
@@ -46,7 +47,10 @@ def _load_classes() -> dict[str, Any]:
 
 
 _CLASSES: Final = _load_classes()
-"""Every class, because protobuf before 4.25 crashes if one has been garbage-collected."""
+"""The message classes by full name.
+
+Unused classes are kept too, because protobuf before 4.25 crashes if one has been garbage-collected.
+"""
 _DecodeError: Final[Any] = _protobuf("message").DecodeError
 
 

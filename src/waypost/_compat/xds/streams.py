@@ -18,9 +18,11 @@ from waypost._compat.xds.consumer import XdsConsumer
 from waypost._compat.xds.delta import DeltaStream
 from waypost._compat.xds.metrics import REFUSED, RESPONSES, STREAMS
 from waypost._compat.xds.names import name_of
-from waypost._compat.xds.resources import EDS, Kind, ResourceCache, short
+from waypost._compat.xds.receipts import Receipt
+from waypost._compat.xds.resource_cache import ResourceCache
+from waypost._compat.xds.resources import EDS, Kind, short
+from waypost._compat.xds.responses import Nack
 from waypost._compat.xds.sotw import SotwStream
-from waypost._compat.xds.stream import Nack, Receipt
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.metrics import Metric
@@ -49,8 +51,8 @@ WOKEN_AT_ONCE: Final = 8
 
 Each woken stream sends an update, so a small number keeps other requests from waiting long.
 """
-_REFUSALS_MAX: Final = 256
-"""The maximum number of distinct rejections (NACKs) to log.
+_LOGGED_PROBLEMS_MAX: Final = 256
+"""The maximum number of distinct rejections (NACKs) and unsupported requests to log.
 
 The limit prevents a client from flooding the log.
 """
@@ -84,7 +86,7 @@ class XdsStreams:
         reads.on_site_change(self._touch)
 
         self._open: dict[OpenStream, None] = {}
-        self._stop: Callable[[], None] | None = None
+        self._stop_watch: Callable[[], None] | None = None
         """The function that ends the watch, or None while no stream is open."""
         self._changed: dict[ServiceName, None] = {}
         """The services that have changed since the latest round began."""
@@ -92,17 +94,17 @@ class XdsStreams:
         """The streams that the next round wakes, even if no changed service concerns them."""
         self._is_in_round = False
         """True from the start of a round to the end of the pause that follows it."""
-        self._is_touched = False
+        self._has_new_changes = False
         """Whether a change has arrived since the latest round began, even one without services."""
         self._loop = asyncio.get_running_loop()
-        self._refusals: set[tuple[Kind, str]] = set()
+        self._logged_problems: set[tuple[Kind, str]] = set()
         """The resource type and the reason of each problem that has been logged."""
         self.responses = 0
         self.refused = 0
 
     # Streams
 
-    def begin(self, listener: OpenStream) -> None:
+    def begin(self, handler: OpenStream) -> None:
         """Register a stream.
 
         Raise ``Unavailable`` or ``Overloaded`` if this node cannot serve the stream.
@@ -120,15 +122,16 @@ class XdsStreams:
                 retry_after=5.0,
             )
 
-        self._open[listener] = None
-        if self._stop is None:
-            self._stop = self._reads.listen(ALL, self)
+        self._open[handler] = None
+        if self._stop_watch is None:
+            self._stop_watch = self._reads.listen(ALL, self)
 
-    def end(self, listener: OpenStream) -> None:
-        self._open.pop(listener, None)
-        if not self._open and self._stop is not None:
-            self._stop()
-            self._stop = None
+    def end(self, handler: OpenStream) -> None:
+        """Unregister a stream. After the last stream, end the watch and clear the cache."""
+        self._open.pop(handler, None)
+        if not self._open and self._stop_watch is not None:
+            self._stop_watch()
+            self._stop_watch = None
             self.cache.forget_all()
 
     async def all_seen(self, service: ServiceName, timeout_s: float) -> tuple[int, int]:
@@ -146,13 +149,16 @@ class XdsStreams:
         for _ in range(2):
             await self.cache.prepare(EDS, name_of(service))
 
+        # Each stream with the service returns a receipt, which releases the semaphore once when the
+        # client has accepted the endpoints.
         receipts = list[Receipt]()
         confirmations = asyncio.Semaphore(0)
         try:
-            async for listener in cooperatively(list(self._open)):
-                if receipt := listener.consumer.request_receipt(service, confirmations.release):
+            async for handler in cooperatively(list(self._open)):
+                receipt = handler.consumer.request_receipt(service, confirmations.release)
+                if receipt is not None:
                     receipts.append(receipt)
-                    self._to_wake[listener] = None
+                    self._to_wake[handler] = None
                     self._begin_round()
 
             with contextlib.suppress(TimeoutError):
@@ -163,20 +169,21 @@ class XdsStreams:
             for receipt in receipts:
                 receipt.withdraw()
 
-        return len(receipts), sum(not receipt.is_confirmed for receipt in receipts)
+        unconfirmed = [receipt for receipt in receipts if not receipt.is_confirmed]
+        return len(receipts), len(unconfirmed)
 
-    def refusal(self, refusal: Nack, client: str) -> None:
+    def report_rejection(self, rejection: Nack, client: str) -> None:
         """Count a response that a client rejected (NACK), and log the reason.
 
         Each distinct reason is logged only once, because many clients tend to report the same
         error.
         """
         self.refused += 1
-        if not self._claim_log_entry(refusal.kind, refusal.why):
+        if not self._claim_log_entry(rejection.kind, rejection.why):
             return
         log.warning(
             "Client %r rejected the %s update for %s and keeps its previous configuration: %s",
-            client, short(refusal.kind), listed(refusal.names) or "nothing", refusal.why,
+            client, short(rejection.kind), listed(rejection.names) or "nothing", rejection.why,
         )  # fmt: skip
 
     def warn_ignored(self, kind: Kind, client: str) -> None:
@@ -191,15 +198,17 @@ class XdsStreams:
 
     def _claim_log_entry(self, kind: Kind, why: str) -> bool:
         """Return True if a problem is new and should be logged, and remember it in that case."""
-        if (kind, why) in self._refusals or len(self._refusals) >= _REFUSALS_MAX:
+        if (kind, why) in self._logged_problems or len(
+            self._logged_problems
+        ) >= _LOGGED_PROBLEMS_MAX:
             return False
-        self._refusals.add((kind, why))
+        self._logged_problems.add((kind, why))
         return True
 
     def wake_all(self) -> None:
         """Wake every stream, so that each one rechecks its client's permissions."""
-        for listener in list(self._open):
-            listener.wake()
+        for handler in list(self._open):
+            handler.wake()
 
     def metrics(self) -> list[Metric]:
         return [
@@ -208,16 +217,17 @@ class XdsStreams:
             REFUSED.with_samples(self.refused),
         ]
 
-    # Watch callbacks
+    # The callbacks through which the registry's watch reports changes
 
     @property
     def is_slow(self) -> bool:
         return False
 
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
+        """Look up every resource again, because any service may have changed."""
         self.cache.forget_all()
-        for listener in self._open:
-            listener.stream.touch_all()
+        for handler in self._open:
+            handler.stream.touch_all()
         self._to_wake = dict.fromkeys(self._open)
         self._begin_round()
 
@@ -229,7 +239,7 @@ class XdsStreams:
         services = dict.fromkeys(names)
         self.cache.forget(services)
         self._changed.update(services)
-        self._is_touched = True
+        self._has_new_changes = True
         self._begin_round()
 
     def send_bookmark(self, revision: int) -> None:
@@ -238,38 +248,40 @@ class XdsStreams:
     # Delivering changes to the streams
 
     def _begin_round(self) -> None:
+        """Start a round. If one is running, ``_end_round`` starts the next one instead."""
         if not self._is_in_round:
             self._is_in_round = True
             self._loop.call_soon(scheduler().run, self._round())
 
     def _round(self) -> Iterator[None]:
+        """Pass the changes to every stream. The scheduler may pause this work at each ``yield``."""
         services = self._changed
         self._changed = {}
-        self._is_touched = False
+        self._has_new_changes = False
         to_wake = self._to_wake
         self._to_wake = {}
 
-        for listener in list(self._open):
+        for handler in list(self._open):
             yield
-            if listener.stream.touch(services):
-                to_wake[listener] = None
+            if handler.stream.touch(services):
+                to_wake[handler] = None
         self._wake(deque(to_wake), self._loop.time())
 
-    def _wake(self, listeners: deque[OpenStream], began_s: float) -> None:
+    def _wake(self, handlers: deque[OpenStream], began_s: float) -> None:
         """Wake the next few streams and schedule the rest for the next event loop iteration.
 
         After the last stream has been woken, pause before delivering more changes. The pause is as
         long as it took to wake all streams, and at least ``ROUND_S``.
         """
-        for _ in range(min(WOKEN_AT_ONCE, len(listeners))):
-            listeners.popleft().wake()
-        if listeners:
-            self._loop.call_soon(self._wake, listeners, began_s)
+        for _ in range(min(WOKEN_AT_ONCE, len(handlers))):
+            handlers.popleft().wake()
+        if handlers:
+            self._loop.call_soon(self._wake, handlers, began_s)
         else:
             took_s = self._loop.time() - began_s
             self._loop.call_later(max(ROUND_S, took_s), self._end_round)
 
     def _end_round(self) -> None:
         self._is_in_round = False
-        if self._is_touched or self._to_wake:
+        if self._has_new_changes or self._to_wake:
             self._begin_round()

@@ -27,12 +27,14 @@ from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.transport.relay import QuietStreamProtocol, Stream
 from waypost.errors import Overloaded, TokenExpired, Unavailable, repr_without
 
+# The types of frames.
 OPEN: Final = 0
 MESSAGE: Final = 1
 HALF_CLOSE: Final = 2
 PING: Final = 3
 STATUS: Final = 4
 ACCEPTED: Final = 5
+
 PING_S: Final = 10.0
 """How often an agent sends ``PING``. After three intervals of silence, the node ends the stream.
 
@@ -42,6 +44,9 @@ _MALFORMED: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 _LEAVE_S: Final = 1.0
 """How long an agent waits for the node to end a stream whose client has left. It takes one RTT."""
 _HEADER: Final = struct.Struct(">BI")
+"""The type of a frame and the length of its body."""
+_DISCARD_BYTES: Final = 1 << 16
+"""How much to read at once from a connection whose data is no longer needed."""
 
 
 class Opening(msgspec.Struct, frozen=True, array_like=True):
@@ -103,12 +108,13 @@ class Tunnel:
     async def leave(self) -> None:
         """Notify the node that the client has left, and wait briefly until the node has closed.
 
-        Otherwise, a running drain would count the client as unconfirmed.
+        Otherwise, the node would take the client to be cut off. An instance that is draining would
+        then report that this client has not confirmed the change.
         """
         with contextlib.suppress(Unavailable, OSError, TimeoutError):
             async with asyncio.timeout(_LEAVE_S):
                 await self.write(HALF_CLOSE)
-                while await self._reader.read(1 << 16):
+                while await self._reader.read(_DISCARD_BYTES):
                     pass  # Discard everything until the node closes the connection.
 
     def abort(self) -> None:
@@ -123,21 +129,25 @@ class TunneledCall:
     """The part of ``grpc.aio.ServicerContext`` that the xDS server uses."""
 
     def __init__(
-        self, tunnel: Tunnel, token: str, agent: ClientInfo, forwarder: ForwardingAgent
+        self, tunnel: Tunnel, token: str, connection: ClientInfo, agent: ForwardingAgent
     ) -> None:
-        """``agent`` describes the agent's connection, and ``forwarder`` the agent itself."""
-        self.agent = forwarder
-        self.address = agent.address
-        self.is_exposed = agent.is_exposed
-        self.client_info = agent
-        """The client that unfinished messages count toward, which the server replaces."""
+        """``connection`` describes the agent's connection to this node."""
+        self.agent = agent
+        self.address = connection.address
+        self.is_exposed = connection.is_exposed
+        self.client_info = connection
+        """The client toward whose memory limit a partly received message counts.
+
+        The server replaces the agent's connection here with the client of the stream.
+        """
         self.status = Status()
         self._tunnel = tunnel
         self._token = token
         self._has_expired_token = False
 
     def invocation_metadata(self) -> list[tuple[str, str]]:
-        # "Via" denies the client the rights of a program on the node's own machine.
+        # The "via" entry marks the call as relayed, so that the client does not get the rights of a
+        # program on the node's own machine.
         return [("via", "agent"), ("x-consul-token", self._token)]
 
     async def send_initial_metadata(self, _: object) -> None:
@@ -208,24 +218,34 @@ class TunnelProtocol(QuietStreamProtocol):
         super().connection_lost(exc)
 
     async def _serve(self, tunnel: Tunnel, transport: asyncio.BaseTransport) -> None:
+        """Read ``OPEN``, run the handler of the method, and send ``STATUS``."""
         with contextlib.suppress(Unavailable, Overloaded, TimeoutError, *_MALFORMED):
-            agent = self._tracker.enter_by("xds", transport)
+            # The client's token is not known before ``OPEN``, so the connection counts toward the
+            # agent's limits until then.
+            connection = self._tracker.enter_by("xds", transport)
             try:
-                agent.count_toward(self._agent.principal)  # The client's token is not known yet.
-                async with asyncio.timeout(PING_S):
-                    kind, size = await tunnel.read_header()
-                    if kind != OPEN or size > HANDSHAKE_BYTES_MAX:
-                        return
-                    opening = msgspec.msgpack.decode(await tunnel.read_body(size), type=Opening)
+                connection.count_toward(self._agent.principal)
+                opening = await _read_opening(tunnel)
             finally:
-                agent.leave()
+                connection.leave()
+            if opening is None:
+                return
 
-            call = TunneledCall(tunnel, opening.token, agent, self._agent)
+            call = TunneledCall(tunnel, opening.token, connection, self._agent)
             with contextlib.suppress(grpc.aio.AbortError):
                 await self._handle(opening.method, call)
 
             async with asyncio.timeout(PING_S):
                 await tunnel.write(STATUS, call.status)
+
+
+async def _read_opening(tunnel: Tunnel) -> Opening | None:
+    """Read the first frame. Return None if it is not ``OPEN`` or is too large."""
+    async with asyncio.timeout(PING_S):
+        kind, size = await tunnel.read_header()
+        if kind != OPEN or size > HANDSHAKE_BYTES_MAX:
+            return None
+        return msgspec.msgpack.decode(await tunnel.read_body(size), type=Opening)
 
 
 def _close(transport: asyncio.BaseTransport) -> None:

@@ -383,7 +383,7 @@ async def test_quiet_client_is_cut_off_unless_it_closes_first(has_exited: bool) 
 async def test_idle_connections_keep_no_xds_client_out(
     server: LocalServer, relay: Relay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("waypost._compat.xds.server._FILES_SHARE", files_max() // 16)
+    monkeypatch.setattr("waypost._compat.xds.grpc_server._FILES_SHARE", files_max() // 16)
     token = await allow(server, "shop")
     own = await allow(server, "m1", agent=("m1",))
     async with running(through(relay, server, own), xds_port=0) as agent:

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.support.nodes import running_server
-from waypost._compat.xds import server as xds
+from waypost._compat.xds import grpc_server as xds
 from waypost._server.registry.auth import unread
 
 pytestmark = pytest.mark.slow

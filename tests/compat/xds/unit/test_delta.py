@@ -4,8 +4,8 @@ import pytest
 
 from tests.compat.xds.unit.fakes import FakeResources
 from waypost._compat.xds.delta import DeltaRequest, DeltaStream
+from waypost._compat.xds.name_limits import size_of
 from waypost._compat.xds.resources import CDS, EDS, Kind
-from waypost._compat.xds.stream import size_of
 
 pytestmark = pytest.mark.slow
 

@@ -14,6 +14,7 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.api.tokens import act_as, token_for
 from waypost._compat.xds import server as xds_server
+from waypost._compat.xds import stream_handler
 from waypost._compat.xds.resources import EDS
 from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.native.admin_wire import AccessRequest
@@ -140,7 +141,7 @@ async def test_client_is_a_consumer_until_it_leaves(server: LocalServer) -> None
 async def test_stream_that_ends_during_a_drain_fails_it_only_after_silence(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch, is_silent: bool
 ) -> None:
-    monkeypatch.setattr(xds_server, "_UNANSWERED_S", 0 if is_silent else TIMEOUT_S)
+    monkeypatch.setattr(stream_handler, "_UNANSWERED_S", 0 if is_silent else TIMEOUT_S)
     async with connect(server, "web"):
         task = await begin_drain(server, 1_000 if is_silent else LONG_MS)
 

@@ -15,15 +15,8 @@ from tests.compat.xds.unit.records import record
 from tests.compat.xds.unit.test_resources import CLASSES
 from tests.support.nodes import running_server
 from waypost._compat.xds.names import name_of
-from waypost._compat.xds.resources import (
-    CDS,
-    EDS,
-    RDS,
-    Resource,
-    ResourceCache,
-    assignments_of,
-    encode_resource,
-)
+from waypost._compat.xds.resource_cache import ResourceCache
+from waypost._compat.xds.resources import CDS, EDS, RDS, Resource, assignments_of, encode_resource
 from waypost._server.runtime.chunking import at_once
 from waypost.model import Health, Instance, Record
 

@@ -25,8 +25,9 @@ from waypost._compat.xds.resources import (
     assignments_of,
     encode_resource,
 )
+from waypost._compat.xds.responses import Response
 from waypost._compat.xds.sotw import SotwRequest
-from waypost._compat.xds.stream import NAMES_AT_ONCE, Response
+from waypost._compat.xds.subscription import NAMES_AT_ONCE
 from waypost._server.runtime.chunking import at_once
 from waypost.errors import Invalid
 

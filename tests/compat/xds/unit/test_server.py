@@ -17,10 +17,11 @@ from tests.support.waiting import poll_until
 from waypost._compat.xds import streams
 from waypost._compat.xds.limits import XDS_REQUEST_BYTES_MAX
 from waypost._compat.xds.messages import decode_delta, decode_sotw
-from waypost._compat.xds.resources import CDS, EDS, LDS, ResourceCache
-from waypost._compat.xds.server import XdsServer, _StreamHandler
+from waypost._compat.xds.name_limits import NAMES_MAX
+from waypost._compat.xds.resource_cache import ResourceCache
+from waypost._compat.xds.resources import CDS, EDS, LDS
+from waypost._compat.xds.server import XdsServer
 from waypost._compat.xds.sotw import SotwStream
-from waypost._compat.xds.stream import NAMES_MAX
 from waypost._compat.xds.streams import XdsStreams
 from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS
 from waypost._server.interop import protobuf
@@ -308,4 +309,5 @@ async def test_disconnect_during_a_write_cancels_the_handler() -> None:
     async with running_server() as server:
         xds = XdsServer(server.node, server.features, "127.0.0.1")
         with pytest.raises(asyncio.CancelledError):
-            await _StreamHandler(xds, cast("Any", DisconnectedContext()), SotwStream).run(False)
+            context = cast("Any", DisconnectedContext())
+            await xds._serve_discovery(SotwStream, context, is_behind_front=False)

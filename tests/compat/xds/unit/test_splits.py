@@ -13,13 +13,8 @@ from tests.support.nodes import running_server
 from waypost._compat.xds.delta import DeltaStream
 from waypost._compat.xds.endpoints import localities_of
 from waypost._compat.xds.names import HTTP2, version_in
-from waypost._compat.xds.resources import (
-    CDS,
-    EDS,
-    RDS,
-    Resource,
-    ResourceCache,
-)
+from waypost._compat.xds.resource_cache import ResourceCache
+from waypost._compat.xds.resources import CDS, EDS, RDS, Resource
 from waypost._compat.xds.sotw import SotwStream
 from waypost._protocol.native.commands import Register
 from waypost._protocol.routing.rules import RoutingRule

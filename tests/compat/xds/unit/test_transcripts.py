@@ -11,8 +11,8 @@ import pytest
 from tests.compat.xds.unit.fakes import FakeResources
 from waypost._compat.xds.delta import DeltaRequest, DeltaStream
 from waypost._compat.xds.resources import CDS, EDS, LDS, RDS
+from waypost._compat.xds.responses import Response
 from waypost._compat.xds.sotw import SotwRequest, SotwStream
-from waypost._compat.xds.stream import Response
 
 pytestmark = pytest.mark.slow
 

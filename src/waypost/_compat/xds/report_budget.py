@@ -1,0 +1,103 @@
+"""Limit the CPU time that a node spends on the call reports of Envoy and gRPC clients.
+
+Each client belongs to an *account*, and each account to a *tenant*. The tenants share a budget of
+CPU time, which starts anew every second. ``ReportStream`` charges an account for each piece of
+work, and stops reading while the account has no room left.
+
+Each charge has an estimated *cost*, whose unit is the time to read one entry of an access log. If
+the caller has also measured the time, the measurement is charged, up to a multiple of the estimate.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Generator
+from math import floor
+from time import process_time
+from typing import Final
+
+from waypost._compat.xds.streams import STREAMS_MAX
+from waypost._server.features.traffic.reports import INTERVAL_S_MAX
+from waypost._server.tenants import SharedLimit, tenant_of
+from waypost.errors import Overloaded
+
+CPU_US_PER_S: Final = 333_000
+"""The budget of all tenants, in microseconds of CPU time, which is a third of a core.
+
+A single tenant can use half of it, which is enough for the logs of about 5,000 requests per second.
+"""
+_ENTRY_US: Final = 7
+"""The estimated CPU time for reading a log entry, which is the unit of all other estimates."""
+_OVERRUN_MAX: Final = 5
+"""The factor by which a charge may exceed its estimate.
+
+It allows for a slow machine. A longer time has another cause, such as a garbage collection.
+"""
+_UNPAID_US_MAX: Final = 50_000
+"""The CPU time that later messages can still be charged for. It covers a batch of messages."""
+_LOAD_REPORTS_PER_S: Final = 150
+"""The rate of reports that is requested from one tenant. It takes about half of their share."""
+
+
+class ReportBudget:
+    """The open streams of each account, and the work that they have caused in this second."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._second = 0
+        """The second of the clock to which ``_spent`` applies."""
+        self._spent = SharedLimit(CPU_US_PER_S)
+        self._paid_us = 0.0
+        """The CPU time of the process up to which the reports have been charged."""
+        self._streams = SharedLimit(STREAMS_MAX)
+
+    @contextlib.contextmanager
+    def opened(self, account: str) -> Generator[None]:
+        """Count a stream during a ``with`` block, or raise ``Overloaded``."""
+        if self._streams.total >= STREAMS_MAX:
+            raise Overloaded(
+                f"This node has reached its limit of {STREAMS_MAX} streams of reports. Try another "
+                "node."
+            )
+        self._streams.add(account)
+        try:
+            yield
+        finally:
+            self._streams.add(account, -1)
+
+    def shortest_interval_s(self, account: str) -> float:
+        """Return the interval at which all clients of an account's tenant can send reports."""
+        streams = self._streams.held_by_tenant(tenant_of(account))
+        return min(streams / _LOAD_REPORTS_PER_S, INTERVAL_S_MAX)
+
+    def unpaid_us(self) -> float:
+        """Return the recent CPU time of the process for which no account has been charged.
+
+        Any such time beyond ``_UNPAID_US_MAX`` is written off.
+        """
+        now_us = process_time() * 1e6
+        oldest_chargeable_us = now_us - _UNPAID_US_MAX
+        self._paid_us = min(max(self._paid_us, oldest_chargeable_us), now_us)
+        return now_us - self._paid_us
+
+    def take(self, account: str, cost: int, measured_us: float | None = None) -> bool:
+        """Charge an account, and return True unless it had already used its share.
+
+        ``cost`` is the estimate in log entries. It is charged if there is no measurement.
+        """
+        second = floor(self._clock())
+        if second != self._second:
+            self._second = second
+            self._spent = SharedLimit(CPU_US_PER_S)
+
+        has_room = self._spent.room(account) > 0
+        if has_room:
+            cost_us = cost * _ENTRY_US
+            if measured_us is not None:
+                cost_us = min(round(measured_us), cost_us * _OVERRUN_MAX)
+            self._spent.add(account, cost_us)
+            self._paid_us += cost_us
+        return has_room
+
+    async def wait_for_renewal(self) -> None:
+        """Wait for the next second, in which the budget starts anew."""
+        await asyncio.sleep(self._second + 1 - self._clock())
