@@ -58,7 +58,9 @@ async def test_failed_probe_is_confirmed_by_another_node(
         return (await cluster.state(cluster.names[0]))[service, "o1"].health == health
 
     for name, server in cluster.up.items():
-        monkeypatch.setattr(server.features.check_runner._probes, "probe", partial(probe, name))
+        monkeypatch.setattr(
+            server.features.check_runner._prober._probes, "probe", partial(probe, name)
+        )
     check = waypost.Check(tcp="orders.invalid:80", interval=1, up_after=1)
     async with cluster.client() as provider:
         await provider.register(service, host="127.1.0.1", port=80, id="o1", checks=[check])

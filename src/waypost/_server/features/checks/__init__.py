@@ -1,7 +1,8 @@
 """Health checks, and tests of advertised addresses.
 
-``operations`` adds checks and stores the results that clients report. ``runner`` schedules the
-probes and judges their results, and ``assignment`` decides which node runs a check. ``probe`` runs
-a single probe, and ``alias`` mirrors the health of another instance. ``ttl_checks`` and ``reaping``
+``operations`` adds checks and stores the results that clients report. ``runner`` starts the checks
+that ``assignment`` and ``members`` give to this node. ``probe_scheduler`` times their probes,
+``prober`` chooses the probing member, ``probe`` runs a single probe, and ``results`` judges it.
+``alias`` and ``alias_checks`` mirror the health of another instance. ``ttl_checks`` and ``reaping``
 handle the deadlines, and ``proposals`` writes the outcomes to the log.
 """

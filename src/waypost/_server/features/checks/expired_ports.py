@@ -1,7 +1,12 @@
-"""Evict an instance whose port refuses while its TTL check or its agent's session is expired.
+"""Evict an instance whose TTL check has expired, if its port shows that it is dead.
 
-The leader runs the tests, and ``registry.sessions.port_evidence`` judges them. A firewall may have
-caused the silence if an agent is silent.
+An instance is *silent* while one of its TTL checks, or the session of its machine's agent, is
+expired. It may only have lost its route to the registry, so the catalog can keep it for a long
+time. The leader therefore tries to connect to the instance's port, and evicts the instance early
+if the connection is refused.
+
+``PortEvidence`` judges the results. It distrusts a refusal if the agent is silent too, because a
+firewall may be the cause of both.
 """
 
 import asyncio
@@ -33,10 +38,14 @@ class _Port:
 
     key: InstanceKey
     silence: Silence
+    """The catalog's record of the silence. The tests begin again if it changes."""
     owner: str
+    """The identity that owns the instance, whose share of the connections a test uses."""
     origin: str
+    """The host that registered the check, which determines the addresses that may be tested."""
     evidence: PortEvidence
     tested_ns: int = 0
+    """The time of the latest test. The ports that have waited longest are tested first."""
 
 
 class ExpiredPorts:
@@ -71,16 +80,21 @@ class ExpiredPorts:
     async def _ports_of(self, keys: list[InstanceKey]) -> dict[InstanceKey, _Port]:
         ports = dict[InstanceKey, _Port]()
         async for key in cooperatively(keys):
-            if (port := self._port_of(key)) is not None:
+            port = self._port_of(key)
+            if port is not None:
                 ports[key] = port
         return ports
 
     def _port_of(self, key: InstanceKey) -> _Port | None:
+        """Return the existing or new tests of an instance, or None if no TTL has expired."""
         catalog = self._node.catalog
-        checks = self._node.catalog.checks
-        if (silence := checks.silence_of(key)) is None:
+        checks = catalog.checks
+        silence = checks.silence_of(key)
+        if silence is None:
             return None
-        if (known := self._ports.get(key)) is not None and known.silence == silence:
+
+        known = self._ports.get(key)
+        if known is not None and known.silence == silence:
             return known
 
         states = *checks.own(key), *checks.of_node(checks.instances[key].node)
@@ -89,25 +103,29 @@ class ExpiredPorts:
         if not expired:
             return None
 
-        # A machine's check may come from another identity, so its origin allows no connection.
-        origin = next((state.check.registered_from for state in ttls if state.service), "")
+        # Take the origin only from the instance's own checks. Another identity may have registered
+        # those of its machine, and that must not widen the addresses that this test can reach.
+        own_ttls = [state for state in ttls if state.service]
+        origin = own_ttls[0].check.registered_from if own_ttls else ""
         owner = catalog.owners.owner_of(key)
         has_silent_agent = any(map(is_agent_session, expired))
         return _Port(key, silence, owner, origin, PortEvidence(has_silent_agent))
 
     async def _test(self, port: _Port) -> None:
-        if self._port_of(port.key) is not port:
+        if self._port_of(port.key) is not port:  # The silence has ended or changed.
             return
 
         record = self._node.catalog.services.record(port.key)
         host = record.instance.host
         number = record.instance.port
+        # ``silent_ports`` tests the instances whose own session is silent.
         if number == NO_PORT or has_silent_session(record):
             return
 
         state = await self._reachability.port_state(host, number, port.origin, port.owner)
         if port.evidence.shows_death(host, state, self._node.clock()):
             service, instance_id = port.key
-            removal = (service, instance_id, record.revision, "")
+            reason = ""
+            eviction = (service, instance_id, record.revision, reason)
             with suppress(WaypostError):  # The next round tries again.
-                await self._registry.write([Sweep((removal,))])
+                await self._registry.write([Sweep(evictions=(eviction,))])

@@ -62,10 +62,10 @@ def request_of(check: Check) -> bytes:
         (
             b"\x83",  # :method POST
             b"\x87" if check.tls else b"\x86",  # :scheme
-            b"\x04" + _text("/grpc.health.v1.Health/Check"),  # :path
-            b"\x01" + _text(check.tls_server_name or authority),  # :authority
-            b"\x0f\x10" + _text("application/grpc"),  # content-type
-            b"\x00" + _text("te") + _text("trailers"),
+            b"\x04" + _hpack_string("/grpc.health.v1.Health/Check"),  # :path
+            b"\x01" + _hpack_string(check.tls_server_name or authority),  # :authority
+            b"\x0f\x10" + _hpack_string("application/grpc"),  # content-type
+            b"\x00" + _hpack_string("te") + _hpack_string("trailers"),
         )
     )
 
@@ -118,7 +118,7 @@ class GrpcResponseReader:
             self._buffer = self._buffer[end:]
             self._frames += 1
 
-            result = self._take(kind, flags, stream, payload)
+            result = self._handle_frame(kind, flags, stream, payload)
             if result is not None:
                 return result
         return None
@@ -126,7 +126,9 @@ class GrpcResponseReader:
     def end(self) -> ProbeResult:
         return self._failure("The connection was closed without a response.")
 
-    def _take(self, kind: int, flags: int, stream: int, payload: bytes) -> ProbeResult | None:
+    def _handle_frame(
+        self, kind: int, flags: int, stream: int, payload: bytes
+    ) -> ProbeResult | None:
         if kind == _GOAWAY:
             code = int.from_bytes(payload[4:8], "big")
             return self._failure(f"The server sent GOAWAY with error {code}.")
@@ -163,9 +165,9 @@ class GrpcResponseReader:
             return self._failure("The response message is compressed or too long.")
 
         body = self._message[_MESSAGE_HEAD_BYTES:]
-        return self._read(body[:size]) if len(body) >= size else None
+        return self._result_of_message(body[:size]) if len(body) >= size else None
 
-    def _read(self, message: bytes) -> ProbeResult:
+    def _result_of_message(self, message: bytes) -> ProbeResult:
         has_status = len(message) >= 2 and message[0] == _STATUS_FIELD
         number = message[1] if has_status else 0
         status_name = _STATUS_NAMES.get(number, str(number))
@@ -183,7 +185,7 @@ def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
     return head + payload
 
 
-def _text(text: str) -> bytes:
+def _hpack_string(text: str) -> bytes:
     """Encode an HPACK string literal without Huffman coding (RFC 7541, section 5.2)."""
     raw = text.encode()
     if len(raw) < 127:

@@ -25,7 +25,7 @@ from waypost.model._limits import OUTPUT_BYTES_MAX
 
 HEAD_BYTES_MAX: Final = 16 * 1024
 """The maximum size of the status line and headers. Common HTTP servers use similar limits."""
-PRELUDES_MAX: Final = 8
+INTERIM_RESPONSES_MAX: Final = 8
 """The maximum number of informational (1xx) responses per request.
 
 Servers normally send at most two. The limit protects against a server that never stops sending
@@ -39,24 +39,26 @@ endless chunk extensions or trailers.
 """
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
 _SAME_METHOD: Final = (307, 308)
-_REFUSALS_OF_HOSTS: Final = (400, 403, 421)
+"""The redirects that keep the method. After the others, any method but HEAD becomes GET."""
+_HOST_NOT_ALLOWED: Final = (400, 403, 421)
 """The statuses for a host that a server does not allow, in Django, Rails and RFC 9110."""
 _PUBLIC_HEADERS: Final = frozenset(("accept", "content-type", "user-agent"))
 """The headers of a check that are also sent to another origin after a redirect.
 
 Any other header may hold a credential, as ``X-Api-Key`` does.
 """
-_IN_URLS: Final = "!#$%&'()*+,/:;=?@[]~"
+_URL_SAFE: Final = "!#$%&'()*+,/:;=?@[]~"
 """The characters that ``quote`` must keep, because they are valid in a URL."""
 _PASSWORD: Final = re.compile(r"(?<=://)([^/?#@:]*):[^/?#]*(?=@)")
+"""Matches ``user:password`` in ``scheme://user:password@host``, and captures the user."""
 
 
 def request_of(check: Check) -> bytes:
     """Encode the HTTP request for a check."""
     url = urlsplit(check.target)
-    path = quote(url.path or "/", _IN_URLS)
+    path = quote(url.path or "/", _URL_SAFE)
     if url.query:
-        path += "?" + quote(url.query, _IN_URLS)
+        path += "?" + quote(url.query, _URL_SAFE)
 
     user, at, _ = url.netloc.rpartition("@")
     headers = {
@@ -117,7 +119,7 @@ class HttpResponseReader:
         self._reader.expect(check.method.encode())
         self._received = 0
         """The number of bytes that were read."""
-        self._preludes = 0
+        self._interim_responses = 0
         """The number of informational (1xx) responses before the final one."""
         self._head: Response | None = None
         """The head of the final response."""
@@ -138,9 +140,9 @@ class HttpResponseReader:
             self._received += len(chunk)
             is_complete = self._read(chunk)
 
-            if self._preludes > PRELUDES_MAX:
+            if self._interim_responses > INTERIM_RESPONSES_MAX:
                 return self._failure(
-                    f"The server sent more than {PRELUDES_MAX} informational responses."
+                    f"The server sent more than {INTERIM_RESPONSES_MAX} informational responses."
                 )
             if self._head is not None:
                 # The status decides, even if a header or the body is malformed.
@@ -167,7 +169,7 @@ class HttpResponseReader:
         parts = self._reader.read(data)
         for part in parts:
             if part.head is not None and part.head.is_interim:
-                self._preludes += 1
+                self._interim_responses += 1
             elif part.head is not None:
                 self._head = part.head
             self._body += part.data[: OUTPUT_BYTES_MAX - len(self._body)]
@@ -190,11 +192,11 @@ class HttpResponseReader:
             if check.follow_redirects:
                 elsewhere = _redirected(check, code, location)
 
-        if check.keeps_origin:
+        if check.keeps_origin:  # The check must not leave its scheme, host and port.
             if elsewhere is not None and _origin_of(elsewhere) != _origin_of(check):
                 advice = _advice_on_redirect(check, elsewhere)
                 elsewhere = None
-            elif code in _REFUSALS_OF_HOSTS:
+            elif code in _HOST_NOT_ALLOWED:
                 advice = _advice_on_refusal(check)
 
         if advice:  # It precedes the body, because most displays shorten the output.
@@ -252,28 +254,23 @@ def _advice_on_refusal(check: Check) -> str:
 def _redirected(check: Check, code: int, location: str) -> Check | None:
     """Return a check for the redirect's target URL (RFC 9110, 15.4), or None if it is invalid."""
     try:
-        target = urldefrag(urljoin(check.target, quote(location, _IN_URLS))).url
+        target = urldefrag(urljoin(check.target, quote(location, _URL_SAFE))).url
         before = urlsplit(check.target)
         after = urlsplit(target)
-        is_absolute = bool(urlsplit(location).netloc)
+        names_host = bool(urlsplit(location).netloc)
+
         # A server builds redirects from ``Host``, which may be a name that DNS does not know. If
         # the redirect names that host, keep connecting to the check's own address.
         host = next((value for name, value in check.headers.items() if name.lower() == "host"), "")
         if after.scheme == before.scheme and after.netloc in (host, f"{host}:{before.port}"):
             after = after._replace(netloc=before.netloc)
             target = after.geturl()
-            is_absolute = False
+            names_host = False
         is_trusted = _is_same_server(before, after)
     except ValueError:
         return None
 
-    headers = dict[str, str]()
-    for name, value in check.headers.items():
-        may_send = is_trusted or name.lower() in _PUBLIC_HEADERS
-        is_old_host = is_absolute and name.lower() == "host"
-        if may_send and not is_old_host:
-            headers[name] = value
-
+    headers = _headers_after_redirect(check, is_trusted=is_trusted, names_host=names_host)
     body = check.body if is_trusted else ""  # A body may hold credentials too.
     redirected = structs.replace(check, target=target, headers=headers, body=body)
     if before.hostname != after.hostname:
@@ -286,6 +283,21 @@ def _redirected(check: Check, code: int, location: str) -> Check | None:
     except Invalid:
         return None
     return redirected
+
+
+def _headers_after_redirect(check: Check, *, is_trusted: bool, names_host: bool) -> dict[str, str]:
+    """Return the headers of a check that are also sent to the target of a redirect.
+
+    A server that is not trusted gets only the public headers. If the redirect names a host of its
+    own, the check's ``Host`` header no longer applies.
+    """
+    headers = dict[str, str]()
+    for name, value in check.headers.items():
+        may_send = is_trusted or name.lower() in _PUBLIC_HEADERS
+        is_old_host = names_host and name.lower() == "host"
+        if may_send and not is_old_host:
+            headers[name] = value
+    return headers
 
 
 def _is_same_server(before: SplitResult, after: SplitResult) -> bool:

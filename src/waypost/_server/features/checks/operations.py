@@ -63,6 +63,7 @@ class CheckOperations:
         """This node's name if the current principal may register script checks, otherwise empty."""
         principal = PRINCIPAL.get()
         is_by_socket = principal is not None and principal.protocol == SOCKET
+        # The local socket proves access to this machine, and an open registry trusts everybody.
         is_trusted = is_by_socket or self._node.catalog.mode == "open"
         return self._node.name if self._node.settings.runs_scripts and is_trusted else ""
 
@@ -125,7 +126,8 @@ class CheckOperations:
         require(command)
         await self._node.freshness.require_majority()
 
-        # A result that confirms instances after a restore must be written even if it is unchanged.
+        # Skip the write if the report only renews a TTL. After a restore from a backup, even an
+        # unchanged result must be written if it confirms that restored instances still exist.
         state = self._node.catalog.checks.find((service, instance_id), node, check_id)
         if (
             state is not None

@@ -56,7 +56,9 @@ class PeerProbes:
         self._probes = probes
         self._channel = peers.channel(PROBE, self._serve)
         self._free = min(SERVED_MAX, files // 16)
+        """The number of further probes that may start for other members. Each needs a socket."""
         self._shares = SharedLimit(self._free)
+        """The running probes by check owner, which limits each tenant to its share."""
 
     def can_request(self, check: Check) -> bool:
         """Return True if the check's probes may run on other members."""

@@ -42,8 +42,8 @@ class ResponseReader(Protocol):
         ...
 
 
-class _Responder(msgspec.Struct):
-    """The server that received the latest request of a probe.
+class _Progress(msgspec.Struct):
+    """How far a probe has come, and which server received its latest request.
 
     The probe updates this object as it proceeds, so that a timeout or an error can be described.
     """
@@ -83,15 +83,15 @@ class Probes:
             return await self._run_script(check)
 
         timeout_s = check.probe_timeout_ms / 1000
-        responder = _Responder()
+        progress = _Progress()
         try:
-            return await self._follow(check, timeout_s, responder)
+            return await self._follow(check, timeout_s, progress)
         except TimeoutError:
-            reader = responder.reader
+            reader = progress.reader
             if isinstance(reader, http_probe.HttpResponseReader) and reader.has_error_status:
                 return reader.end()  # The target has failed, even though its body is late.
-            output = responder.describe(check, f"timed out after {timeout_s:g} s")
-            is_silent = not responder.has_connected
+            output = progress.describe(check, f"timed out after {timeout_s:g} s")
+            is_silent = not progress.has_connected
             return ProbeResult(
                 "critical", output, is_slow=True, is_unreachable=True, is_silent=is_silent
             )
@@ -104,10 +104,10 @@ class Probes:
         except (OSError, ValueError) as error:
             return ProbeResult(
                 "critical",
-                responder.describe(check, _describe_error(error)),
+                progress.describe(check, _describe_error(error)),
                 is_refused=isinstance(error, ConnectionRefusedError),
                 is_unreachable=True,
-                is_silent=not responder.has_connected,
+                is_silent=not progress.has_connected,
             )
 
     async def _run_script(self, check: Check) -> ProbeResult:
@@ -119,13 +119,13 @@ class Probes:
             )
         return await self._scripts.run(check)
 
-    async def _follow(self, check: Check, left_s: float, responder: _Responder) -> ProbeResult:
+    async def _follow(self, check: Check, left_s: float, progress: _Progress) -> ProbeResult:
         """Probe the target and follow any redirects. All requests together may take ``left_s``."""
         loop = asyncio.get_running_loop()
         next_check = check
         for _ in range(REDIRECTS_MAX + 1):
-            responder.stage = "looking up the host"
-            responder.reader = None
+            progress.stage = "looking up the host"
+            progress.reader = None
             host, _, is_tls = where(next_check)
             await self._dialer.load_names(host, check.registered_from)
             # The time to load the certificates must not count against the target.
@@ -133,7 +133,7 @@ class Probes:
 
             ends_s = loop.time() + left_s
             async with asyncio.timeout_at(ends_s):
-                result = await self._probe(next_check, context, responder)
+                result = await self._probe(next_check, context, progress)
             left_s = ends_s - loop.time()
 
             if result.elsewhere is None:  # There is no redirect to follow.
@@ -141,32 +141,32 @@ class Probes:
             next_check = result.elsewhere
             # Omit the path and the query, which may differ in every redirect.
             next_host, next_port, _ = where(next_check)
-            responder.redirect = f" (redirected to {join_host_port(next_host, next_port)})"
+            progress.redirect = f" (redirected to {join_host_port(next_host, next_port)})"
 
         return ProbeResult(
             "critical", f"{_title(check)}: redirected more than {REDIRECTS_MAX} times."
         )
 
     async def _probe(
-        self, check: Check, context: ssl.SSLContext | None, responder: _Responder
+        self, check: Check, context: ssl.SSLContext | None, progress: _Progress
     ) -> ProbeResult:
-        """Send one request. ``responder`` is the previous server, and is set to the new one."""
+        """Send one request, and update ``progress``, which still describes the previous one."""
         host, port, _ = where(check)
 
         async def talk(address: str) -> ProbeResult:
-            responder.host = host
-            responder.address = address
-            responder.stage = "connecting"
+            progress.host = host
+            progress.address = address
+            progress.stage = "connecting"
             server_name = check.tls_server_name or host
-            return await _exchange(check, address, port, server_name, context, responder)
+            return await _exchange(check, address, port, server_name, context, progress)
 
         # Resolve each name only once per probe. A second lookup could return another server, which
         # would then receive the credentials that are meant for the first one.
         return await self._dialer.dial(
-            responder.address if host == responder.host else host,
+            progress.address if host == progress.host else host,
             check.registered_from,
             talk,
-            redirected_by=responder.address,
+            redirected_by=progress.address,
         )
 
 
@@ -175,6 +175,7 @@ class TlsContexts:
 
     def __init__(self) -> None:
         self._contexts: dict[tuple[bool, bool], ssl.SSLContext] = {}
+        """The context for each pair of (skips verification, is for gRPC)."""
 
     async def of(self, check: Check) -> ssl.SSLContext:
         key = (check.tls_skip_verify, check.kind == "grpc")
@@ -194,10 +195,10 @@ class TlsContexts:
 class _ProbeConnection(asyncio.Protocol):
     """Sends a request and feeds the response to a reader until the result is known."""
 
-    def __init__(self, request: bytes, responder: _Responder) -> None:
+    def __init__(self, request: bytes, progress: _Progress) -> None:
         self._request = request
-        self._responder = responder
-        self._reader = responder.reader
+        self._responder = progress
+        self._reader = progress.reader
         self.result: asyncio.Future[ProbeResult] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -229,7 +230,7 @@ async def _exchange(
     port: int,
     server_name: str,
     context: ssl.SSLContext | None,
-    responder: _Responder,
+    progress: _Progress,
 ) -> ProbeResult:
     """Connect to an address, send the check's request if it has one, and read the result."""
     request = b""
@@ -241,15 +242,15 @@ async def _exchange(
         request = grpc_probe.request_of(check)
         reader = grpc_probe.GrpcResponseReader(check)
 
-    responder.reader = reader
-    connection = _ProbeConnection(request, responder)
+    progress.reader = reader
+    connection = _ProbeConnection(request, progress)
     transport: asyncio.Transport | None = None
 
     # Connect separately, because a busy server accepts a connection but delays the handshake.
     sock = await _connect(address, port)
-    responder.has_connected = True
+    progress.has_connected = True
     if context is not None:
-        responder.stage = "negotiating TLS"
+        progress.stage = "negotiating TLS"
 
     try:
         transport, _ = await asyncio.get_running_loop().create_connection(
@@ -287,12 +288,12 @@ def where(check: Check) -> tuple[str, int, bool]:
     if check.kind == "http":
         url = urlsplit(check.target)
         is_tls = url.scheme == "https"
-        return _dialled(url.hostname), url.port or (443 if is_tls else 80), is_tls
+        return _host_to_dial(url.hostname), url.port or (443 if is_tls else 80), is_tls
     host, port = split_host_port(check.target.partition("/")[0])
-    return _dialled(host), port, check.tls
+    return _host_to_dial(host), port, check.tls
 
 
-def _dialled(host: str | None) -> str:
+def _host_to_dial(host: str | None) -> str:
     """Return the host to connect to."""
     # Programs such as Nomad check the wildcard address that they listen on.
     return "localhost" if not host or host in ("0.0.0.0", "::") else host

@@ -4,15 +4,8 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from waypost._protocol.health_checks import (
-    CheckState,
-)
-from waypost._protocol.native.commands import (
-    Command,
-    Outcome,
-    ReportCheck,
-    encode_part,
-)
+from waypost._protocol.health_checks import CheckState
+from waypost._protocol.native.commands import Command, Outcome, ReportCheck, encode_part
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.registry.node import Node
@@ -40,7 +33,8 @@ class Proposals:
 
         Args:
             node: The node whose log receives the commands.
-            is_held: Returns True until the runner has discarded the results from an outage.
+            is_held: Returns True from the loss of the quorum until the runner has discarded the
+                results that it collected meanwhile. Nothing is proposed in that time.
             probe_in: Schedules a check's next probe after a delay in seconds.
         """
         self._node = node
@@ -49,10 +43,15 @@ class Proposals:
 
     def report(self, entry: RosterEntry, result: ProbeResult) -> None:
         """Propose a new status and output for a check."""
-        status = result.status
-        output = result.output
-        causes = result.is_silent, result.is_slow, result.is_answered
-        self.offer(entry, ReportCheck(*entry.key, status, output, *causes))
+        command = ReportCheck(
+            *entry.key,
+            result.status,
+            result.output,
+            is_silent=result.is_silent,
+            has_timed_out=result.is_slow,
+            is_answered=result.is_answered,
+        )
+        self.offer(entry, command)
 
     def offer(self, entry: RosterEntry, *commands: Command) -> None:
         """Propose commands for a check, unless the node is overloaded or has no quorum."""
@@ -64,7 +63,8 @@ class Proposals:
         owner = node.catalog.owners.owner_of_check(entry.key)
         try:
             node.admit("register")
-            end = node.pending_results.begin(owner, len(commands), len(part))
+            # Count the write toward its owner's limit, until ``release`` is called.
+            release = node.pending_results.begin(owner, len(commands), len(part))
         except WaypostError as error:
             log.debug("%s: %s", entry.key, error)
             if entry.state.check.kind != "ttl":  # An overdue TTL check has its own timer.
@@ -72,7 +72,8 @@ class Proposals:
             return
 
         entry.is_proposing = True
-        node.offer(part, _ProposalListener(entry, self._probe_in, end), 0)
+        request_id = 0  # The listener has only this one write, so it ignores the id.
+        node.offer(part, _ProposalListener(entry, self._probe_in, release), request_id)
 
     def state_of(self, entry: RosterEntry) -> CheckState | None:
         """Return the check's state in the catalog, which may be newer than ``entry.state``."""
@@ -83,26 +84,27 @@ class Proposals:
 class _ProposalListener:
     """Waits for a check's status update to finish, and then allows the check's next update."""
 
-    __slots__ = ("_end", "_entry", "_probe_in")
+    __slots__ = ("_entry", "_probe_in", "_release")
 
     def __init__(
         self,
         entry: RosterEntry,
         probe_in: Callable[[RosterEntry, float], None],
-        end: Callable[[], None],
+        release: Callable[[], None],
     ) -> None:
-        self._end = end
+        self._release = release
         self._entry = entry
         self._probe_in = probe_in
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
-        self._end()
+        self._release()
         self._entry.is_proposing = False
         self._entry.streak = 0
-        if self._entry.follows and self._entry.is_late:
+        # The target of an alias check may have changed again during the write.
+        if self._entry.alias_service and self._entry.is_late:
             self._probe_in(self._entry, 0)
 
     def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
-        self._end()
+        self._release()
         self._entry.is_proposing = False
         log.debug("The update for check %s was not committed: %s", self._entry.key, error)

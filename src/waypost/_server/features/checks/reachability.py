@@ -57,6 +57,8 @@ _RETAINED_MAX: Final = 2 * QUEUED_MAX
 
 
 class _FailedTest(NamedTuple):
+    """The arguments with which a failed test can be repeated."""
+
     host: str
     port: int
     seen_as: str
@@ -71,13 +73,14 @@ class Reachability:
         self._slots = Slots(SharedLimit(_DIALS_AT_ONCE_MAX))
         self._second_ends_s = 0.0
         self._this_second = SharedLimit(TESTS_PER_S_MAX)
+        """The tests that each account has requested. The count restarts at ``_second_ends_s``."""
         self._failed: dict[InstanceKey, _FailedTest] = {}
         """The arguments of each instance's failed test, the least recently tested first."""
 
     async def test_instance(
         self, key: InstanceKey, host: str, port: int, seen_as: str, account: str
     ) -> Verified:
-        """Run ``test``, and retain a failure."""
+        """Test an instance's address, and retain a failure for ``repeat_failed``."""
         result = await self.test(host, port, seen_as, account)
         self.forget(key)
         if not result.reachable and port != NO_PORT and len(self._failed) < _RETAINED_MAX:
@@ -103,7 +106,8 @@ class Reachability:
 
     async def _repeat(self, key: InstanceKey) -> None:
         """Repeat a failed test, and forget the failure if the port is now open."""
-        if test := self._failed.pop(key, None):
+        test = self._failed.pop(key, None)
+        if test is not None:
             self._failed[key] = test  # It is now the most recently tested one.
             if await self.port_state(test.host, test.port, test.seen_as, test.account) == "open":
                 self.forget(key)
@@ -139,7 +143,8 @@ class Reachability:
     async def port_state(self, host: str, port: int, seen_as: str, account: str) -> PortState:
         """Return how ``host:port`` responds to a connection on behalf of a client.
 
-        The caller limits the rate, so that requested tests cannot use it up.
+        Unlike ``test``, this does not count toward ``TESTS_PER_S_MAX``, so clients that request
+        many tests cannot block it. The caller must limit its own rate.
         """
         try:
             await self._dial(host, port, seen_as, account)
@@ -158,7 +163,8 @@ class Reachability:
 
     def has_room(self, account: str) -> bool:
         """Return True unless an account has used up its tests for this second."""
-        if (now_s := time.monotonic()) >= self._second_ends_s:
+        now_s = time.monotonic()
+        if now_s >= self._second_ends_s:
             self._second_ends_s = now_s + 1
             self._this_second = SharedLimit(TESTS_PER_S_MAX)
         return self._this_second.has_room(account)
@@ -175,6 +181,8 @@ class Reachability:
 
 @dataclass(slots=True, eq=False)
 class _Test:
+    """A background test of one instance's address."""
+
     key: InstanceKey
     host: str
     port: int
@@ -221,7 +229,8 @@ class BackgroundTests:
         if len(self._latest) >= _RETAINED_MAX:
             oldest = next(iter(self._latest))
             del self._latest[oldest]
-        self._latest[key] = test = _Test(key, instance.host, instance.port, seen_as(), account)
+        test = _Test(key, instance.host, instance.port, seen_as(), account)
+        self._latest[key] = test
         self._queue.append(test)
 
         if self._task is None or self._task.done():

@@ -14,7 +14,7 @@ from waypost._server.features.checks.assignment import seed_of
 from waypost.model import ServiceName
 
 _Owner = tuple[str, str, str]
-"""The service and the id of an instance, or the name of a node. The other parts are empty."""
+"""The owner of checks: (service, instance id, "") for an instance, or ("", "", name) for a node."""
 
 
 class RosterEntry:
@@ -22,10 +22,10 @@ class RosterEntry:
 
     __slots__ = (
         "account",
-        "appears_by_s",
+        "alias_service",
         "began_s",
         "due_s",
-        "follows",
+        "grace_ends_s",
         "is_late",
         "is_mine",
         "is_proposing",
@@ -34,10 +34,10 @@ class RosterEntry:
         "key",
         "prober",
         "probes",
-        "reap",
         "reap_from_s",
+        "reap_timer",
         "renewed_s",
-        "second",
+        "second_timer",
         "seed",
         "state",
         "streak",
@@ -48,39 +48,52 @@ class RosterEntry:
         self.key = key
         self.state = state
         self.seed = seed_of(*key)
-        self.account = ""
-        """The identity that owned the check when its latest probe was due, if any did."""
-        self.follows: ServiceName = ""
-        """The target service if this is an alias check that runs on this node, otherwise empty."""
-        self.is_late = False
-        """Whether a probe became due while the previous one was pending, and must follow it."""
+        """The hash that determines which member runs the check."""
         self.is_mine = False
         """Whether this node runs the check."""
-        self.is_proposing = False
-        self.is_slow = False
-        """Whether the latest probe timed out."""
-        self.is_waiting = False
-        """Whether the check is queued because too many probes are running."""
-        self.prober: NodeName = ""
-        """The member that runs the next probe (see ``peer_probes``)."""
+        self.timer: asyncio.TimerHandle | None = None
+        """The timer of the next probe, or of the expiry of a TTL check."""
+
+        # Probes. All times in this class are on the event loop's clock.
         self.probes: set[asyncio.Task[None]] = set()
         """The running probe tasks. A second probe starts if the first one is slow to complete."""
+        self.second_timer: asyncio.TimerHandle | None = None
+        """The timer that starts that second probe."""
         self.began_s = 0.0
-        """The event loop time at which the first running probe started."""
-        self.appears_by_s = 0.0
-        """The event loop time until which failures of a newly registered target are ignored.
+        """The time at which the first running probe started."""
+        self.prober: NodeName = ""
+        """The member that runs the next probe (see ``peer_probes``)."""
+        self.account = ""
+        """The identity that owned the check when its latest probe was due, if any did."""
+        self.is_waiting = False
+        """Whether the check is queued because too many probes are running."""
+        self.is_late = False
+        """Whether a probe became due while the previous one was pending, and must follow it."""
 
-        The value is 0 once this grace period is over.
-        """
+        # Results
+        self.is_slow = False
+        """Whether the latest probe timed out."""
         self.streak = 0
-        """The consecutive results that differ from the status (see ``schedule.judge``)."""
-        self.due_s = self.renewed_s = 0.0
+        """The consecutive results that differ from the status. Worse results count negatively."""
+        self.grace_ends_s = 0.0
+        """The time until which failures of a new target are ignored, or 0 once that is over."""
+        self.is_proposing = False
+        """Whether a write for this check is waiting to be committed."""
+
+        # Alias checks
+        self.alias_service: ServiceName = ""
+        """The target service if this is an alias check that runs on this node, otherwise empty."""
+
+        # TTL checks
+        self.renewed_s = 0.0
+        """The time of the latest renewal."""
+        self.due_s = 0.0
+        """The time at which the check is next examined for expiry."""
+
+        # Deregistration of an instance that stays critical (see ``reaping``)
         self.reap_from_s = 0.0
-        """The event loop time before which ``deregister_after_ms`` has no effect."""
-        self.timer: asyncio.TimerHandle | None = None
-        self.second: asyncio.TimerHandle | None = None
-        """The timer that starts a second probe beside a slow one."""
-        self.reap: asyncio.TimerHandle | None = None
+        """The time before which ``deregister_after_ms`` has no effect."""
+        self.reap_timer: asyncio.TimerHandle | None = None
 
     def cancel_probes(self) -> None:
         """Cancel the running probes."""
@@ -104,15 +117,19 @@ class Roster:
     def __init__(self) -> None:
         self.entries: dict[CheckKey, RosterEntry] = {}
         self._table: CheckTable | None = None
-        self._of: dict[_Owner, dict[str, RosterEntry]] = {}
+        self._by_owner: dict[_Owner, dict[str, RosterEntry]] = {}
+        """The entries of each instance or node, by check id."""
 
     def scan(self, checks: CheckTable) -> RosterChanges:
         """Update the roster from the catalog's check table and return the changes."""
         changes = RosterChanges([], [], [])
+        # Each item is the name of a node, or the (service, instance id) of an instance.
         changed = list(checks.changed or ())
         # Compare all checks if this is the first scan or if the catalog was replaced.
         if checks is not self._table:
-            known = [node or (service, instance_id) for service, instance_id, node in self._of]
+            known = [
+                node or (service, instance_id) for service, instance_id, node in self._by_owner
+            ]
             changed = [*checks.instances, *checks.nodes, *known]
 
         self._table = checks
@@ -120,13 +137,14 @@ class Roster:
 
         for owner in changed:
             if isinstance(owner, str):
-                self._take(("", "", owner), checks.of_node(owner), changes)
+                self._update_owner(("", "", owner), checks.of_node(owner), changes)
             else:
-                self._take((*owner, ""), checks.own(owner), changes)
+                self._update_owner((*owner, ""), checks.own(owner), changes)
         return changes
 
-    def _take(self, owner: _Owner, states: States, changes: RosterChanges) -> None:
-        known = self._of.get(owner, {})
+    def _update_owner(self, owner: _Owner, states: States, changes: RosterChanges) -> None:
+        """Make one owner's entries match its ``states``, and add the differences to ``changes``."""
+        known = self._by_owner.get(owner, {})
         current = {state.check.id: state for state in states}
         for check_id in [known_id for known_id in known if known_id not in current]:
             removed = known.pop(check_id)
@@ -136,7 +154,8 @@ class Roster:
         for check_id, state in current.items():
             entry = known.get(check_id)
             if entry is None:
-                entry = known[check_id] = RosterEntry((*owner, check_id), state)
+                entry = RosterEntry((*owner, check_id), state)
+                known[check_id] = entry
                 self.entries[entry.key] = entry
                 changes.redefined.append(entry)
             elif entry.state is not state:
@@ -148,6 +167,6 @@ class Roster:
                     changes.updated.append(entry)
 
         if known:
-            self._of[owner] = known
+            self._by_owner[owner] = known
         else:
-            self._of.pop(owner, None)
+            self._by_owner.pop(owner, None)

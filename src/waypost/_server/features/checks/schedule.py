@@ -50,13 +50,14 @@ The bound is below 1, so that a probe still starts within the interval if its ti
 late.
 """
 _RECHECKS_PER_INTERVAL: Final = 5
-_RECHECK_S_MIN: Final = 2.0
-"""The limits for the probes of a service's only instance after a failure, which bound their load.
+"""How many times per interval a service's only instance is probed after it has failed.
 
-The default interval gives 2 seconds, which is also HAProxy's default.
+These *rechecks* notice the service's recovery sooner than the regular probes would.
 """
+_RECHECK_S_MIN: Final = 2.0
+"""The minimum time between rechecks, which bounds their load. It is HAProxy's default interval."""
 RECHECKS_LAST_MS: Final = 300_000
-"""How long those probes continue. After a longer outage, one more interval matters little."""
+"""How long rechecks continue. After a longer outage, one more interval matters little."""
 _QUOTED: Final = re.compile(r" (?:Location|Output): .*", re.DOTALL)
 """The part of an output that quotes the target, and may differ in every response."""
 
@@ -103,31 +104,33 @@ def needs_second(state: CheckState, streak: int, *, is_shared: bool = False) -> 
         return False
 
     has_result = bool(state.output)
-    is_known_well = has_result and state.status != "critical"
+    is_known_good = has_result and state.status != "critical"
+    has_failed_before = streak < 0
     needs_two_failures = is_shared or state.check.down_after > 1
-    return is_known_well and streak >= 0 and needs_two_failures
+    return is_known_good and not has_failed_before and needs_two_failures
 
 
-def is_other_failure(check: Check, known: str, found: str) -> bool:
+def is_other_failure(check: Check, known: str, latest: str) -> bool:
     """Return True if the outputs of two failed probes name different causes.
 
     The outputs of a script are never compared, because they may differ in every run.
     """
     known_cause = _QUOTED.sub("", cut_output(known))
-    found_cause = _QUOTED.sub("", cut_output(found))
-    return check.kind in DIALLED_KINDS and known_cause != found_cause
+    latest_cause = _QUOTED.sub("", cut_output(latest))
+    return check.kind in DIALLED_KINDS and known_cause != latest_cause
 
 
-def judge(check: Check, known: CheckStatus, found: CheckStatus, streak: int) -> tuple[bool, int]:
-    """Return whether the status should change from ``known`` to ``found``, and the new streak.
+def judge(check: Check, known: CheckStatus, latest: CheckStatus, streak: int) -> tuple[bool, int]:
+    """Return whether the status should change from ``known`` to ``latest``, and the new streak.
 
     The streak counts consecutive results that differ from the known status. It is positive for
     better results and negative for worse ones. A result that matches the known status, or differs
-    in the opposite direction, restarts the count.
+    in the opposite direction, restarts the count. For example, two critical results of a passing
+    check give the streaks -1 and -2, and the second one changes the status if ``down_after`` is 2.
     """
-    if found == known:
+    if latest == known:
         return False, 0
-    if SEVERITIES[found] > SEVERITIES[known]:
+    if SEVERITIES[latest] > SEVERITIES[known]:
         streak = min(streak, 0) - 1
         return -streak >= check.down_after, streak
     streak = max(streak, 0) + 1

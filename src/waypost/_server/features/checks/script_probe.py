@@ -51,13 +51,13 @@ class Scripts:
         """Run a check's script once. The timeout does not include time spent in the queue."""
         async with self._slots:
             try:
-                process = _started(check)
+                process = _start_script(check)
             except (OSError, ValueError) as error:
                 return ProbeResult("critical", f"Could not start {check.args[0]}: {error}")
-            return await _followed(check, process)
+            return await _wait_for_result(check, process)
 
 
-def _started(check: Check) -> "subprocess.Popen[bytes]":
+def _start_script(check: Check) -> "subprocess.Popen[bytes]":
     # Don't use asyncio's subprocess API. With uvloop, that API calls fork, which blocks the event
     # loop for 40 ms in a 2 GiB process. Popen uses vfork, which takes about 0.3 ms.
     return subprocess.Popen(
@@ -71,11 +71,11 @@ def _started(check: Check) -> "subprocess.Popen[bytes]":
     )
 
 
-async def _followed(check: Check, process: "subprocess.Popen[bytes]") -> ProbeResult:
+async def _wait_for_result(check: Check, process: "subprocess.Popen[bytes]") -> ProbeResult:
     """Collect output until the script exits or times out, and return the probe result."""
     name = check.args[0]
     timeout_s = check.probe_timeout_ms / 1000
-    ended = _end_of(process)
+    ended = _watch_exit(process)
     output = _Output()
 
     try:
@@ -108,7 +108,7 @@ async def _followed(check: Check, process: "subprocess.Popen[bytes]") -> ProbeRe
     )
 
 
-def _end_of(process: "subprocess.Popen[bytes]") -> "asyncio.Future[None]":
+def _watch_exit(process: "subprocess.Popen[bytes]") -> "asyncio.Future[None]":
     """Return a future that completes when the process exits. A new thread waits for the exit."""
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[None] = loop.create_future()

@@ -1,6 +1,7 @@
 """Test the port of a provider whose session is silent.
 
-A connection also breaks if a firewall rejects it or a proxy restarts, so only a refused connection
+A session is *silent* if its connection to this node has broken, or its lease has run out. A
+connection also breaks if a firewall rejects it or a proxy restarts, so only a refused connection
 to the provider's own port shows that the provider has died. ``registry.sessions.leases`` requests
 the tests and acts on their results.
 """
@@ -26,17 +27,18 @@ class SilentPorts:
     def __init__(self, node: Node, reachability: Reachability) -> None:
         self._node = node
         self._reachability = reachability
-        self._lost = FairQueue[OwnedSession]()
+        self._in_grace = FairQueue[OwnedSession]()
         """The sessions in their grace period, which ends soon. They are tested first."""
         self._others = FairQueue[OwnedSession]()
+        """The other silent sessions."""
         self._task: asyncio.Task[None] | None = None
         node.sessions.test_port = self._add
         node.on_stop.append(self._close)
 
-    def _add(self, held: OwnedSession) -> None:
-        is_in_grace = held.silent is not None and self._node.clock() < held.silent.grace_until_ns
-        queue = self._lost if is_in_grace else self._others
-        queue.push(self._owner_of(held), held)
+    def _add(self, owned: OwnedSession) -> None:
+        is_in_grace = owned.silent is not None and self._node.clock() < owned.silent.grace_until_ns
+        queue = self._in_grace if is_in_grace else self._others
+        queue.push(self._owner_of(owned), owned)
         if self._task is None or self._task.done():
             # The task outlives the connection, so it must not retain the connection's principal.
             self._task = asyncio.create_task(self._run(), context=contextvars.Context())
@@ -51,34 +53,35 @@ class SilentPorts:
         tests: set[asyncio.Task[None]] = set()
         async with asyncio.TaskGroup() as group:
             # Keep polling while tests are running, so that a slow test delays no other.
-            while self._lost or self._others or tests:
-                queue = self._lost or self._others
+            while self._in_grace or self._others or tests:
+                queue = self._in_grace or self._others  # An empty queue is false.
                 session = queue.pop()
                 if session is not None:
                     instance = self._instance_of(session)
                     if instance is None:
-                        await asyncio.sleep(0)
+                        await asyncio.sleep(0)  # Nothing was tested, so the rate is unaffected.
                         continue
                     test = group.create_task(self._test(session, instance))
                     tests.add(test)
                     test.add_done_callback(tests.discard)
                 await asyncio.sleep(1 / PORTS_PER_S)
 
-    def _owner_of(self, held: OwnedSession) -> str:
-        return self._node.catalog.owners.owner_of((SESSION, held.id))
+    def _owner_of(self, owned: OwnedSession) -> str:
+        return self._node.catalog.owners.owner_of((SESSION, owned.id))
 
-    def _instance_of(self, held: OwnedSession) -> Instance | None:
-        """Return the instance to test, or None if the session has none or moved."""
+    def _instance_of(self, owned: OwnedSession) -> Instance | None:
+        """Return the instance to test, or None if the session has none or has reconnected."""
         catalog = self._node.catalog
-        session = catalog.sessions.find(held.id)
-        if session is None or session.attachment != held.attachment:
+        session = catalog.sessions.find(owned.id)
+        if session is None or session.attachment != owned.attachment:
             return None
 
+        # Prefer an instance that can get calls. False sorts first.
         records = sorted(catalog.held(session), key=lambda record: not is_resolvable(record))
         return records[0].instance if records else None
 
-    async def _test(self, held: OwnedSession, instance: Instance) -> None:
+    async def _test(self, owned: OwnedSession, instance: Instance) -> None:
         state = await self._reachability.port_state(
-            instance.host, instance.port, held.origin, self._owner_of(held)
+            instance.host, instance.port, owned.origin, self._owner_of(owned)
         )
-        self._node.sessions.port_tested(held, instance.host, state, self._node.clock())
+        self._node.sessions.port_tested(owned, instance.host, state, self._node.clock())

@@ -1,7 +1,9 @@
 """Expire the TTL checks that are not renewed in time.
 
-A renewal that confirms the current status is not written to the log. An expired check is
-critical and silent, and ``catalog.eviction`` decides about its instances.
+A client must renew a TTL check regularly. A renewal that confirms the current status only moves a
+deadline in memory, and is not written to the log. An expired check becomes critical and *silent*,
+which means that the provider may be alive but unable to reach the registry. ``catalog.eviction``
+decides whether its instances stay in use.
 """
 
 import asyncio
@@ -62,17 +64,20 @@ class TtlChecks:
         late_s = now_s - entry.due_s
         state = self._proposals.state_of(entry)
         ttl_ms = entry.state.check.ttl_ms
-        is_pending = state is not None and state.status != "critical"
+        can_expire = state is not None and state.status != "critical"
 
-        if late_s >= STALL_S and is_pending:
+        if late_s < 0:
+            pass  # A renewal has moved the deadline since the timer was set.
+        elif can_expire and late_s >= STALL_S:
             # The timer fired late, which means that this process was stalled. A renewal may still
             # be waiting to be read, so postpone the expiry.
             entry.due_s = now_s + min(late_s, RETRY_S)
-        elif late_s >= 0 and is_pending and self._may_be_held_by_agent(entry):
+        elif can_expire and self._may_be_held_by_agent(entry):
             entry.due_s = now_s + _POLL_S
-        elif late_s >= 0:
-            if state and is_pending and not entry.is_proposing:
+        else:
+            if state and can_expire and not entry.is_proposing:
                 self._expire(entry, state)
+            # Examine the check again soon, in case the write fails.
             entry.due_s = now_s + max(_POLL_S, min(RETRY_S, ttl_ms / 1000))
         self._arm_ttl(entry)
 
@@ -87,9 +92,11 @@ class TtlChecks:
         self._proposals.report(entry, ProbeResult("critical", why, is_silent=True))
 
     def _may_be_held_by_agent(self, entry: RosterEntry) -> bool:
-        """Return True if an agent may be failing over with a timely renewal of this TTL check.
+        """Return True if an agent may have a timely renewal that it could not deliver yet.
 
-        That is possible if a node fell silent shortly before the check's deadline.
+        An agent forwards the renewals of its machine to one node. If that node dies, the agent
+        holds them until it has switched to another. That is possible if this node lost contact with
+        some node before the check's deadline, and less than ``AGENT_FAILOVER_S`` ago.
         """
         node = self._node
         service, instance_id, machine, _ = entry.key
@@ -104,8 +111,8 @@ class TtlChecks:
         for name in node.peers.serving:
             if name == node.name:
                 continue
-            silent_s = (node.clock() - node.peers.last_contact_ns(name)) / 1e9
-            if overdue_s < silent_s < AGENT_FAILOVER_S:
+            no_contact_s = (node.clock() - node.peers.last_contact_ns(name)) / 1e9
+            if overdue_s < no_contact_s < AGENT_FAILOVER_S:
                 return True
         return False
 

@@ -10,6 +10,7 @@ from tests.support.waiting import wait_until
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import PutCheck
 from waypost._server.cluster.startup import NodeConfig, open_node
+from waypost._server.features.checks import probe_scheduler
 from waypost._server.features.checks import runner as runner_module
 from waypost._server.features.checks.peer_probes import PeerProbes
 from waypost._server.features.checks.probe_result import ProbeResult
@@ -74,10 +75,10 @@ class TwoMembers:
         return await self.other._serve(body)
 
     def add_member(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(self.runner._peer_probes, "_node", self)
+        monkeypatch.setattr(self.runner._prober._peer_probes, "_node", self)
         monkeypatch.setattr(runner_module, "owner_of", lambda *_: self.node.name)
-        monkeypatch.setattr(self.runner, "_live_members", lambda: (self.node.name, "other"))
-        self.runner._living = self.runner._live_members()
+        monkeypatch.setattr(self.runner._members, "_find_living", lambda: (self.node.name, "other"))
+        self.runner._members.refresh()
 
     def health(self) -> str:
         return NodeRegistry(self.node).unfiltered.record("orders", "o-1").health
@@ -93,7 +94,7 @@ class TwoMembers:
 
 @pytest.fixture
 async def members(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[TwoMembers]:
-    monkeypatch.setattr(runner_module, "next_s", lambda check, fraction: 0.06)
+    monkeypatch.setattr(probe_scheduler, "next_s", lambda check, fraction: 0.06)
     monkeypatch.setattr(ticker, "TICK_S", 0.01)
     node = await open_node(NodeConfig(), on_fatal=lambda error: None)
     members, registry = TwoMembers(node), NodeRegistry(node)
@@ -139,8 +140,8 @@ async def test_failures_just_before_an_outage_is_noticed_are_discarded(
     members: TwoMembers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(members.node, "barrier", asyncio.Future)
-    probed, members.local.result = members.runner.probed, fails
-    await wait_until(lambda: members.runner.probed > probed, "a probe has failed")
+    probed, members.local.result = members.runner._scheduler.probed, fails
+    await wait_until(lambda: members.runner._scheduler.probed > probed, "a probe has failed")
     members.is_cut_off = True
     await wait_until(lambda: members.runner._is_cut_off, "the outage is noticed")
     assert members.runner._roster.entries[KEY].streak == 0
@@ -204,5 +205,5 @@ async def test_member_probes_only_checks_in_its_own_catalog(
 ) -> None:
     members.add_member(monkeypatch)
     other = Check("tcp", kind="tcp", target="192.0.2.2:22", interval_ms=1_000)
-    assert await members.runner._peer_probes.request("other", KEY, other) is None
+    assert await members.runner._prober._peer_probes.request("other", KEY, other) is None
     assert not members.remote.probe_count

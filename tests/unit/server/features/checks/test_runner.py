@@ -443,11 +443,11 @@ async def test_aliases_of_one_service_are_updated_in_time_slices(
 async def test_target_of_a_removed_alias_is_forgotten(harness: RunnerHarness) -> None:
     await harness.register()
     await harness.put(Check("a", kind="alias", target="stock/s-1"))
-    await wait_until(lambda: harness.runner._aliases, "the alias is assigned")
+    await wait_until(lambda: harness.runner._aliases._by_service, "the alias is assigned")
 
     await harness.registry.deregister("orders", "o-1")
 
-    await wait_until(lambda: not harness.runner._aliases, "the target is forgotten")
+    await wait_until(lambda: not harness.runner._aliases._by_service, "the target is forgotten")
 
 
 async def test_alias_of_an_invalid_name_affects_no_other_alias(harness: RunnerHarness) -> None:
