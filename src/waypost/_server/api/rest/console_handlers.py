@@ -272,7 +272,7 @@ async def consensus(call: Call) -> Response:
 
 
 async def graph(call: Call) -> Response:
-    return json_response(await call.features.diagnostics.graph(_namespace(call)))
+    return json_response(await call.features.diagnostics.dependencies.graph(_namespace(call)))
 
 
 async def traffic(call: Call) -> Response:
@@ -284,7 +284,7 @@ async def service_traffic(call: Call) -> Response:
 
 
 async def calls(call: Call) -> Response:
-    return json_response(await call.features.diagnostics.calls(call.service))
+    return json_response(await call.features.diagnostics.dependencies.calls(call.service))
 
 
 async def set_weight(call: Call, body: WeightBody) -> Response:

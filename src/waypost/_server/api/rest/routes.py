@@ -44,12 +44,8 @@ from waypost._server.api.rest.call import Handler
 from waypost._server.api.rest.metrics import CONTENT_TYPE
 from waypost._server.api.rest.openapi import Access, Operation, Parameter
 from waypost._server.catalog.instances import INCARNATION_MAX
-from waypost._server.features.diagnostics.operations import (
-    ClusterReport,
-    ConsensusReport,
-    Graph,
-    SampledCalls,
-)
+from waypost._server.features.diagnostics.dependencies import Graph, SampledCalls
+from waypost._server.features.diagnostics.operations import ClusterReport, ConsensusReport
 from waypost._server.features.diagnostics.ranking import ORDERS
 from waypost._server.features.diagnostics.releases import Releases
 from waypost.model._names import NAMESPACE_PATTERN

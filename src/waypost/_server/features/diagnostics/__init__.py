@@ -1,6 +1,7 @@
 """Read-only diagnostics for the console, the command line and Prometheus.
 
-``operations`` serves the queries. ``history`` finds past changes, ``node_reports`` collects the
-state of all nodes, and ``node_metrics`` builds the metrics. ``monitor`` detects problems that only
-show over time, and ``disk_space`` warns before the disk is full.
+``operations`` serves the queries, with the help of ``service_list`` and ``dependencies``.
+``history`` finds past changes, ``node_reports`` collects the state of all nodes, and
+``node_metrics`` builds the metrics. ``monitor`` detects problems that only show over time, and
+``disk_space`` warns before the disk is full.
 """

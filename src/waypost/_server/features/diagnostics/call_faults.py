@@ -3,12 +3,14 @@
 The result is only displayed. It never decides who gets calls, because a firewall may block only the
 registry, and a caller may be the one that is wrong.
 
-A node repeats the address tests that failed at registration, and sends the results to its peers.
+There are two sources of evidence. Consumers and proxies report the outcomes of their calls. The
+registry also tests the address of a new instance. Each node repeats its failed tests in rounds, and
+sends the instances that it still cannot connect to, the *unreached* ones, to its peers.
 """
 
 import asyncio
 import contextvars
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -35,6 +37,13 @@ _CHECK_ADDRESS: Final = (
 _decode_relayed: Final = msgspec.msgpack.Decoder(tuple[str, list[InstanceKey]]).decode
 
 
+class _Unreached(NamedTuple):
+    """The instances that one node cannot connect to."""
+
+    keys: list[InstanceKey]
+    received_ns: int
+
+
 class CallFaults:
     """Combines the reported calls with the registry's own address tests."""
 
@@ -42,8 +51,8 @@ class CallFaults:
         self._node = node
         self._reachability = reachability
         self._traffic = traffic
-        self._by_node: dict[str, tuple[list[InstanceKey], int]] = {}
-        """The instances that each node cannot connect to, and the time of its message."""
+        self._by_node: dict[str, _Unreached] = {}
+        """The latest results of each node, including this one."""
         self._unreached: dict[ServiceName, set[InstanceId]] = {}
         """The instances that any node has recently failed to connect to, by service."""
         self._channel = node.peers.channel("unreached instances", self._take_relayed)
@@ -57,7 +66,7 @@ class CallFaults:
         return {*self._unreached, *traffic.instance_calls.unusual, *traffic.call_health.failing}
 
     def fault_of(self, name: ServiceName, usable: int) -> tuple[Cause, str] | None:
-        """Return the fault of a service that has usable instances, and an explanation."""
+        """Return the fault of a service with ``usable`` instances and an explanation, or None."""
         calls = self._traffic.store.summary(name)
         responds = self._responds(name)
 
@@ -91,17 +100,20 @@ class CallFaults:
         if not calls:
             return None
 
-        # The count of each status is rounded separately, so each may be one too low.
+        # ``statuses`` counts the unsuccessful calls. Each count is rounded separately and may be
+        # one too low, so the sum may fall short of ``requests`` even if no call has succeeded.
         unsuccessful = sum(calls.statuses.values())
-        if unsuccessful <= max(0, calls.requests - len(calls.statuses)):
+        has_successes = unsuccessful <= max(0, calls.requests - len(calls.statuses))
+        if has_successes:
             return None
 
         status = max(calls.statuses, key=lambda status: calls.statuses[status])
         needed = _NOT_FOUND_MIN if status in ("404", "NOT_FOUND") else SAMPLE_MIN
-        rejected = unsuccessful - calls.errors
+        rejected = unsuccessful - calls.errors  # A rejection, such as a 403, is not an error.
         return status if rejected >= needed else None
 
     def _responds(self, name: ServiceName) -> bool:
+        """Return True if a recent call to a service has ended without an error."""
         calls = self._traffic.store.summary(name)
         return calls is not None and calls.requests > calls.errors
 
@@ -117,15 +129,18 @@ class CallFaults:
             own = [key async for key in cooperatively(failed) if self._is_unreached(key)]
             if own:
                 self._channel.broadcast(msgspec.msgpack.encode((node.name, own)))
-            self._by_node[node.name] = (own, node.clock())
+            self._by_node[node.name] = _Unreached(own, node.clock())
+            self._merge_results()
 
-            self._unreached = {}
-            for sender, (keys, at_ns) in list(self._by_node.items()):
-                if node.clock() - at_ns >= 2 * ROUND_S * 1e9:
-                    del self._by_node[sender]
-                    continue
-                for service, instance_id in keys:
-                    self._unreached.setdefault(service, set()).add(instance_id)
+    def _merge_results(self) -> None:
+        """Combine the results of all nodes, and drop those that are two rounds old."""
+        self._unreached = {}
+        for sender, result in list(self._by_node.items()):
+            if self._node.clock() - result.received_ns >= 2 * ROUND_S * 1e9:
+                del self._by_node[sender]
+                continue
+            for service, instance_id in result.keys:
+                self._unreached.setdefault(service, set()).add(instance_id)
 
     def _is_unreached(self, key: InstanceKey) -> bool:
         """Return True if a failed test is about a usable instance. Forget it if it is outdated."""
@@ -142,5 +157,5 @@ class CallFaults:
 
     async def _take_relayed(self, body: bytes) -> bytes:
         sender, keys = _decode_relayed(body)
-        self._by_node[sender] = keys, self._node.clock()
+        self._by_node[sender] = _Unreached(keys, self._node.clock())
         return b""

@@ -42,7 +42,11 @@ class DiskSpace:
     def _tick(self, directory: str) -> None:
         # A hung disk must block neither the event loop nor more than one thread.
         is_idle = self._measuring is None or self._measuring.done()
-        if is_idle and (now_ns := self._node.clock()) >= self._measure_at_ns:
+        if not is_idle:
+            return
+
+        now_ns = self._node.clock()
+        if now_ns >= self._measure_at_ns:
             self._measure_at_ns = now_ns + _MEASURE_NS
             task = asyncio.create_task(self._measure(directory))
             self._measuring = self._node.problems.watch(task, "check of the disk space")
@@ -51,7 +55,8 @@ class DiskSpace:
         try:
             total, _, free = await asyncio.to_thread(shutil.disk_usage, directory)
         except OSError:  # The engine reports a lost or failing disk.
-            total = free = 0
+            total = 0
+            free = 0
 
         # Some network file systems report a size of 0.
         self.total_bytes = total or None

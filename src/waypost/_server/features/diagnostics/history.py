@@ -3,10 +3,12 @@
 Timestamps come from the leader's wall clock and are stored in each log entry, so every member
 returns the same result.
 
-``shows`` tests whether the caller may see a service, and ``shows_author`` whether it may also see
-who changed that service. ``before`` is the revision below which a page begins in a request, or
-below which the next page begins in a response. The value 0 means no such limit, or no next page. A
-history's ``floor`` is 0 until it has discarded old changes.
+Changes are returned in pages, newest first. A response's ``before`` is the oldest revision on its
+page, or 0 on the last page. The client sends that value as ``before`` to get the next page, and 0
+to get the first one.
+
+``shows`` tests whether the client may see a service, and ``shows_author`` whether it may also see
+who changed that service. A history's ``floor`` is 0 until it has discarded old changes.
 """
 
 from collections.abc import Callable, Iterator
@@ -56,9 +58,8 @@ async def changes_of(
         )
 
     changes: list[PastChange] = []
-    async for entry in cooperatively(
-        history.backwards(request.service, request.before or history.revision + 1)
-    ):
+    before = request.before or history.revision + 1
+    async for entry in cooperatively(history.backwards(request.service, before)):
         if _time_ms(entry) < request.time_ms:
             return PastChanges(changes)
 
@@ -103,19 +104,10 @@ async def with_rules(
     shows_author: Callable[[str], bool],
 ) -> PastChanges:
     """Add the changes to splits and call settings to a page, and cut it to the limit again."""
-    if request.id:
+    if request.id:  # The history of a single instance has no rules.
         return page
 
-    events: list[PastSplit | PastCallSettings] = []
-    async for change in cooperatively(list(reversed(history.changes))):
-        revision = change.revision
-        service = change.service
-        is_full = len(events) >= request.limit and revision < events[-1].revision
-        if is_full or revision < page.before or change.time_ms < request.time_ms:
-            break
-        is_due = not request.before or revision < request.before
-        if is_due and request.service in ("", service) and shows(service):
-            events.append(_past_rule(change, with_names=shows_author(service)))
+    events = await _rule_changes(history, request, page.before, shows, shows_author)
 
     revisions = [change.revision for change in page.changes]
     revisions += [event.revision for event in events]
@@ -123,7 +115,9 @@ async def with_rules(
     if not events or len(revisions) < request.limit:
         # The page needs no cut. It is incomplete if it is the last one, and changes to rules
         # within the requested time have been discarded.
-        has_gap = not page.before and history.floor > 0 and history.floor_ms >= request.time_ms
+        is_last_page = not page.before
+        has_discarded = history.floor > 0 and history.floor_ms >= request.time_ms
+        has_gap = is_last_page and has_discarded
         oldest = page.before
         is_complete = page.is_complete and not has_gap
     else:
@@ -140,12 +134,36 @@ async def with_rules(
     )
 
 
+async def _rule_changes(
+    history: RuleHistory,
+    request: Inspect,
+    oldest: int,
+    shows: Callable[[str], bool],
+    shows_author: Callable[[str], bool],
+) -> list[PastSplit | PastCallSettings]:
+    """Return the requested changes to routing rules, newest first, back to revision ``oldest``."""
+    events: list[PastSplit | PastCallSettings] = []
+    async for change in cooperatively(list(reversed(history.changes))):
+        revision = change.revision
+        service = change.service
+        # Exceed the limit if necessary, so that the changes of one revision stay together.
+        is_full = len(events) >= request.limit and revision < events[-1].revision
+        is_too_old = revision < oldest or change.time_ms < request.time_ms
+        if is_full or is_too_old:
+            break
+
+        was_on_earlier_page = bool(request.before) and revision >= request.before
+        if not was_on_earlier_page and request.service in ("", service) and shows(service):
+            events.append(_past_rule(change, with_names=shows_author(service)))
+    return events
+
+
 def _past_rule(change: RuleChange, *, with_names: bool) -> PastSplit | PastCallSettings:
     author = change.author
     by = author.name if with_names else ""
     address = author.address if with_names else ""
 
-    if change.calls is not None:
+    if change.calls is not None:  # The change is to the call settings, and not to the split.
         return PastCallSettings(
             change.revision,
             change.time_ms,
@@ -177,7 +195,8 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
         current = await list_cooperatively(catalog.records(service))
         return PastService(current, [], await _rule_at(catalog, service, time_ms))
 
-    if time_ms < (first_ms := begins_ms(catalog.history)):
+    first_ms = begins_ms(catalog.history)
+    if time_ms < first_ms:
         begins = datetime.fromtimestamp(first_ms / 1000, UTC)
         raise TooOld(f"The history begins at {begins:%F %T} UTC. Choose a later time.")
 
@@ -186,8 +205,9 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
     rows = rows_of(catalog.history, service, catalog.revision)
     records = {record.instance.id: record async for record in cooperatively(present)}
 
-    # A row has the state after its change. An instance that changed later is therefore uncertain
-    # until its previous change is found.
+    # Walk backward through the changes. A row has only the state after its change, so the state of
+    # an instance at ``time_ms`` is in its last change up to that time. An instance that changed
+    # later is uncertain until that change is found, which may have left the history already.
     uncertain: set[InstanceId] = set()
     async for at_ms, kind, row in cooperatively(rows):
         record = unpack(row)
@@ -202,7 +222,7 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
         elif is_later:
             uncertain.add(instance_id)
             records[instance_id] = record
-        elif instance_id in uncertain:
+        elif instance_id in uncertain:  # This is its last change up to ``time_ms``.
             uncertain.remove(instance_id)
             if kind == "down":
                 records.pop(instance_id, None)

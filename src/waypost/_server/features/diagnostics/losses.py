@@ -1,6 +1,11 @@
 """Remember the instances that have crashed recently, which the catalog no longer has.
 
-Every node derives them from the log, so a node that starts from a snapshot misses earlier crashes.
+A crash is called a *loss*. It is shown until another instance replaces the lost one, or until
+``LOST_MS`` has passed. Repeated crashes of one version on one host are shown as a crash loop, even
+if each instance was replaced.
+
+Every node derives the losses from the log, so a node that starts from a snapshot misses earlier
+crashes.
 """
 
 from typing import Final, NamedTuple
@@ -8,7 +13,8 @@ from typing import Final, NamedTuple
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.runs import CRASH_GAP_MS
 from waypost._server.catalog.state import Applied
-from waypost._server.features.diagnostics.crash_loops import LOOP_CRASHES, is_replaced
+from waypost._server.features.diagnostics import crash_loops
+from waypost._server.features.diagnostics.crash_loops import LOOP_CRASHES
 from waypost._server.features.diagnostics.failures import located
 from waypost._server.registry.node import Node
 from waypost._server.runtime.problems import NAMES_MAX
@@ -20,20 +26,19 @@ _SERVICES_MAX: Final = 1_000
 """The number of services whose crashes are retained. No quota bounds removed instances."""
 
 
-_REPLACED: Final = -1
-"""The value of ``_Loss.left`` for an instance that has been replaced."""
-
-
 class _Loss(NamedTuple):
     """One crash of an instance."""
 
     id: InstanceId
     host: str
     label: str
+    """The instance and its machine, as the start of a sentence."""
     why: str
     at_ms: int
-    left: int
-    """The number of instances that the service had without this one, or ``_REPLACED``."""
+    instances_left: int
+    """The number of instances that the service had without this one."""
+    is_replaced: bool
+    """Whether another instance has taken the place of this one."""
     repeats: int
     """The number of crashes in a row of this version on this host."""
     version: str
@@ -48,30 +53,28 @@ class Losses:
         self._node = node
         self._losses: dict[ServiceName, list[_Loss]] = {}
         self._arrivals: dict[ServiceName, list[tuple[int, Row]]] = {}
-        """The latest registrations of each service, with their times."""
-        node.observers.on_applied.append(self._note_crashes)
+        """The time and the encoded record of the latest registrations of each service."""
+        node.observers.on_applied.append(self._on_applied)
 
-    def _note_crashes(self, _: Revision, applied: Applied) -> None:
-        self._note_arrivals(applied)
+    def _on_applied(self, _: Revision, applied: Applied) -> None:
+        self._record_arrivals(applied)
 
         for record in applied.crashed:
-            if self._take_replacement(record):
-                self._add(record, record.why, _REPLACED)
-            else:
-                self._add(record, record.why, self._count(record.instance.service))
+            self._add(record, record.why, is_replaced=self._take_replacement(record))
 
         for record, _incarnation in applied.superseded:
             if record.suspect:  # The process has restarted before its eviction.
-                self._add(record, "connection lost", _REPLACED)
+                self._add(record, "connection lost", is_replaced=True)
 
         if self._losses:
             for name in applied.changed:
                 if name in self._losses:
                     self._mark_replaced(name)
 
-    def _note_arrivals(self, applied: Applied) -> None:
+    def _record_arrivals(self, applied: Applied) -> None:
         for name, kind, _author, row in applied.entry.changes:
             if kind == "up":
+                # Remove and add the key, so that the dict stays ordered by the latest arrival.
                 earlier = self._arrivals.pop(name, [])[-NAMES_MAX:]
                 self._arrivals[name] = [*earlier, (self._node.catalog.now_ms, row)]
                 if len(self._arrivals) > _SERVICES_MAX:
@@ -87,16 +90,15 @@ class Losses:
         """
         count = self._count(name)
         self._losses[name] = [
-            loss._replace(left=_REPLACED) if count > loss.left else loss
+            loss._replace(is_replaced=True) if count > loss.instances_left else loss
             for loss in self._losses[name]
         ]
 
     def _take_replacement(self, record: Record) -> bool:
-        """Return True if another instance has registered since this one fell silent.
+        """Return True if another instance has registered since this one was last heard from.
 
-        That registration is removed from ``_arrivals``, so that it replaces only one instance.
-
-        A platform often starts the replacement before the registry evicts the silent instance.
+        A platform often starts the replacement before the registry evicts the lost instance. That
+        registration is removed from ``_arrivals``, so that it replaces only one instance.
         """
         if record.silence is None:
             return False
@@ -111,8 +113,12 @@ class Losses:
     def _count(self, name: ServiceName) -> int:
         return len(self._node.catalog.service(name) or ())
 
-    def _add(self, record: Record, why: str, left: int) -> None:
-        """Record a crash. It absorbs the replaced losses of the same version on the same host."""
+    def _add(self, record: Record, why: str, *, is_replaced: bool) -> None:
+        """Record a crash.
+
+        An earlier loss of the same version on the same host that was replaced counts as a restart.
+        The new loss takes its place, and continues its count of ``repeats``.
+        """
         catalog = self._node.catalog
         instance = record.instance
         rule = catalog.routing(instance.service)
@@ -122,7 +128,7 @@ class Losses:
         losses = self._recent(instance.service, catalog.now_ms)
         place = instance.host, instance.version
         restarted = [
-            loss for loss in losses if (loss.host, loss.version) == place and loss.left == _REPLACED
+            loss for loss in losses if (loss.host, loss.version) == place and loss.is_replaced
         ]
 
         loss = _Loss(
@@ -131,12 +137,14 @@ class Losses:
             label=located(instance),
             why=why.rstrip("."),
             at_ms=catalog.now_ms,
-            left=left,
+            instances_left=self._count(instance.service),
+            is_replaced=is_replaced,
             repeats=1 + max((loss.repeats for loss in restarted), default=0),
             version=instance.version,
             first_crash_ms=min((loss.first_crash_ms for loss in restarted), default=catalog.now_ms),
         )
 
+        # Remove and add the key, so that the dict stays ordered by the latest crash.
         self._losses.pop(instance.service, None)
         others = [other for other in losses if other not in restarted]
         self._losses[instance.service] = [*others, loss][-NAMES_MAX:]
@@ -153,14 +161,14 @@ class Losses:
 
         loops = list[_Loss]()
         for loss in self._recent(name, now_ms):
-            if loss.repeats >= LOOP_CRASHES and not self._is_replaced(name, loss):
+            if loss.repeats >= LOOP_CRASHES and not self._is_version_replaced(name, loss):
                 loops.append(loss)
         return loops
 
-    def _is_replaced(self, name: ServiceName, loss: _Loss) -> bool:
+    def _is_version_replaced(self, name: ServiceName, loss: _Loss) -> bool:
         records = self._node.catalog.records(name)
         replicas = ((record.instance.version, record.since_ms) for record in records)
-        return is_replaced(loss.version, loss.first_crash_ms, replicas)
+        return crash_loops.is_replaced(loss.version, loss.first_crash_ms, replicas)
 
     def notes(self, name: ServiceName) -> dict[InstanceId, str]:
         """Return a sentence for each instance that keeps crashing, or has not been replaced."""
@@ -168,7 +176,7 @@ class Losses:
 
         notes = dict[InstanceId, str]()
         for loss in self._recent(name, now_ms):
-            is_missing = loss.left != _REPLACED and now_ms - loss.at_ms < LOST_MS
+            is_missing = not loss.is_replaced and now_ms - loss.at_ms < LOST_MS
             if is_missing and loss.repeats < LOOP_CRASHES:
                 notes[loss.id] = f"{loss.label} was lost ({loss.why})."
 

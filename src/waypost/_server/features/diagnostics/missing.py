@@ -1,9 +1,11 @@
 """Find the services that have no instances, although they should have some.
 
-Declarations and crashes are in the catalog. Calls are not: a node knows the watches and lookups of
-its own clients, and repeats the missing names to its peers. The clients call again after a restart.
+Such a service is *missing* for one of three causes: its last instance has crashed, the
+configuration declares it, or clients call it. The catalog has the first two. Calls are only known
+to the node whose clients watch or look up the name, so each node regularly sends these names to its
+peers. They need not be stored, because the clients call again after a node has restarted.
 
-Any client can invent a name that its grants cover, so each tenant can add only a few names.
+A client can call any name that its grants cover, so each tenant can add only a few names.
 """
 
 from collections import Counter
@@ -58,7 +60,13 @@ class MissingServices:
         catalog = self._node.catalog
         declared = catalog.declarations.services.keys() - catalog.services.by_name.keys()
         names = [*sorted(declared), *catalog.crashes, *self._called]
-        return {name: cause for name in names if (cause := self.cause_of(name))}
+
+        causes = dict[ServiceName, MissingCause]()
+        for name in names:
+            cause = self.cause_of(name)
+            if cause is not None:
+                causes[name] = cause
+        return causes
 
     def cause_of(self, name: ServiceName) -> MissingCause | None:
         """Return the reason why a service is expected, or None if it is not missing."""
@@ -67,7 +75,9 @@ class MissingServices:
             return None
         if self.crash_of(name):
             return "crashed"
-        if (declared := catalog.declarations.services.get(name)) is not None:
+
+        declared = catalog.declarations.services.get(name)
+        if declared is not None:
             return "declared" if declared.min_instances else None
         return "called" if name in self._called else None
 
@@ -75,7 +85,7 @@ class MissingServices:
         """Return the crash of a service's last instance, unless it has been repaired."""
         node = self._node
         crash = self._node.catalog.crashes.get(name)
-        # The catalog forgets a crash only when it applies an entry.
+        # Check the age here, because the catalog drops an old crash only at its next write.
         if crash is None or node.writes.cluster_ms(node.clock()) >= crash.at_ms + CRASH_MS:
             return None
         return crash
@@ -96,11 +106,11 @@ class MissingServices:
         """Find the missing services that clients call, and notify the peers."""
         now_s = self._node.clock() / 1e9
         consumers = self._node.observers.consumers
-        calls = [
-            *self._traffic.call_health.unrouted,
-            *(yield from self._watched(now_s)),
-            *consumers.repeated_lookups(self._node.catalog.services.by_name, WANTED_S),
-        ]
+
+        # A call shows as a request that found no instance, as a watch, or as repeated lookups.
+        calls = list(self._traffic.call_health.unrouted)
+        calls += yield from self._watched(now_s)
+        calls += consumers.repeated_lookups(self._node.catalog.services.by_name, WANTED_S)
 
         own = list[_Call]()
         counts = Counter[str]()
@@ -113,7 +123,7 @@ class MissingServices:
 
         had_calls = bool(self._own)
         self._own = own
-        if had_calls or self._own:
+        if had_calls or self._own:  # An empty list is sent once, to withdraw the earlier calls.
             self._channel.broadcast(msgspec.msgpack.encode((self._node.name, self._own)))
 
         self._merge_relayed(now_s)
@@ -143,7 +153,10 @@ class MissingServices:
         return not (name == OWN_SERVICE or is_declared or self.has_instances(name))
 
     def _watched(self, now_s: float) -> Steps[list[_Call]]:
-        """Return the watches of the services that have had no instance for ``WANTED_S``."""
+        """Return the watches of the services that have had no instance for ``WANTED_S``.
+
+        Each account is listed once per service.
+        """
         watches = self._node.observers.consumers.by_service
         calls = list[_Call]()
         before = self._watched_s

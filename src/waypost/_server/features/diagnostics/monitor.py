@@ -52,11 +52,13 @@ _SAMPLE_NS: Final = 1_000_000_000
 _SCAN_STEPS: Final = 5_000
 """The number of instances to examine per tick, which takes about 10 ms."""
 _CHUNK_STEPS: Final = 250
-"""The number of instances between two looks at the clock, each of which costs as much as one."""
+"""The number of instances between two yields to the scheduler, which has a cost of its own."""
 _STEPS_PER_SERVICE: Final = 10
 """The number of instances that take as long to examine as the rest of a service's state."""
 _SCAN_PAUSE_TICKS: Final = 3
 """The ticks between two scans. Without a pause, busy services would cost 3 % of the CPU time."""
+_END_OF_TICK: Final = True
+"""The value that the scan yields to wait for the next tick. Its other steps yield a false value."""
 _SURVEY_NS: Final = 1_000_000_000
 """The interval between reviews of the calls, agents and rollouts. Every alert takes longer."""
 
@@ -115,8 +117,9 @@ class Monitor:
         self._rollouts = rollouts
         self._states = states
 
-        self._survey_at_ns: int | None = 0
-        """The time of the next survey, or None during one."""
+        self._survey_at_ns = 0
+        """The earliest time for the next survey."""
+        self._is_surveying = False
         self._elections = RecentIncrease(lambda: node.engine.trace.elections)
         self._expired = RecentIncrease(lambda: node.liveness.expired)
         self._changed = set(node.catalog.services.by_name)
@@ -131,7 +134,8 @@ class Monitor:
         node.problems.add(self.agents.problems, is_private=True)
 
     def _check_elections(self) -> Iterator[NodeProblem]:
-        if (count := self._elections.update(self._node.clock())) > ELECTIONS_MAX:
+        count = self._elections.update(self._node.clock())
+        if count > ELECTIONS_MAX:
             message = (
                 f"The leader changed {count} times in 15 minutes. Look for a member that keeps "
                 "restarting, has a slow disk or is short of CPU."
@@ -149,7 +153,11 @@ class Monitor:
 
     def _check_disk(self) -> Iterator[NodeProblem]:
         syncs = self._node.engine.trace.recent_syncs_s(WINDOW_NS / 1e9)
-        if len(syncs) >= SYNCS_MIN and (typical_s := median(syncs)) > SLOW_SYNC_S:
+        if len(syncs) < SYNCS_MIN:
+            return
+
+        typical_s = median(syncs)
+        if typical_s > SLOW_SYNC_S:
             message = (
                 f"A disk sync takes {typical_s * 1000:.0f} ms, which slows down writes. Move the "
                 "data directory to a faster or less busy disk."
@@ -157,8 +165,8 @@ class Monitor:
             yield NodeProblem("SlowDisk", "warning", message)
 
     def _begin_survey(self) -> None:
-        if self._survey_at_ns is not None and self._node.clock() >= self._survey_at_ns:
-            self._survey_at_ns = None
+        if not self._is_surveying and self._node.clock() >= self._survey_at_ns:
+            self._is_surveying = True
             scheduler().run(self._survey())
 
     def _survey(self) -> Iterator[None]:
@@ -179,21 +187,23 @@ class Monitor:
             yield from self._rollouts.update()
         finally:
             self._survey_at_ns = self._node.clock() + _SURVEY_NS
+            self._is_surveying = False
 
     def _continue_scan(self) -> None:
         scheduler().run(self._scan_for_a_tick())
 
     def _scan_for_a_tick(self) -> Iterator[None]:
+        """Advance the scan by the steps of one tick, and let other work run between chunks."""
         # Work faster if there is a backlog, so that the set of changed services stays bounded.
         steps = _SCAN_STEPS + len(self._changed) // 10
         for _ in range(0, steps, _CHUNK_STEPS):
             yield
-            ends_tick = any(islice(self._scan, _CHUNK_STEPS))
-            if ends_tick:
+            # Advance the scan by one chunk. The search stops the scan at an ``_END_OF_TICK``.
+            if _END_OF_TICK in islice(self._scan, _CHUNK_STEPS):
                 return
 
     def _scan_changed(self) -> Iterator[bool | None]:
-        """Judge the services that may have changed, in small steps. Yield True to end a tick."""
+        """Judge the services that may have changed, forever. Each yield counts as one step."""
         while True:
             while self._changed:
                 name = self._changed.pop()
@@ -204,7 +214,8 @@ class Monitor:
                     self.services.judgments.pop(name, None)
                 # Count the fixed cost of a service toward the steps of this tick.
                 yield from repeat(False, _STEPS_PER_SERVICE)
-            yield from repeat(True, _SCAN_PAUSE_TICKS)
+
+            yield from repeat(_END_OF_TICK, _SCAN_PAUSE_TICKS)
 
 
 def _check_files() -> Iterator[NodeProblem]:

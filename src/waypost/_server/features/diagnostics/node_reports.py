@@ -46,13 +46,18 @@ class NodeDetails(msgspec.Struct, frozen=True):
 
 
 class NodeReport(msgspec.Struct, omit_defaults=True):
+    """The state of one node. Each of the last four fields is filled only for its ``Topic``."""
+
     name: str
     role: str
     unready_reason: str
     round: int
+    """The election round, which Raft calls the term."""
     on_disk: int
+    """The index of the last log entry that the node has stored durably."""
     committed: int
     clock_ms: float
+    """The node's monotonic clock at the time of the report. The events use the same clock."""
     events: list[ConsensusEvent] = []
     dependencies: list[Dependency] = []
     calls: list[SampledCall] = []

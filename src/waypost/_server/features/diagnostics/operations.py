@@ -7,8 +7,7 @@ consumers and the authors of its changes.
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import aclosing
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -17,7 +16,6 @@ from waypost._protocol.access.mutual_tls import Protection
 from waypost._protocol.native import wire
 from waypost._protocol.native.diagnostics import (
     FailingRoute,
-    Failure,
     MemberHealth,
     Overview,
     PastChanges,
@@ -25,56 +23,43 @@ from waypost._protocol.native.diagnostics import (
     ServiceDetails,
     ServiceHealth,
     ServiceTraffic,
-    TrafficFigures,
     TrafficList,
 )
 from waypost._protocol.native.placements import ApplicationList
 from waypost._protocol.native.programs import ProgramList
 from waypost._protocol.routing.rules import Split, split_of
-from waypost._server.catalog.permissions import may_inspect, may_request
+from waypost._server.catalog.permissions import may_request
 from waypost._server.features.agents.survey import AgentHealth, agents_of
 from waypost._server.features.diagnostics import history as past
-from waypost._server.features.diagnostics.failures import FAILING, explain_dependencies, failures_of
+from waypost._server.features.diagnostics.dependencies import Dependencies
+from waypost._server.features.diagnostics.member_health import members_of
 from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.node_metrics import metrics_of_services
-from waypost._server.features.diagnostics.node_reports import (
-    NodeDetails,
-    NodeReport,
-    NodeReports,
-)
+from waypost._server.features.diagnostics.node_reports import NodeDetails, NodeReports
 from waypost._server.features.diagnostics.placements import PlacementStates
 from waypost._server.features.diagnostics.programs import ProgramStates
-from waypost._server.features.diagnostics.ranking import ORDERS, causes_first, has_bad_calls
+from waypost._server.features.diagnostics.ranking import has_bad_calls
 from waypost._server.features.diagnostics.releases import RELEASES_MAX, Releases, deployments_of
 from waypost._server.features.diagnostics.rollouts import RolloutSurvey
+from waypost._server.features.diagnostics.service_list import ServiceList
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
 from waypost._server.features.diagnostics.states import ServiceStates
+from waypost._server.features.diagnostics.visibility import (
+    consumer_names,
+    is_in_namespace,
+    principal_may_inspect,
+)
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.store import SLOT_S, SLOTS
-from waypost._server.features.traffic.views import (
-    consumer_traffic,
-    service_traffic,
-    traffic_list,
-    traffic_metrics,
-)
+from waypost._server.features.traffic.views import service_traffic, traffic_list, traffic_metrics
 from waypost._server.registry.auth.principals import PRINCIPAL, effective_identity, require_request
 from waypost._server.registry.consensus_trace import ConsensusEvent
-from waypost._server.registry.consumers import Dependency, MtlsVerdict, SampledCall
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.runtime.chunking import (
-    cooperatively,
-    in_slices,
-    list_cooperatively,
-    sorted_cooperatively,
-)
-from waypost.model import Query, Revision, namespace_of
+from waypost._server.registry.reads.catalog_reader import CatalogReader
+from waypost._server.runtime.chunking import cooperatively, in_slices, sorted_cooperatively
+from waypost.model import Query, namespace_of
 
-_SILENT_MS: Final = 1_000
-"""The time without contact after which a member is reported as "away".
-
-The value spans many heartbeat intervals, so a single late heartbeat has no effect.
-"""
 _NAMESPACES_MAX: Final = 1_000
 """The number of namespaces in the overview. A longer list would be useless in a menu."""
 
@@ -98,28 +83,6 @@ class ClusterReport(msgspec.Struct, frozen=True):
     """One page of the agents, the dead ones first."""
 
 
-class Graph(msgspec.Struct, frozen=True):
-    """The dependency graph of consumers and the services that they watch."""
-
-    dependencies: list[Dependency]
-    services: list[ServiceHealth]
-
-
-class SampledCalls(msgspec.Struct, frozen=True):
-    """A sample of the load-balancing decisions that the consumers of a service have made."""
-
-    calls: list[SampledCall]
-
-
-def _may_inspect(service: str) -> bool:
-    return may_inspect(effective_identity(PRINCIPAL.get()), service)
-
-
-def _is_in(namespace: str, name: str) -> bool:
-    """Return True if a name is that of a service in a namespace, or in any if it is empty."""
-    return namespace in ("", namespace_of(name) or NO_NAMESPACE)
-
-
 class Diagnostics:
     """The diagnostic queries that all APIs share."""
 
@@ -139,38 +102,33 @@ class Diagnostics:
         self._protection_of = protection_of
         self._programs = programs
         self._missing = missing
-        self._states = states
-        self._problems = problems
         self._placements = placements
         self._registry = registry
         self._node = registry.node
         self._reports = reports
         self._traffic = traffic
         self._rollouts = rollouts
-        self._query: Query | None = None
-        self._matches: dict[str, tuple[Revision | None, bool]] = {}
-        """For each service, the revision that was tested and whether it matched ``_query``.
-
-        The matches are cached because the web console repeats the same query every second.
-        """
-        registry.unfiltered.on_removal(self._matches, self._matches.pop)
+        self.services = ServiceList(registry, traffic, missing, states, problems)
+        self.dependencies = Dependencies(registry, reports, traffic, self.services, protection_of)
 
     async def history(self, request: wire.Inspect) -> PastChanges:
         """Return the changes to the requested service, or else to a namespace."""
-        self._require(request.service)
+        self._admit_query(request.service)
         catalog = self._node.catalog
         visible = self._registry.visible().catalog
-        shows = visible.shows if request.service else self._in(request.namespace)
-        page = await past.changes_of(catalog.history, request, shows, _may_inspect)
-        return await past.with_rules(page, catalog.rule_history, request, shows, _may_inspect)
+        shows = visible.shows if request.service else self._shows_in(request.namespace)
+        page = await past.changes_of(catalog.history, request, shows, principal_may_inspect)
+        return await past.with_rules(
+            page, catalog.rule_history, request, shows, principal_may_inspect
+        )
 
     async def service_at(self, service: str, time_ms: int) -> PastService:
-        self._require(service)
+        self._admit_query(service)
         return await past.service_at(self._node.catalog, service, time_ms)
 
     async def releases(self, service: str) -> Releases:
         """Return a service's deployments and splits during the hour that its traffic covers."""
-        self._require(service)
+        self._admit_query(service)
         catalog = self._node.catalog
         since_ms = self._node.wall_ms() - SLOTS * SLOT_S * 1000
 
@@ -179,16 +137,16 @@ class Diagnostics:
             catalog.rule_history,
             wire.Inspect("history", service, time_ms=since_ms, limit=RELEASES_MAX),
             self._registry.visible().catalog.shows,
-            _may_inspect,
+            principal_may_inspect,
         )
         return Releases(await deployments_of(catalog, service, since_ms), page.splits)
 
-    def _in(self, namespace: str) -> Callable[[str], bool]:
+    def _shows_in(self, namespace: str) -> Callable[[str], bool]:
         """Return a test for the services of a namespace that the principal may see."""
         shows = self._registry.visible().catalog.shows
-        return lambda name: _is_in(namespace, name) and shows(name)
+        return lambda name: is_in_namespace(namespace, name) and shows(name)
 
-    def _require(self, service: str) -> None:
+    def _admit_query(self, service: str) -> None:
         """Raise unless the node accepts a listing and the principal may resolve ``service``.
 
         An empty name skips the second check.
@@ -216,113 +174,54 @@ class Diagnostics:
         reports = await self._reports.gather("state")
         catalog = self._registry.visible().catalog
 
-        names = list[str]()
         namespaces = set[str]()
         services = list[ServiceHealth]()
         if limit:
-            async for known in cooperatively(self._known_names()):
-                namespaces.add(namespace_of(known) or NO_NAMESPACE)
-                if name.lower() in known and _is_in(namespace, known):
-                    names.append(known)
-            services = await self.worst_first(names, query, order)
+            names = list[str]()
+            async for service in cooperatively(self.services.known_names()):
+                namespaces.add(namespace_of(service) or NO_NAMESPACE)
+                if name.lower() in service and is_in_namespace(namespace, service):
+                    names.append(service)
+            services = await self.services.worst_first(names, query, order)
 
-        states = Counter[str]()
-        without_reports = 0
-        with_bad_calls = 0
-        async for health in cooperatively(services):
-            states[health.state] += 1
-            if health.traffic is None:
-                without_reports += 1
-            if has_bad_calls(health):
-                with_bad_calls += 1
+        totals = await _count_services(services)
+        has_reports = totals.without_reports < len(services)
 
-        has_reports = without_reports < len(services)
-        may_see = may_request(effective_identity(PRINCIPAL.get()), wire.CLUSTER)
-        members = self._members(reports) if may_see else []
+        may_see_cluster = may_request(effective_identity(PRINCIPAL.get()), wire.CLUSTER)
+        members = members_of(self._node, reports) if may_see_cluster else []
+        # With etcd as the log, the nodes need no quorum among themselves.
         quorum = 0 if status.engine == "etcd" else len(status.members) // 2 + 1
 
         listed = services[offset : offset + limit]
-        failures = await self._first_failures(listed)
-        splits = dict[str, Split]()
-        async for health in cooperatively(listed):
-            rule = catalog.routing(health.service)
-            if rule and (rule.shares or rule.rollout):
-                splits[health.service] = split_of(health.service, rule)
+        failures = await self.services.first_failures(listed)
+        splits = await _splits_of(catalog, listed)
 
         return Overview(
             status=status,
             members=members,
             quorum=quorum,
-            down=states["down"],
-            degraded=states["degraded"],
+            down=totals.states["down"],
+            degraded=totals.states["degraded"],
             matching=len(services),
             services=listed,
             failures=failures,
             splits=splits,
-            with_bad_calls=with_bad_calls if has_reports else None,
-            without_reports=without_reports,
+            with_bad_calls=totals.with_bad_calls if has_reports else None,
+            without_reports=totals.without_reports,
             namespaces=sorted(namespaces)[:_NAMESPACES_MAX],
             routes=await self.routes(namespace) if limit else [],
         )
 
-    async def _with_traffic(self, services: list[ServiceHealth]) -> list[ServiceHealth]:
-        completed = list[ServiceHealth]()
-        async for health in cooperatively(services):
-            if traffic := self._traffic.store.summary(health.service):
-                completed.append(msgspec.structs.replace(health, traffic=traffic))
-            else:
-                completed.append(health)
-        return completed
-
-    async def _first_failures(self, services: list[ServiceHealth]) -> dict[str, Failure]:
-        """Return one failure of each service that has any, by service name."""
-        catalog = self._registry.visible().catalog
-        failures = dict[str, Failure]()
-        async for health in cooperatively(services):
-            if not FAILING.isdisjoint(health.by_health):
-                async with aclosing(failures_of(catalog, health.service)) as service_failures:
-                    if failure := await anext(service_failures, None):
-                        failures[health.service] = failure
-            if health.faulty and health.instances:
-                failures.setdefault(health.service, Failure(health.faulty[0], health.why, ""))
-        return failures
-
-    def _known_names(self) -> list[str]:
-        """Return the names of the visible services, with or without instances."""
-        catalog = self._registry.visible().catalog
-        expected = sorted({*self._missing.causes(), *self._node.catalog.declarations.services})
-        names = [*filter(catalog.shows, expected), *catalog.service_names()]
-        return list(dict.fromkeys(names))
-
-    async def worst_first(
-        self, names: list[str], query: Query | None = None, order: str = "health"
-    ) -> list[ServiceHealth]:
-        """Return the states of the named services that match ``query``, in the given order."""
-        if query is not None:
-            names = await self._matching(names, query)
-
-        rules = self._node.catalog.routing_rules.items()
-        if active := {service for service, rule in rules if rule.active_rollout}:
-            # The ranking is stable, so a rollout comes first among equally healthy services.
-            names.sort(key=lambda name: name not in active)
-
-        services = [await self._health(name) async for name in cooperatively(names)]
-        key = ORDERS[order]
-        if order == "health":
-            key = causes_first(self._problems.depth_of)
-        ranked = await sorted_cooperatively(await self._with_traffic(services), key)
-        return await list_cooperatively(ranked)
-
     async def states(self) -> list[ServiceHealth]:
         """Return the states of the visible services."""
-        self._require("")
-        names = await sorted_cooperatively(self._known_names())
-        return [await self._health(name) async for name in cooperatively(names)]
+        self._node.admit("list")
+        names = await sorted_cooperatively(self.services.known_names())
+        return [await self.services.health_of(name) async for name in cooperatively(names)]
 
     async def programs(self, name: str = "", namespace: str = "") -> ProgramList:
         """Return the visible workers and jobs of a namespace, or the named one with all runs."""
         self._node.admit("list")
-        shows = self._in(namespace)
+        shows = self._shows_in(namespace)
         if not name:
             return ProgramList(await self._programs.listed(shows))
         health = self._programs.judge(name, with_all_runs=True) if shows(name) else None
@@ -339,10 +238,10 @@ class Diagnostics:
         self._node.admit("list")
         require_request(wire.RESOLVE, "describe", service)
 
-        health = await self._health(service)
+        health = await self.services.health_of(service)
         crash = self._missing.crash_of(service)
         declared = self._node.catalog.declarations.services.get(service)
-        may_inspect = _may_inspect(service)
+        may_inspect = principal_may_inspect(service)
 
         return ServiceDetails(
             health=health,
@@ -355,73 +254,14 @@ class Diagnostics:
             mtls=await self._protection_of(service),
         )
 
-    async def _health(self, name: str) -> ServiceHealth:
-        """Return a service's state, with the failing dependencies that the principal may see."""
-        health = (await in_slices(self._states.judge(name))).health
-        names = list(filter(_may_inspect, self._problems.dependencies.get(name, ())))
-        if not names or health.state not in ("degraded", "down"):
-            return health
-
-        why = f"{health.why} {explain_dependencies(names)}"
-        return msgspec.structs.replace(health, why=why)
-
     async def service_metrics(self) -> list[Metric]:
         """Return the metrics of the services that the principal may resolve."""
-        services = await self.worst_first(self._known_names())
+        services = await self.services.worst_first(self.services.known_names())
         shows = self._registry.visible().catalog.shows
         traffic = await traffic_metrics(self._traffic, shows)
         rollouts = await self._rollouts.metrics(shows)
         programs = await self._programs.metrics(shows)
         return metrics_of_services(services) + traffic + rollouts + programs
-
-    async def _matching(self, names: list[str], query: Query) -> list[str]:
-        """Return the services with an instance that matches ``query``, and replace the cache."""
-        catalog = self._node.catalog
-        select_rows = self._node.observers.responses.select_rows
-        before = self._matches.copy() if self._query == query else {}
-        known: dict[str, tuple[Revision | None, bool]] = {}
-
-        matching = list[str]()
-        async for name in cooperatively(names):
-            revision = catalog.service_revision(name)
-            tested_at, matches = before.get(name, (None, False))
-            if tested_at != revision:
-                matches = bool(await select_rows(name, query))
-            known[name] = (revision, matches)
-            if matches:
-                matching.append(name)
-
-        self._query = query
-        self._matches.clear()
-        self._matches.update(known)
-        return matching
-
-    def _members(self, reports: list[NodeReport]) -> list[MemberHealth]:
-        """Describe each node by its own report, or by this node's view if it sent none."""
-        node = self._node
-        by_name = {report.name: report for report in reports}
-        newest = max((report.committed for report in reports), default=0)
-
-        # This node's view of each node's role, and of whether that node votes.
-        known: dict[str, tuple[str, bool]] = dict.fromkeys(
-            node.engine.status.members, ("member", True)
-        )
-        for member in node.peers.members():
-            # A negative value means that there is no working connection to the node.
-            is_heard = 0 <= member.last_contact_ms < _SILENT_MS
-            known[member.name] = (member.role if is_heard else "away", member.votes)
-
-        members: list[MemberHealth] = []
-        for name, (role, votes) in known.items():
-            if (report := by_name.get(name)) is None:
-                members.append(MemberHealth(name, role, votes))
-            else:
-                own_role = "candidate" if report.role == "pre" else report.role
-                lag = max(0, newest - report.on_disk)
-                members.append(
-                    MemberHealth(name, own_role, votes, report.round, lag, report.unready_reason)
-                )
-        return members
 
     async def cluster(self, offset: int, limit: int) -> ClusterReport:
         """Return the details of every node, and one page of the agents."""
@@ -429,7 +269,7 @@ class Diagnostics:
         reports = await self._reports.gather("details")
         agents = await agents_of(self._node)
         return ClusterReport(
-            members=self._members(reports),
+            members=members_of(self._node, reports),
             details={report.name: report.details for report in reports if report.details},
             agent_count=len(agents),
             agents_down=sum(not agent.is_alive for agent in agents),
@@ -441,113 +281,59 @@ class Diagnostics:
         reports = await self._reports.gather("consensus")
         events = [event for report in reports for event in report.events]
         return ConsensusReport(
-            self._members(reports), sorted(events, key=lambda event: event.time_ms)
+            members_of(self._node, reports), sorted(events, key=lambda event: event.time_ms)
         )
-
-    async def graph(self, namespace: str = "") -> Graph:
-        """Return the dependencies on the services that the principal may inspect.
-
-        A dependency belongs to the namespaces of both its ends.
-        """
-        counts = Counter[tuple[str, str]]()
-        shows = self._registry.visible().catalog.shows
-        shown_as = self._consumer_names()
-
-        for report in await self._reports.gather("dependencies"):
-            for dependency in report.dependencies:
-                consumer = shown_as(dependency.consumer)
-                is_wanted = _is_in(namespace, dependency.service) or _is_in(namespace, consumer)
-                if is_wanted and _may_inspect(dependency.service):
-                    counts[consumer, dependency.service] += dependency.processes
-
-        ends = {name for pair in counts for name in pair}
-        names = sorted(filter(shows, ends))
-        services = [await self._health(name) async for name in cooperatively(names)]
-
-        figures: dict[tuple[str, str], TrafficFigures] = {}
-        verdicts: dict[tuple[str, str], MtlsVerdict] = {}
-        async for service in cooperatively({service for _, service in counts}):
-            for name, verdict in (await self._mtls_verdicts(service)).items():
-                verdicts[name, service] = verdict
-            if window := self._traffic.store.window(service):
-                for row in await consumer_traffic(window, shown_as):
-                    figures[row.consumer, service] = row.current
-
-        edges = [
-            Dependency(*pair, count, figures.get(pair), verdicts.get(pair, ""))
-            for pair, count in sorted(counts.items())
-        ]
-        return Graph(edges, await self._with_traffic(services))
-
-    async def _mtls_verdicts(self, service: str) -> dict[str, MtlsVerdict]:
-        """Return the value of ``Dependency.mtls`` for the consumers that have a certificate."""
-        if (state := await self._protection_of(service)) is None:
-            return {}
-
-        callers = state.callers or []
-        # An address does not show which consumer has called in plaintext, so it may be any of them.
-        has_plaintext = any(caller.verdict == "plaintext" for caller in callers)
-        has_doubts = has_plaintext or state.unprotected or state.unreported
-        is_sure = state.is_enforced or not has_doubts
-        refuses = state.is_enforced and not state.outdated
-
-        shown: dict[str, MtlsVerdict] = {
-            "verified": "verified" if is_sure else "",
-            "no grant": "refused" if refuses else "no grant",
-            "revoked": "refused" if refuses else "revoked",
-        }
-
-        # An identity can have several verdicts, and "verified" must not hide another one. The
-        # verified callers are last in the list, so in reverse order the others overwrite them.
-        by_identity: dict[str, MtlsVerdict] = {
-            caller.name: shown[caller.verdict]
-            for caller in reversed(callers)
-            if caller.verdict in shown
-        }
-
-        # A consumer whose name differs from its identity gets that identity's verdict. Here too,
-        # only "verified" may be overwritten.
-        verdicts = dict(by_identity)
-        for name, identity in self._traffic.instance_calls.callers(service):
-            if identity in by_identity and verdicts.get(name, "verified") == "verified":
-                verdicts[name] = by_identity[identity]
-        return verdicts
-
-    def _consumer_names(self) -> Callable[[str], str]:
-        """Return a function that hides the names of consumers that the principal may not see."""
-        shows = self._registry.visible().catalog.shows
-        return lambda consumer: consumer if shows(consumer) else "?"
 
     async def traffic(self, namespace: str = "") -> TrafficList:
         """Return the current traffic of the services that the principal may resolve."""
-        self._require("")
-        return await traffic_list(self._traffic, self._in(namespace))
+        self._node.admit("list")
+        return await traffic_list(self._traffic, self._shows_in(namespace))
 
     async def service_traffic(self, service: str) -> ServiceTraffic:
-        """Return the traffic of a service. Its consumers are shown as in ``graph``."""
+        """Return the traffic of a service. Only a principal that may inspect it sees consumers."""
         self._node.admit("list")
         require_request(wire.RESOLVE, "view the traffic of", service)
-        shown_as = self._consumer_names() if _may_inspect(service) else None
+        shown_as = consumer_names(self._registry) if principal_may_inspect(service) else None
         traffic = await service_traffic(self._traffic, service, shown_as)
-        routes = self._traffic.routes_of(service) if _may_inspect(service) else None
+        routes = self._traffic.routes_of(service) if principal_may_inspect(service) else None
         return msgspec.structs.replace(traffic, routes=routes)
 
     async def routes(self, namespace: str = "") -> list[FailingRoute]:
         """Return the routes that fail most, among the services that the principal may inspect."""
-        shows = self._in(namespace)
+        shows = self._shows_in(namespace)
         return await in_slices(
-            self._traffic.worst_routes(lambda service: shows(service) and _may_inspect(service))
+            self._traffic.worst_routes(
+                lambda service: shows(service) and principal_may_inspect(service)
+            )
         )
 
-    async def calls(self, service: str) -> SampledCalls:
-        if not _may_inspect(service):
-            require_request(wire.CLUSTER, "view the calls to", service)
 
-        reports = await self._reports.gather("calls", service)
-        shown_as = self._consumer_names()
-        calls = [
-            msgspec.structs.replace(call, consumer=shown_as(call.consumer))
-            for report in reports
-            for call in report.calls
-        ]
-        return SampledCalls(sorted(calls, key=lambda call: call.age_ms))
+class _Totals(NamedTuple):
+    """The numbers of services in the overview, over all of its pages."""
+
+    states: Counter[str]
+    without_reports: int
+    with_bad_calls: int
+
+
+async def _count_services(services: list[ServiceHealth]) -> _Totals:
+    states = Counter[str]()
+    without_reports = 0
+    with_bad_calls = 0
+    async for health in cooperatively(services):
+        states[health.state] += 1
+        if health.traffic is None:
+            without_reports += 1
+        if has_bad_calls(health):
+            with_bad_calls += 1
+    return _Totals(states, without_reports, with_bad_calls)
+
+
+async def _splits_of(catalog: CatalogReader, services: list[ServiceHealth]) -> dict[str, Split]:
+    """Return the traffic split of each service that has shares or a rollout, by service name."""
+    splits = dict[str, Split]()
+    async for health in cooperatively(services):
+        rule = catalog.routing(health.service)
+        if rule and (rule.shares or rule.rollout):
+            splits[health.service] = split_of(health.service, rule)
+    return splits

@@ -1,10 +1,12 @@
 """Decide the states of the workers and jobs, and report their problems and metrics.
 
-The catalog has the runs. A node adds only the time for which a worker has lacked replicas, or a
-job's run has been lost, so that neither a restart nor a reconnection is a problem.
+A *worker* is a program that runs continuously, and a *job* is one that runs to completion. A *run*
+is one process of a program. A run is *lost* if it has ended without an exit code or a reported
+failure, because the registry lost contact with it.
 
-A *run* is one process of a program. A run is *lost* if it has ended without an exit code or a
-reported failure, because the registry lost contact with it.
+The catalog has the runs. This node also tracks how long a worker has lacked replicas, or a job's
+run has been lost. That becomes a problem only after ``GRACE_NS``, to allow for a restart or a
+reconnection.
 """
 
 from collections.abc import Callable, Iterator
@@ -39,7 +41,7 @@ STEADY_MS: Final = 10_000
 _RECOVERED_MS: Final = 60_000
 """How long a replica must run after a crash loop to count as up. Most programs load faster."""
 _KILL_SHOWN_MS: Final = 10 * 60_000
-"""How long a worker's kill is a problem, which is long enough for an alert to fire."""
+"""How long it is a problem that a stopping worker had to be killed. It lets an alert fire."""
 _LISTED_MAX: Final = 5
 """The number of running processes that a list of all programs shows for each."""
 _LOST: Final = "lost contact with the registry, so it was probably killed or its machine is down"
@@ -61,7 +63,7 @@ class ProgramStates:
         """The time since which each worker has lacked replicas, or each job has had a lost run."""
         self._faulty: dict[ServiceName, ProgramHealth] = {}
         """The programs whose state was a problem when ``judge`` last saw them."""
-        node.observers.on_applied.append(self._note_runs)
+        node.observers.on_applied.append(self._judge_changed)
         node.problems.add_filtered(self._problems)
 
     def update(self) -> Steps[None]:
@@ -71,7 +73,7 @@ class ProgramStates:
             self.judge(name)
             yield
 
-    def _note_runs(self, _: Revision, applied: Applied) -> None:
+    def _judge_changed(self, _: Revision, applied: Applied) -> None:
         for name in applied.ran:
             self.judge(name)
 
@@ -99,7 +101,8 @@ class ProgramStates:
         """
         catalog = self._node.catalog
         self._faulty.pop(name, None)
-        if not (kind := catalog.declarations.program_kind(name)):
+        kind = catalog.declarations.program_kind(name)
+        if not kind:
             self._lacking_ns.pop(name, None)
             return None
 
@@ -107,9 +110,9 @@ class ProgramStates:
         minimum = None
         if kind == "worker":
             minimum = catalog.declarations.workers[name].min_instances
-            state, why = self._of_worker(name, minimum, running, ended)
+            state, why = self._judge_worker(name, minimum, running, ended)
         else:
-            state, why = self._of_job(name, running, ended)
+            state, why = self._judge_job(name, running, ended)
 
         count = len(running)
         if not with_all_runs:
@@ -124,41 +127,47 @@ class ProgramStates:
             self._faulty[name] = health
         return health
 
-    def _of_worker(
+    def _judge_worker(
         self, name: ServiceName, minimum: int, running: list[Run], ended: list[Run]
     ) -> tuple[ProgramState, str]:
+        """Return the state of a worker that needs ``minimum`` replicas, and an explanation."""
         now_ms = self._node.writes.cluster_ms(self._node.clock())
         count = len(running)
         failure = _failure_of(ended[-1]) if ended else ""
         if failure:  # A restarted replica may fail again, so it counts only after a while.
             count = sum(now_ms - run.since_ms >= STEADY_MS for run in running)
-        lacks_replicas = self._track_lack(name, is_lacking=count < minimum)
+        lacks_replicas = self._has_lacked_too_long(name, is_lacking=count < minimum)
 
-        if loops := worker_loops(self._node.catalog, name, now_ms):
-            return _of_crash_loop(loops[-1], running, now_ms)
+        loops = worker_loops(self._node.catalog, name, now_ms)
+        if loops:
+            return _judge_crash_loop(loops[-1], running, now_ms)
 
         if not lacks_replicas:
-            if killed := [run for run in ended if _is_recent_kill(run, now_ms)]:
+            killed = [run for run in ended if _is_recent_kill(run, now_ms)]
+            if killed:
                 why = f"{_named('A replica', killed[-1])} {KILLED_AT_STOP}."
                 return "degraded", f"{why} Raise drain, or set the stop_signal that it obeys."
-            return "running" if running else "absent", ""
+            return ("running" if running else "absent"), ""
 
         why = f"It has {count} of the {minimum} that it needs. " if minimum > 1 else ""
         if failure:
             why += f"{_named('A replica', ended[-1])} {failure}. Read its log, and restart it."
         else:
             why += "Start it with 'waypost run --file', or change the declaration."
-        return "degraded" if count else "down", why
+        return ("degraded" if count else "down"), why
 
-    def _of_job(
+    def _judge_job(
         self, name: ServiceName, running: list[Run], ended: list[Run]
     ) -> tuple[ProgramState, str]:
+        """Return the state of a job, and an explanation."""
+        # An ended run that still names its session was lost, and has not reported its end.
         has_lost_run = any(run.session for run in ended)
-        has_grace_ended = self._track_lack(name, is_lacking=has_lost_run)
+        has_grace_ended = self._has_lacked_too_long(name, is_lacking=has_lost_run)
         if not has_grace_ended:
             ended = [run for run in ended if not run.session]  # These may still reconnect.
 
-        if overdue := [run for run in running if self._is_overdue(run)]:
+        overdue = [run for run in running if self._is_overdue(run)]
+        if overdue:
             why = f"{_named('The run', overdue[0])} is still going, and holds up the next one."
             return "overdue", f"{why} Stop it, and give the job a timeout or a longer interval."
 
@@ -174,9 +183,9 @@ class ProgramStates:
         now_ms = self._node.writes.cluster_ms(self._node.clock())
         return run.due_in_ms is not None and now_ms - run.since_ms >= run.due_in_ms
 
-    def _track_lack(self, name: ServiceName, *, is_lacking: bool) -> bool:
-        """Note whether a program lacks something now, and return True if the grace has ended."""
-        # The clients of a node that was cut off need time to return.
+    def _has_lacked_too_long(self, name: ServiceName, *, is_lacking: bool) -> bool:
+        """Record whether a program lacks a replica or run now. Return True after ``GRACE_NS``."""
+        # Restart the grace while this node has no quorum, because clients need time to return.
         if not is_lacking or self._node.is_cut_off:
             self._lacking_ns.pop(name, None)
             return False
@@ -192,8 +201,10 @@ class ProgramStates:
         for state, (kind, severity, message) in _PROBLEMS.items():
             plural = "jobs" if kind.startswith("Job") else "workers"
             names = [name for name, health in self._faulty.items() if health.state == state]
-            notes = dict.fromkeys(filter(shows, names), "")
+            notes = dict.fromkeys(filter(shows, names), "")  # No name gets a note in the message.
 
+            # ``per_service`` names the first few programs. Its last problem may sum up the others,
+            # and then has no name. Programs are no services, so the name becomes the subject.
             for problem in per_service(kind, severity, "", message, notes):
                 name = problem.service
                 why = self._faulty[name].why if name else ""
@@ -210,7 +221,7 @@ def _is_recent_kill(run: Run, now_ms: int) -> bool:
     return run.failure == KILLED_AT_STOP and now_ms - run.since_ms < _KILL_SHOWN_MS
 
 
-def _of_crash_loop(crash: Run, running: list[Run], now_ms: int) -> tuple[ProgramState, str]:
+def _judge_crash_loop(crash: Run, running: list[Run], now_ms: int) -> tuple[ProgramState, str]:
     """Return the state of a worker that keeps crashing, which its restarts do not change."""
     has_steady_replica = any(
         run.crashes < LOOP_CRASHES or now_ms - run.since_ms >= _RECOVERED_MS for run in running
@@ -219,7 +230,7 @@ def _of_crash_loop(crash: Run, running: list[Run], now_ms: int) -> tuple[Program
         f"{_named('A replica', crash)} has crashed {crash.crashes} times in a row. The last time, "
         f"it {crash.failure}. Read its log, and fix the cause."
     )
-    return "degraded" if has_steady_replica else "down", why
+    return ("degraded" if has_steady_replica else "down"), why
 
 
 def _failure_of(ended: Run) -> str:

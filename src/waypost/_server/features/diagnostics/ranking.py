@@ -46,7 +46,10 @@ def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
 
 
 def causes_first(depth_of: Callable[[str], int]) -> Callable[[ServiceHealth], Any]:
-    """Return the order by health in which a service follows its failing dependencies."""
+    """Return the sort key by health in which a service follows its failing dependencies.
+
+    ``depth_of`` returns the length of the longest chain of failing services that a service calls.
+    """
 
     def key(service: ServiceHealth) -> tuple[float, ...]:
         depth = depth_of(service.service)
@@ -57,8 +60,11 @@ def causes_first(depth_of: Callable[[str], int]) -> Callable[[ServiceHealth], An
 
 
 def _highest(figure: str) -> Callable[[ServiceHealth], float]:
+    """Return the sort key that lists the highest value of a traffic figure first."""
+
     def key(service: ServiceHealth) -> float:
         value: float | None = getattr(service.traffic, figure, None)
+        # Negated figures are at most 0, so the key 1 puts a service without a figure last.
         return 1 if value is None else -value
 
     return key

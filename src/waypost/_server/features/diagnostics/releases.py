@@ -42,8 +42,9 @@ async def deployments_of(catalog: Catalog, service: ServiceName, since_ms: int) 
         record.instance.id: record.instance.version
         async for record in cooperatively(before.records)
     }
+    # Replay the changes, and track the version of each instance and the instances per version.
     counts = Counter(versions.values())
-    last_stopped = ""
+    last_stopped = ""  # The version of the instance that was removed or replaced most recently.
 
     rows = history.rows_of(catalog.history, service, catalog.revision)
 
@@ -65,7 +66,7 @@ async def deployments_of(catalog: Catalog, service: ServiceName, since_ms: int) 
                 deployments.appendleft(Deployment(time_ms, version))
             counts[version] += 1
 
-        if instance.id in versions:
+        if instance.id in versions:  # The change ends or replaces the instance's earlier record.
             last_stopped = versions.pop(instance.id)
             counts[last_stopped] -= 1
         if kind != "down":

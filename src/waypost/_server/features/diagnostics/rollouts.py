@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Final, get_args
 
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.routing.rollouts import VersionShare
+from waypost._protocol.routing.rollouts import RolloutStatus, VersionShare
 from waypost._protocol.routing.rules import RolloutState, RoutingRule
 from waypost._server.features.diagnostics.node_metrics import SERVICES_MAX
 from waypost._server.features.traffic.rollouts.controller import RolloutController
@@ -41,10 +41,12 @@ def _problems_of(rule: RoutingRule, fleet: Fleet, now_ms: int) -> dict[str, str]
     if unused > fleet.healthy.total() / 2:
         problems["InstancesUnused"] = ""
 
-    if still_running := [version for version in rule.rejected if version in fleet.running]:
+    still_running = [version for version in rule.rejected if version in fleet.running]
+    if still_running:
         problems["RolloutRolledBack"] = still_running[-1]
 
-    if (rollout := rule.rollout) is not None:
+    rollout = rule.rollout
+    if rollout is not None:
         age_ms = now_ms - rollout.since_ms
         if rollout.state == "rolled_back" and age_ms < RECENT_MS:
             problems["RolloutRolledBack"] = rollout.version
@@ -53,6 +55,21 @@ def _problems_of(rule: RoutingRule, fleet: Fleet, now_ms: int) -> dict[str, str]
         elif rollout.is_active and not rollout.has_begun and age_ms > rollout.plan.stall_timeout_ms:
             problems["RolloutStuck"] = rollout.version
     return problems
+
+
+def _add_progress(
+    samples: defaultdict[str, Samples], service: ServiceName, status: RolloutStatus
+) -> None:
+    """Add the state, the step and the traffic share of a rollout to the samples by metric name."""
+    labels = {"service": service, "version": status.version}
+    for state in _STATES:
+        is_current = state == status.state
+        samples["waypost_rollout_state"].append((labels | {"state": state}, float(is_current)))
+
+    step = status.step + 1 if status.has_begun else 0
+    samples["waypost_rollout_step"].append((labels, step))
+    share = status.shares[status.version] / 100
+    samples["waypost_rollout_share_ratio"].append((labels, share))
 
 
 class RolloutSurvey:
@@ -105,20 +122,10 @@ class RolloutSurvey:
                     labels = {"service": service, "version": version, "kind": kind}
                     samples["waypost_rollout_problem"].append((labels, 1.0))
 
+        # The other metrics cover only the first services, to bound the number of series.
         async for _, _, service in cooperatively(sorted(ranked)[:SERVICES_MAX]):
-            if (status := await in_slices(self._controller.status(service))) is None:
-                continue
-
-            labels = {"service": service, "version": status.version}
-            for state in _STATES:
-                is_current = state == status.state
-                samples["waypost_rollout_state"].append(
-                    (labels | {"state": state}, float(is_current))
-                )
-
-            step = status.step + 1 if status.has_begun else 0
-            samples["waypost_rollout_step"].append((labels, step))
-            share = status.shares[status.version] / 100
-            samples["waypost_rollout_share_ratio"].append((labels, share))
+            status = await in_slices(self._controller.status(service))
+            if status is not None:
+                _add_progress(samples, service, status)
 
         return [metric(name, values) for name, values in samples.items() if values]

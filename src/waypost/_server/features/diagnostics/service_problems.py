@@ -47,6 +47,7 @@ _MESSAGES: Final[dict[Reason, str]] = {
     "partly silent": "Most instances of {0}, or of its main version, are suspect.",
     "impaired": "The state of {0} is degraded.",
 }
+"""The message for each reason. ``{0}`` is the service, and ``{1}`` its name in a command."""
 _CRASHED_AND_DEPLOYED: Final = (
     "There is no instance of {0}, because the last one has crashed or expired. Run "
     "'waypost logs {1}' to see why."
@@ -57,7 +58,9 @@ _CALL_ERRORS: Final = {
     CONNECT: " The callers cannot connect.",
     NO_INSTANCE: " The callers find no instance.",
 }
+"""The sentence about a service's most frequent error, for the errors that have their own text."""
 _DEGRADED: Final = ("bad calls", "common errors", "too few", "partly silent", "impaired")
+"""The reasons for which a service is degraded. For the others, it is down."""
 _ERRORS: Final = (
     "crashed",
     "declared",
@@ -121,10 +124,16 @@ class ServiceProblems:
                 yield caller
 
     def _problems(self, shows: Shows, with_private: bool) -> list[NodeProblem]:
-        """Return the visible problems. The first problem of each service gets the details."""
+        """Return the visible problems. The first problem of each service gets the details.
+
+        ``shows`` tests whether the reader may see a service. ``with_private`` adds the names of
+        callers, machines and dependencies.
+        """
         failing = self._traffic.call_health.failing
-        causes = {dependency for name in failing for dependency in self.dependencies.get(name, ())}
-        problems = [*self._of_states(shows), *self._of_calls(shows, with_private)]
+        root_causes = {
+            dependency for name in failing for dependency in self.dependencies.get(name, ())
+        }
+        problems = [*self._state_problems(shows), *self._call_problems(shows, with_private)]
 
         explained = set[ServiceName]()
         for index, problem in enumerate(problems):
@@ -133,34 +142,41 @@ class ServiceProblems:
                 continue
             explained.add(name)
 
-            judgment = self.judgments[name]
-            parts = [problem.message, judgment.details]
-            if with_private:
-                if judgment.blocked:
-                    parts.append(f"Check the network from {judgment.blocked}.")
-                visible = list(filter(shows, self.dependencies.get(name, ())))
-                parts.append(explain_dependencies(visible))
-            message = " ".join(part for part in parts if part)
+            message = self._with_details(problem, shows, with_private=with_private)
 
             # As a warning, a root cause would be listed after the errors of its callers.
-            severity = "error" if name in causes else problem.severity
+            severity = "error" if name in root_causes else problem.severity
             problems[index] = replace(problem, message=message, severity=severity)
 
+        # List each service after its dependencies, and the summaries of several services last.
         return sorted(
             problems, key=lambda problem: (not problem.service, self.depth_of(problem.service))
         )
 
-    def _of_states(self, shows: Shows) -> Iterator[NodeProblem]:
+    def _with_details(self, problem: NodeProblem, shows: Shows, *, with_private: bool) -> str:
+        """Return a problem's message, followed by the details of its service's judgment."""
+        judgment = self.judgments[problem.service]
+        parts = [problem.message, judgment.details]
+        if with_private:
+            if judgment.blocked:
+                parts.append(f"Check the network from {judgment.blocked}.")
+            visible = list(filter(shows, self.dependencies.get(problem.service, ())))
+            parts.append(explain_dependencies(visible))
+        return " ".join(part for part in parts if part)
+
+    def _state_problems(self, shows: Shows) -> Iterator[NodeProblem]:
         if self._node.is_cut_off:
             return
 
+        # ``per_service`` takes the services as a dict, with a note for each. These have no notes.
         by_reason = defaultdict[Reason | None, dict[ServiceName, str]](dict)
         for name, judgment in self.judgments.items():
-            # ``_of_calls`` already reports a usable service whose calls fail.
+            # ``_call_problems`` already reports a usable service whose calls fail.
             is_covered = judgment.health.pickable and name in self._traffic.call_health.failing
             if shows(name) and not is_covered:
                 by_reason[judgment.reason][name] = ""
 
+        # A crashed service gets other advice if it was deployed.
         deployed = dict[ServiceName, str]()
         for name in self._deployed_services().intersection(by_reason["crashed"]):
             deployed[name] = by_reason["crashed"].pop(name)
@@ -181,7 +197,7 @@ class ServiceProblems:
             services.update(program.service for program in stored.record.programs.values())
         return services
 
-    def _of_calls(self, shows: Shows, with_private: bool) -> Iterator[NodeProblem]:
+    def _call_problems(self, shows: Shows, with_private: bool) -> Iterator[NodeProblem]:
         notes = dict[ServiceName, str]()
         for service, identity in self._traffic.call_health.failing.items():
             if shows(service):

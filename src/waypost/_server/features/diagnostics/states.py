@@ -8,17 +8,11 @@ An instance is *suspect*, or *silent*, if the registry has lost contact with it,
 the service's routing rule has that verdict on it.
 """
 
-from collections import Counter
-from collections.abc import Iterable
-from typing import Final, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.health_checks import MAINTENANCES
-from waypost._protocol.json_views import reason_of
 from waypost._protocol.native.diagnostics import Cause, ServiceHealth, ServiceState
-from waypost._server.catalog.eviction import Census
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.services import key_of
@@ -28,7 +22,11 @@ from waypost._server.features.diagnostics.failures import (
     explain_common_fault,
     explain_fault,
     explain_rejected,
-    located,
+)
+from waypost._server.features.diagnostics.instance_summaries import (
+    NAMED_MAX,
+    InstanceSummaries,
+    InstanceSummary,
 )
 from waypost._server.features.diagnostics.losses import Losses
 from waypost._server.features.diagnostics.missing import MissingServices
@@ -36,24 +34,26 @@ from waypost._server.features.traffic.instance_calls import InstanceFault
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps
-from waypost.model import (
-    Instance,
-    InstanceId,
-    Record,
-    Revision,
-    ServiceName,
-    is_drained,
-    is_pickable,
-    is_resolvable,
-)
+from waypost.model import Instance, InstanceId, Revision, ServiceName, is_pickable, is_resolvable
 
 Reason = Literal[
-    "crashed", "declared", "called", "lost", "suspect", "out of use", "required",
-    "bad calls", "common errors", "too few", "partly silent", "impaired",
-]  # fmt: skip
-"""Why a service is down (first line) or degraded (second line)."""
-_NAMED_MAX: Final = 3
-"""The number of instances that an explanation names, which keeps it on a few lines."""
+    # The service has no instance, and is down because:
+    "crashed",  # Its last instance has crashed.
+    "declared",  # The configuration declares it.
+    "called",  # Clients call it.
+    # The service has instances but no usable one, and is down because:
+    "lost",  # The instances have expired or are critical.
+    "suspect",  # Only suspect instances are left.
+    "out of use",  # The instances are starting, or were taken out of use.
+    "required",  # As for "out of use", but the service also has a declared minimum.
+    # The service has usable instances, and is degraded because:
+    "bad calls",  # Calls fail, and the reason is not "common errors".
+    "common errors",  # Calls fail on instances of which none stands out.
+    "too few",  # It has fewer usable instances than its declared minimum.
+    "partly silent",  # The heard instances cannot replace the silent ones.
+    "impaired",  # It has any other fault.
+]
+"""Why a service is down or degraded. The reason selects the message of its problem."""
 
 
 class Judgment(NamedTuple):
@@ -67,34 +67,19 @@ class Judgment(NamedTuple):
     """The machines whose callers get no response. Only operators may see them."""
 
 
-class _Instances(msgspec.Struct, gc=False):
-    """The part of a service's state that changes only with the catalog."""
-
-    health: ServiceHealth
-    revisions: tuple[Revision | None, Revision]
-    """The revisions of the service and of its checks for which these values are valid."""
-    failed: dict[InstanceId, str] = {}
-    """A sentence for each of the first few instances that are critical or suspect."""
-    is_checked: bool = False
-    """True if a usable instance has a health check of its own."""
-    has_suspects: bool = False
-    """True if an instance is resolvable but not usable, because it is silent."""
-    needs_suspects: bool = False
-    """True if the heard instances cannot replace the silent ones."""
-    has_failures: bool = False
-    """True if an instance is silent, or is critical without being drained or in maintenance."""
-
-
 class _Verdict(NamedTuple):
     """The state of a service and its reasons, before they become sentences."""
 
     state: ServiceState
     reason: Reason | None
     cause: Cause | None
+    """The kind of fault that the APIs show in ``ServiceHealth.cause``."""
     notes: dict[InstanceId, str]
     """A sentence for each faulty instance."""
     advice: str = ""
+    """Sentences about a fault of the whole service."""
     blocked: str = ""
+    """The machines whose callers get no response."""
 
 
 class ServiceStates:
@@ -108,25 +93,16 @@ class ServiceStates:
         self._traffic = traffic
         self._faults = faults
         self.losses = Losses(node)
-        self._cache: dict[ServiceName, _Instances] = {}
-        self._evicted_from: set[ServiceName] = set()
-        """The services in which a usable instance has crashed, until another one is found."""
-        node.observers.on_services_changed.append(self._forget)
-        node.observers.on_applied.append(self._note_removals)
+        self._summaries = InstanceSummaries(node)
+        node.observers.on_applied.append(self._on_applied)
 
-    def _forget(self, names: Iterable[ServiceName]) -> None:
-        for name in names:
-            self._cache.pop(name, None)
-            if name not in self._node.catalog.services.by_name:
-                self._evicted_from.discard(name)
-
-    def _note_removals(self, _: Revision, applied: Applied) -> None:
+    def _on_applied(self, _: Revision, applied: Applied) -> None:
         """Note the services with a crash, and forget the calls of removed or replaced instances."""
         calls = self._traffic.instance_calls
         registered = self._node.catalog.services.by_name
         for record in applied.crashed:
             if is_resolvable(record) and record.instance.service in registered:
-                self._evicted_from.add(record.instance.service)
+                self._summaries.evicted_from.add(record.instance.service)
 
         for record, _incarnation in applied.superseded:
             calls.forget(*key_of(record))
@@ -142,7 +118,7 @@ class ServiceStates:
 
     def judge(self, name: ServiceName) -> Steps[Judgment]:
         """Return the state of a service."""
-        instances = yield from self._instances(name)
+        instances = yield from self._summaries.summarize(name)
         health = self._with_settings(name, instances.health)
         notes = self.losses.notes(name) | instances.failed
 
@@ -151,7 +127,7 @@ class ServiceStates:
         else:
             verdict = self._judge_unusable(health, instances, notes)
 
-        named = list(verdict.notes)[:_NAMED_MAX] if verdict.reason else []
+        named = list(verdict.notes)[:NAMED_MAX] if verdict.reason else []
         sentences = [verdict.notes[instance_id] for instance_id in named]
         if named and len(verdict.notes) > len(named):
             sentences.append("Further instances are affected.")
@@ -176,7 +152,7 @@ class ServiceStates:
         return health
 
     def _judge_unusable(
-        self, health: ServiceHealth, instances: _Instances, notes: dict[InstanceId, str]
+        self, health: ServiceHealth, instances: InstanceSummary, notes: dict[InstanceId, str]
     ) -> _Verdict:
         """Judge a service that has no usable instance."""
         cause = self._missing.cause_of(health.service)
@@ -189,7 +165,7 @@ class ServiceStates:
         return _Verdict("down" if reason else "absent", reason, cause, notes)
 
     def _judge_usable(
-        self, health: ServiceHealth, instances: _Instances, notes: dict[InstanceId, str]
+        self, health: ServiceHealth, instances: InstanceSummary, notes: dict[InstanceId, str]
     ) -> Steps[_Verdict]:
         """Judge a service that has usable instances, mainly by its reported calls."""
         name = health.service
@@ -200,11 +176,14 @@ class ServiceStates:
 
         # One note more than can be named shows that further instances are affected.
         outliers = [(instance, fault) for instance, fault in faulty if fault.stands_out]
-        outliers = outliers[: _NAMED_MAX + 1]
-        notes = {
+        outliers = outliers[: NAMED_MAX + 1]
+        outlier_notes = {
             instance.id: explain_fault(instance, fault) for instance, fault in outliers
-        } | notes
+        }
+        notes = outlier_notes | notes
 
+        # Start with the fault that the service's calls show as a whole. The faults of single
+        # instances take its place if there is none, or if they explain the failing calls.
         cause: Cause | None
         cause, advice = self._faults.fault_of(name, health.pickable) or (None, "")
         if (cause is None and faults) or (cause == "failing" and failing):
@@ -238,10 +217,12 @@ class ServiceStates:
         blocked_machines = blocked[0].detail if blocked else ""
         return _Verdict(state, reason, cause, notes, advice, blocked_machines)
 
-    def _why_unusable(self, name: ServiceName, instances: _Instances) -> Reason:
+    def _why_unusable(self, name: ServiceName, instances: InstanceSummary) -> Reason:
         if instances.has_suspects:
             return "suspect"
-        has_expired = name in self._evicted_from or self._missing.crash_of(name) is not None
+        has_expired = (
+            name in self._summaries.evicted_from or self._missing.crash_of(name) is not None
+        )
         return "lost" if has_expired or instances.has_failures else "out of use"
 
     def _instance_faults(self, name: ServiceName) -> Steps[list[tuple[Instance, InstanceFault]]]:
@@ -250,94 +231,10 @@ class ServiceStates:
         faults = yield from self._traffic.instance_calls.faults(name)
         for instance_id in sorted(faults):
             record = self._node.catalog.find(name, instance_id)
-            if record and is_pickable(record) and not self._is_rejected(record):
+            if record and is_pickable(record) and not self._summaries.is_rejected(record):
                 usable_faults.append((record.instance, faults[instance_id]))
             yield
         return usable_faults
-
-    def _is_rejected(self, record: Record) -> bool:
-        rule = self._node.catalog.routing(record.instance.service)
-        return rule is not None and rule.verdict_on(record.instance.version) == "rejected"
-
-    def _revisions(self, name: ServiceName) -> tuple[Revision | None, Revision]:
-        catalog = self._node.catalog
-        return catalog.service_revision(name), catalog.checks.revision_of(name)
-
-    def _instances(self, name: ServiceName) -> Steps[_Instances]:
-        """Summarize a service's instances. The result is cached until the service changes."""
-        catalog = self._node.catalog
-        revisions = self._revisions(name)
-        if (cached := self._cache.get(name)) is not None and cached.revisions == revisions:
-            return cached
-
-        instances = _Instances(
-            ServiceHealth(name, instances=0, pickable=0, by_health={}), revisions
-        )
-        pickable = 0
-        rejected = 0
-        counts = Counter[str]()
-        versions = Counter[str]()
-
-        for record in catalog.records(name):
-            counts["suspect" if record.suspect else record.health] += 1
-            versions[record.instance.version] += 1
-            if is_pickable(record):
-                pickable += 1
-                if self._is_rejected(record):
-                    rejected += 1
-                if not instances.is_checked:
-                    instances.is_checked = bool(catalog.checks.own(key_of(record)))
-            elif is_resolvable(record) or self._has_failed(record):
-                instances.has_failures = True
-                instances.has_suspects |= is_resolvable(record)
-                if len(instances.failed) <= _NAMED_MAX and not self._is_rejected(record):
-                    instances.failed[record.instance.id] = _failure_note(record)
-            yield
-
-        if instances.has_suspects:
-            instances.needs_suspects = yield from self._needs_silent(name)
-        common = dict(versions.most_common(5))  # More do not fit in a row of the overview.
-        instances.health = ServiceHealth(
-            name, counts.total(), pickable, dict(counts), versions=common, rejected=rejected
-        )
-
-        # The catalog may have changed while the loop above was paused.
-        if counts and self._revisions(name) == revisions:
-            self._cache[name] = instances
-            if pickable or instances.has_suspects:
-                self._evicted_from.discard(name)
-        return instances
-
-    def _needs_silent(self, name: ServiceName) -> Steps[bool]:
-        """Return True if a service has a silent instance that its heard ones cannot replace."""
-        catalog = self._node.catalog
-        census = Census(catalog.routing(name))
-        silent_by_version = dict[str, Record]()
-        for record in catalog.records(name):
-            census.add(record)
-            if record.suspect and is_resolvable(record):
-                silent_by_version[record.instance.version] = record
-            yield
-
-        return not all(
-            census.is_half_heard(record) or census.has_heard_larger_share(record)
-            for record in silent_by_version.values()
-        )
-
-    def _has_failed(self, record: Record) -> bool:
-        """Return True if an instance is critical, but neither drained nor in maintenance."""
-        if record.health != "critical" or is_drained(record):
-            return False
-        table = self._node.catalog.checks
-        checks = (*table.own(key_of(record)), *table.of_node(record.instance.node))
-        return not any(state.check.id.startswith(MAINTENANCES) for state in checks)
-
-
-def _failure_note(record: Record) -> str:
-    word = "suspect" if record.suspect else "critical"
-    note = f"{located(record.instance)} is {word}"
-    why = reason_of(record)
-    return f"{note} ({why})." if why else f"{note}."
 
 
 def _cause_of(failing: int, blocked: int, usable: int) -> Cause:

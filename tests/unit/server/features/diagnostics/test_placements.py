@@ -32,7 +32,7 @@ from waypost._protocol.native.commands import (
     Suspect,
 )
 from waypost._protocol.native.placements import PlacementHealth, ReplicaGroup
-from waypost._server.features.diagnostics.placements import DEPLOY_SILENCE_MS
+from waypost._server.features.diagnostics.placement_comparison import DEPLOY_SILENCE_MS
 from waypost._server.registry.node import Node
 from waypost.errors import Denied
 from waypost.model import Health
