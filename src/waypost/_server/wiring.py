@@ -36,6 +36,7 @@ from waypost._server.features.diagnostics.operations import Diagnostics
 from waypost._server.features.diagnostics.rollouts import RolloutSurvey
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.features.keys import KeyOperations
+from waypost._server.features.lock_sessions import LockSessionOperations
 from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.standings import Standings
 from waypost._server.features.traffic.addresses import InstanceAddresses
@@ -121,6 +122,7 @@ def build_features(
         diagnostics=diagnostics,
         applications=ApplicationOperations(registry),
         keys=KeyOperations(registry),
+        lock_sessions=LockSessionOperations(registry),
         overrides=OverrideOperations(registry),
     )
 

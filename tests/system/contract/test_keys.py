@@ -21,6 +21,7 @@ from waypost._protocol.native.commands import (
 )
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.features.keys import KeyOperations
+from waypost._server.features.lock_sessions import LockSessionOperations
 from waypost.errors import Unavailable, UnknownLockSession, WaypostError
 from waypost.model import Instance
 
@@ -33,13 +34,17 @@ def keys(cluster: Cluster, name: str) -> KeyOperations:
     return cluster.up[name].features.keys
 
 
+def lock_sessions(cluster: Cluster, name: str) -> LockSessionOperations:
+    return cluster.up[name].features.lock_sessions
+
+
 async def find(cluster: Cluster, name: str, key: str) -> Pair | None:
     await cluster.up[name].node.barrier()
     return cluster.up[name].node.catalog.keys.find(key)
 
 
 async def open_session(cluster: Cluster, name: str, ttl_ms: int = 0) -> str:
-    _, holder = await keys(cluster, name).open(
+    _, holder = await lock_sessions(cluster, name).open(
         OpenLockSession("", "", "n", ttl_ms, "release", 0), ""
     )
     return holder
@@ -85,7 +90,7 @@ async def test_exactly_one_concurrent_session_acquires_a_lock(
         assert found is not None
         assert found.holder == winner
         for name, holder in holders:
-            await keys(cluster, name).close(holder)
+            await lock_sessions(cluster, name).close(holder)
 
 
 async def test_transaction_is_atomic(cluster: Cluster, service: str) -> None:
@@ -133,7 +138,7 @@ async def test_lock_session_lives_while_renewed_at_any_node(cluster: Cluster, se
         await asyncio.sleep(RENEW_EVERY_S)
         name = cluster.names[turn % len(cluster.names)]
         renewed = time.monotonic()
-        await keys(cluster, name).renew(holder)
+        await lock_sessions(cluster, name).renew(holder)
     found = await find(cluster, cluster.names[0], f"{service}/lock")
     assert found is not None
     assert found.holder == holder
@@ -146,7 +151,7 @@ async def test_lock_session_lives_while_renewed_at_any_node(cluster: Cluster, se
     assert found.holder == ""
     for name in cluster.names:
         with pytest.raises(UnknownLockSession):
-            await keys(cluster, name).renew(holder)
+            await lock_sessions(cluster, name).renew(holder)
 
 
 async def test_renewal_at_any_node_reaches_the_sessions_owner(
@@ -157,7 +162,7 @@ async def test_renewal_at_any_node_reaches_the_sessions_owner(
 
     for name in 2 * cluster.names:
         before = cluster.up[name].node.clock()
-        await keys(cluster, name).renew(holder)
+        await lock_sessions(cluster, name).renew(holder)
         for each in cluster.names:
             await cluster.up[each].node.barrier()
         retained = cluster.up[name].node.catalog.sessions.find(session)
@@ -165,7 +170,7 @@ async def test_renewal_at_any_node_reaches_the_sessions_owner(
         held = cluster.up[retained.node].node.owned(session)
         assert held is not None
         assert held.last_contact_ns >= before
-    await keys(cluster, cluster.names[0]).close(holder)
+    await lock_sessions(cluster, cluster.names[0]).close(holder)
 
 
 async def test_renewal_at_any_node_writes_nothing(cluster: Cluster, service: str) -> None:
@@ -175,11 +180,11 @@ async def test_renewal_at_any_node_writes_nothing(cluster: Cluster, service: str
 
     for name in cluster.names:
         await cluster.up[name].node.barrier()
-        await keys(cluster, name).renew(holder)
+        await lock_sessions(cluster, name).renew(holder)
 
     await node.barrier()
     assert node.catalog.sessions.find(f"holder:{holder}") == attachment
-    await keys(cluster, cluster.names[0]).close(holder)
+    await lock_sessions(cluster, cluster.names[0]).close(holder)
 
 
 @on(REPLICATED)
@@ -190,7 +195,7 @@ async def test_cut_off_node_neither_renews_nor_expires_a_lock_session(
     holder = await open_session(faulty, name, 2 * TTL_MS)
     assert await acquire(faulty, name, f"{service}/lock", holder)
     await faulty.cut_off(name)
-    operations, ended = keys(faulty, name), time.monotonic() + 5 * TTL_MS / 1_000
+    operations, ended = lock_sessions(faulty, name), time.monotonic() + 5 * TTL_MS / 1_000
 
     async def is_refused() -> bool:
         try:
@@ -208,11 +213,11 @@ async def test_cut_off_node_neither_renews_nor_expires_a_lock_session(
     await faulty.heal()
 
     async def is_renewed() -> bool:
-        await keys(faulty, name).renew(holder)
+        await lock_sessions(faulty, name).renew(holder)
         return True
 
     await wait_until(ignoring_errors(is_renewed))
-    await keys(faulty, name).close(holder)
+    await lock_sessions(faulty, name).close(holder)
 
 
 @on(REPLICATED)
@@ -228,7 +233,7 @@ async def test_lock_session_of_a_lost_node_expires_unless_renewed(
     await faulty.kill(lost)
 
     async def renew_until_other_expires() -> bool:
-        await keys(faulty, other).renew(retained)
+        await lock_sessions(faulty, other).renew(retained)
         return faulty.up[other].node.catalog.lock_sessions.find(left) is None
 
     await wait_until(ignoring_errors(renew_until_other_expires))
@@ -240,7 +245,7 @@ async def test_lock_session_of_a_lost_node_expires_unless_renewed(
     found = await find(faulty, other, f"{service}/kept")
     assert found is not None
     assert found.holder == retained
-    await keys(faulty, other).close(retained)
+    await lock_sessions(faulty, other).close(retained)
 
 
 @on(DURABLE)

@@ -139,7 +139,7 @@ async def create(call: Call) -> BufferedResponse:
         )
 
     try:
-        revision, lock_session_id = await call.features.keys.open(opened, call.namespace)
+        revision, lock_session_id = await call.features.lock_sessions.open(opened, call.namespace)
     except Invalid as error:
         raise ConsulError(400 if error.field else 500, error.message) from None
     await call.wait_until_applied(revision)
@@ -149,7 +149,7 @@ async def create(call: Call) -> BufferedResponse:
 async def destroy(call: Call) -> BufferedResponse:
     """Destroy a lock session. This also succeeds if the session does not exist."""
     call.check_datacenter()
-    await call.wait_until_applied(await call.features.keys.close(_id_of(call)))
+    await call.wait_until_applied(await call.features.lock_sessions.close(_id_of(call)))
     return call.plain(True)
 
 
@@ -158,7 +158,7 @@ async def renew(call: Call) -> BufferedResponse:
     call.check_datacenter()
     lock_session_id = _id_of(call)
     try:
-        lock_session = await call.features.keys.renew(lock_session_id)
+        lock_session = await call.features.lock_sessions.renew(lock_session_id)
     except UnknownLockSession:
         raise ConsulError(404, f"Session id '{call.rest[:200]}' not found") from None
     return call.plain([session_view(lock_session)])

@@ -14,6 +14,7 @@ from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.diagnostics.operations import Diagnostics
 from waypost._server.features.keys import KeyOperations
+from waypost._server.features.lock_sessions import LockSessionOperations
 from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.standings import Standings
 from waypost._server.features.traffic.addresses import InstanceAddresses
@@ -54,4 +55,5 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     diagnostics: Diagnostics
     applications: ApplicationOperations
     keys: KeyOperations
+    lock_sessions: LockSessionOperations
     overrides: OverrideOperations

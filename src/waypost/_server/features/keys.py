@@ -1,25 +1,19 @@
-"""Operations on keys, lock sessions, transactions and events.
+"""Operations on the key-value store: keys, transactions and events.
 
 The size limit of the key-value store is checked against the state that this node has applied.
 In-flight writes can exceed the limit, but only by the amount that admission control allows.
 
-The lease of a lock session is a registry session without a connection, tracked by the node that
-opened it. Other nodes forward renewals to that node, and take over the session if it is lost.
+The *principal* is the sender of the current request.
 """
 
-import secrets
-import uuid
 from bisect import bisect_right
 from collections.abc import Iterable
 from itertools import chain
 from typing import Final, assert_never
 
-from waypost._protocol.access.key_names import full_key, short_key
+from waypost._protocol.access.key_names import short_key
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import (
-    ALIVE,
-    NodeName,
-    agent_session,
     validate_check,
     validate_check_id,
     validate_node,
@@ -27,45 +21,31 @@ from waypost._protocol.health_checks import (
 )
 from waypost._protocol.instance_address import refuse_mtls_key
 from waypost._protocol.native.commands import (
-    Attach,
     CheckKey,
-    CloseLockSession,
     Command,
-    Detach,
     DropKey,
     FireEvent,
     OnCheck,
     OnNode,
     OnService,
-    OpenLockSession,
     Operation,
     PutKey,
     ReadKey,
     Transact,
 )
-from waypost._server.catalog.lock_sessions import (
-    LEASE_TTLS,
-    lost_check,
-    session_of,
-    unknown_lock_session,
-)
-from waypost._server.catalog.permissions import lock_session_id_of
 from waypost._server.catalog.tables.keys import PAIR_BYTES, Pair
-from waypost._server.catalog.tables.lock_sessions import LockSession, bound_check
 from waypost._server.catalog.tables.ownership import KEY
 from waypost._server.catalog.transactions import Transacted, decode_transacted, is_read, rehearse
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.reads.catalog_reader import nearest_check
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import pause
 from waypost._server.tenants import describe, fair_room, tenant_of
-from waypost.errors import Invalid, Rejected, Unavailable, UnknownLockSession, UnknownSession
-from waypost.model import Attachment, Revision, validate_instance
+from waypost.errors import Invalid, Rejected
+from waypost.model import Revision, validate_instance
 from waypost.model._limits import (
     EVENT_TEXT_CHARS_MAX,
     KEY_BYTES_MAX,
-    LOCK_SESSION_CHARS_MAX,
     OPERATIONS_MAX,
     PAYLOAD_BYTES_MAX,
     TREE_KEYS_MAX,
@@ -126,7 +106,7 @@ class KeyOperations:
 
     async def transact(self, operations: list[Operation]) -> tuple[Revision, Transacted]:
         """Run the operations atomically. Read-only transactions are served from local state."""
-        self._admit(operations)
+        self._validate_transaction(operations)
         puts = [operation for operation in operations if isinstance(operation, PutKey)]
         for put in puts:
             self._validate_put(put)
@@ -142,7 +122,7 @@ class KeyOperations:
         unwrap(outcome)
         raise AssertionError("a transaction must return an encoded result or a rejection")
 
-    def _admit(self, operations: list[Operation]) -> None:
+    def _validate_transaction(self, operations: list[Operation]) -> None:
         """Raise an error if a transaction is invalid, is not permitted or covers too many keys."""
         _validate_operations(operations)
         require(Transact(operations))
@@ -157,136 +137,6 @@ class KeyOperations:
                     "keys. Use /v1/kv with ?recurse for large prefixes.",
                     field="operations",
                 )
-
-    # Lock sessions
-
-    async def open(self, request: OpenLockSession, namespace: str) -> tuple[Revision, str]:
-        """Open a lock session, and return the revision and the new session's full id."""
-        texts = (request.name, request.node, *request.node_checks, *request.service_checks)
-        if sum(map(len, texts)) > LOCK_SESSION_CHARS_MAX:
-            raise Invalid(
-                f"The lock session's name, node and checks have {sum(map(len, texts))} characters "
-                f"in total, but the limit is {LOCK_SESSION_CHARS_MAX}. Use fewer checks.",
-                field="holder",
-            )
-
-        lock_session_id = full_key(_new_lock_session_id(), namespace)
-        commands: list[Command] = []
-        session = session_of(lock_session_id)
-        lease_ms = LEASE_TTLS * request.ttl_ms
-        node = self._node
-        if lease_ms:  # A lock session without a TTL has no lease.
-            commands.append(Attach(session, node.name, lease_ms, lease_ms))
-
-        commands.append(
-            OpenLockSession(
-                lock_session_id,
-                request.name,
-                request.node,
-                request.ttl_ms,
-                request.behavior,
-                request.lock_delay_ms,
-                await self._bound(request.node, request.node_checks),
-                await self._bound(request.node, request.service_checks),
-            )
-        )
-
-        done = await self._registry.write(commands)
-        # The write has created the lease even if the lock session could not be opened. Always track
-        # the lease, because an untracked lease would never expire.
-        if lease_ms:
-            node.own_session(
-                session, Attachment(unwrap(done.outcomes[0])), lease_ms, lease_ms, None
-            )
-
-        unwrap(done.outcomes[-1])
-        return done.revision, lock_session_id
-
-    async def _bound(self, node: NodeName, check_ids: tuple[str, ...]) -> tuple[str, ...]:
-        """Replace check ids with references to the checks that the principal means.
-
-        Raises:
-            Invalid: The node has no such check that the principal may see.
-        """
-        has_agent = agent_session(self._node.catalog.checks.of_node(node)) is not None
-        alive = bound_check("", ALIVE) if has_agent else ALIVE
-        if self._node.catalog.mode == "open" or set(check_ids) <= {ALIVE}:
-            return tuple(alive if check_id == ALIVE else check_id for check_id in check_ids)
-
-        await self._node.barrier()
-        references: list[str] = []
-        for check_id in dict.fromkeys(check_ids):
-            if check_id == ALIVE:
-                references.append(alive)
-                continue
-
-            state = nearest_check(self._registry.visible().catalog, node, check_id)
-            if state is None:
-                raise Invalid(lost_check(node, check_id).message)
-            references.append(bound_check(state.service, check_id))
-        return tuple(references)
-
-    async def close(self, lock_session_id: str) -> Revision:
-        """Close a lock session if it is open."""
-        done = await self._registry.write([CloseLockSession(lock_session_id)])
-        self._node.sessions.ended(session_of(lock_session_id))
-        return done.revision
-
-    async def renew(self, lock_session_id: str) -> LockSession:
-        """Renew the lease of a lock session, or raise ``UnknownLockSession``."""
-        # The command is not written. It only serves to check the permission, so it has no lease.
-        require(Attach(session_of(lock_session_id), self._node.name, 0, 0))
-        await self._node.freshness.require_majority()
-        lock_session = self._registry.visible().catalog.lock_sessions.find(lock_session_id)
-
-        # Another node may have opened the lock session just now. Catch up with the log, and then
-        # repeat the lookup.
-        if lock_session is None:
-            await self._node.barrier()
-            lock_session = self._require_open(lock_session_id)
-
-        if lock_session.ttl_ms:
-            await self._renew(lock_session)
-            self._require_open(lock_session_id)  # It may have been closed during the renewal.
-        return lock_session
-
-    async def _renew(self, lock_session: LockSession) -> None:
-        """Renew a lease on this node or on its owner. If neither is possible, take it over."""
-        node = self._node
-        session_id = session_of(lock_session.id)
-        owned = node.owned(session_id)
-        if owned is not None:
-            node.sessions.renewed(owned, node.clock())
-
-        session = node.catalog.sessions.find(session_id)
-        lease_ms = LEASE_TTLS * lock_session.ttl_ms
-        if session is None or owned is not None:
-            return
-
-        if session.node != node.name:
-            try:
-                await node.peers.call_owner(session.node, session_id)
-            except (Unavailable, UnknownSession):
-                # The owning node is unreachable or is expiring the session. This node takes over
-                # the session below.
-                pass
-            else:
-                return
-
-        done = await self._registry.write([Attach(session_id, node.name, lease_ms, lease_ms)])
-        if self._registry.visible().catalog.lock_sessions.find(lock_session.id) is None:
-            # The lock session was closed during the write, so remove the lease that the write
-            # created.
-            await self._registry.write([Detach(session_id)])
-            return
-        node.own_session(session_id, Attachment(unwrap(done.outcomes[0])), lease_ms, lease_ms, None)
-
-    def _require_open(self, lock_session_id: str) -> LockSession:
-        """Return a lock session, or raise ``UnknownLockSession``."""
-        lock_session = self._registry.visible().catalog.lock_sessions.find(lock_session_id)
-        if lock_session is None:
-            raise UnknownLockSession(unknown_lock_session(lock_session_id).message)
-        return lock_session
 
     # Events
 
@@ -335,7 +185,7 @@ class KeyOperations:
         principal = PRINCIPAL.get()
         if command.acquire and principal is not None and principal.usage is not None:
             pair = self._node.catalog.keys.find(command.key)
-            if pair is None or not pair.holder:
+            if pair is None or not pair.holder:  # The key is not locked yet.
                 principal.usage.take_lock(len(command.key.encode()) + PAIR_BYTES)
 
     def _require_room(self, puts: Iterable[PutKey]) -> None:
@@ -375,6 +225,9 @@ def _first_drops(pairs: list[Pair]) -> tuple[list[Command], int]:
 
     The write deletes at most ``TREE_KEYS_MAX`` pairs, so the key after those must remain. To need
     few commands, each one deletes the shortest prefix of a key that spares the remaining key.
+
+    For example, if "a/cat" must remain, "a/bee" and "a/bird" are deleted with the prefix "a/b". The
+    key "a/c" is deleted by itself, because all of its prefixes match "a/cat" as well.
     """
     remaining = pairs[TREE_KEYS_MAX].key
     drops = list[Command]()
@@ -390,18 +243,11 @@ def _first_drops(pairs: list[Pair]) -> tuple[list[Command], int]:
             shared = next(n for n, character in enumerate(key) if character != remaining[n])
             prefix = key[: shared + 1]
             drops.append(DropKey(prefix, is_prefix=True))
+            # Skip all pairs that start with the prefix.
             position = bisect_right(
                 pairs, prefix, position, key=lambda pair: pair.key[: len(prefix)]
             )
     return drops, position
-
-
-def _new_lock_session_id() -> str:
-    """Generate a random lock session id that is tied to the current principal, if any."""
-    principal = PRINCIPAL.get()
-    if principal is None:
-        return str(uuid.uuid4())
-    return lock_session_id_of(principal.identity.name, secrets.token_bytes(10))
 
 
 def _validate_operations(operations: list[Operation]) -> None:

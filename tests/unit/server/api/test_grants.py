@@ -213,7 +213,7 @@ class Target:
             await features.checks.report("orders", "o-1", each.id, "passing", SECRET)
         if registry.unfiltered.catalog.lock_sessions.find(f"/{self.lock}") is None:
             request = OpenLockSession("", "orders", "machine", 3_600_000, "release", 0)
-            self.lock = (await features.keys.open(request, ""))[1].removeprefix("/")
+            self.lock = (await features.lock_sessions.open(request, ""))[1].removeprefix("/")
         await features.keys.put(PutKey("/orders/a", SECRET.encode(), acquire=f"/{self.lock}"))
 
     def state(self) -> list[object]:

@@ -174,7 +174,7 @@ async def registry_with_secrets() -> AsyncIterator[tuple[Features, ReadView]]:
         await features.keys.put(PutKey(f"/{SECRET}", b""))
         await features.keys.fire(FireEvent("0" * 36, f"/{SECRET}"))
         await features.checks.put_node(NodeEntry(SECRET, "127.0.0.1"))
-        await features.keys.open(OpenLockSession("", SECRET, SECRET, 0, "release", 0), "")
+        await features.lock_sessions.open(OpenLockSession("", SECRET, SECRET, 0, "release", 0), "")
         await registry.register(RECORD.instance, ttl_ms=0)
         await registry.write([Apply("git", {SECRET: DeclaredService()})])
         await features.routing.set_split(SECRET, {"1": 100})
