@@ -3,5 +3,5 @@
 ``server`` has the listener and the certificate, and ``admission`` knows who may call. ``caller``
 reads the start of a connection with ``first_bytes``, and passes TLS on to ``tls_caller``. Both use
 ``entrance``, which connects a caller to the ``program``, or explains a refusal with ``refusals``.
-See ``design/mtls.md``.
+``peers`` remembers the recent callers. See ``design/mtls.md``.
 """

@@ -1,7 +1,7 @@
 """Knows who may call the service, and tells the registry who has called.
 
-The proxy polls, so a node keeps no state that a failover could lose. Without the registry, the last
-admission holds. It is in the disk cache, so that the proxy can also restart during an outage.
+The proxy polls the registry, so a registry node keeps no state that a failover could lose. During
+an outage, the last admission stays valid. It is cached on disk, so the proxy can even restart then.
 
 This module uses these terms:
 
@@ -16,9 +16,9 @@ This module uses these terms:
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from math import ceil, inf
-from time import monotonic, time
-from typing import Final, NamedTuple
+from math import inf
+from time import time
+from typing import Final
 
 import msgspec
 
@@ -26,15 +26,14 @@ from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.consumer.credential_cache import CredentialCache
 from waypost._os.tasks import wait_for_event
 from waypost._protocol.access.mutual_tls import (
-    REMEMBERED_S,
     RENEW_S,
     Admission,
     InboundReport,
-    ReportedCaller,
     Verdict,
     decode_admission,
 )
 from waypost._protocol.native import wire
+from waypost._proxy.inbound.peers import Peer, RecentCallers
 from waypost._proxy.loop_errors import log
 from waypost.errors import WaypostError
 from waypost.model import InstanceId, ServiceName
@@ -45,27 +44,37 @@ _PAUSE_S: Final = 0.1
 """The minimum time between polls, so that callers cannot flood the registry."""
 _REFRESH_S: Final = 0.4
 """How long an unknown caller waits for a poll, which is less than any caller's connect timeout."""
-_IDENTITIES_MAX = 200
-"""The number of remembered callers with a certificate, which keeps a report small."""
-_ADDRESSES_MAX = 20
-"""The same limit for plaintext callers."""
 
 
-class Peer(NamedTuple):
-    """The other side of a connection. A plaintext caller has only an address."""
+class _AdmissionFile:
+    """The copy of an admission in the disk cache."""
 
-    address: str
-    identity: str = ""
-    stamp: str = ""
-    issuer: object = None
-    """The issuer of the certificate, by which the proxy finds callers that it no longer trusts."""
+    def __init__(self, core: ConsumerCore) -> None:
+        self._cache = CredentialCache(core.options, core.cache, ".admission")
+        self._saved_connection: object = None
+        """The connection to the registry at the time of the latest write."""
+        self._saved_s = -inf
+        """The wall-clock time of that write."""
 
+    def load(self, service: ServiceName) -> Admission | None:
+        try:
+            return decode_admission(self._cache.read(service))
+        except msgspec.MsgspecError:
+            return None
 
-class _Seen(NamedTuple):
-    """The time at which a caller last had a connection, and its verdict at that time."""
+    def needs_renewal(self, connection: object) -> bool:
+        """Return True if even an unchanged admission must be saved again.
 
-    at_s: float
-    was_verified: bool
+        A new connection may have a new credential, for which the cache has no file yet. The cache
+        also deletes old files, so the file must be renewed from time to time.
+        """
+        is_recent = 0 <= time() - self._saved_s < RENEW_S
+        return self._saved_connection is not connection or not is_recent
+
+    def save(self, service: ServiceName, admission: Admission | None, connection: object) -> None:
+        self._saved_connection = connection
+        self._saved_s = time()
+        self._cache.write(service, wire.encode(admission))
 
 
 class Authorizer:
@@ -74,6 +83,7 @@ class Authorizer:
     Attributes:
         admission: The latest admission, or None before the first one.
         error: The error of the latest poll, or None if it has succeeded.
+        recent_callers: The callers that the next poll reports.
         is_settled: An event that is set after the first poll, even if that has failed.
         instance: The id and the incarnation of the instance, once it is registered.
         bypasses: The ports on which other machines can reach the program without the proxy.
@@ -99,12 +109,8 @@ class Authorizer:
         self._logged_is_enforced: bool | None = None
         """The state of the enforcement that was last logged."""
 
-        self._cache = CredentialCache(core.options, core.cache, ".admission")
-        self._saved_connection: object = None
-        """The connection at the time of the latest write to the cache."""
-        self._saved_s = -inf
-        """The wall-clock time of that write."""
-        self.admission: Admission | None = None
+        self._file = _AdmissionFile(core)
+        self.admission = self._file.load(self.full_name)
         self.error: WaypostError | None = None
         self.is_settled = asyncio.Event()
 
@@ -112,18 +118,12 @@ class Authorizer:
         """An event that ends the wait between two polls early."""
         self._next_poll = asyncio.Event()
         """An event that is set at the end of the next poll that begins."""
-        self._refreshed: set[tuple[str, str]] = set()
+        self._have_waited: set[tuple[str, str]] = set()
         """The identities and stamps that have waited for a poll since the admission changed."""
 
-        self._identities: dict[tuple[str, str], _Seen] = {}
-        """The callers with a certificate by their identity and stamp, the oldest first."""
-        self._addresses: dict[tuple[str, str], _Seen] = {}
-        """The plaintext callers by their address and an empty stamp, the oldest first."""
+        self.recent_callers = RecentCallers(self.verdict_on, on_new_caller=self.poll_now)
         self.instance: tuple[InstanceId, int] = "", 0
         self.bypasses: tuple[int, ...] = ()
-
-        with suppress(msgspec.MsgspecError):
-            self.admission = decode_admission(self._cache.read(self.full_name))
 
     @property
     def full_name(self) -> ServiceName:
@@ -148,36 +148,22 @@ class Authorizer:
         Each certificate waits only once for each admission. Nobody waits while the polls fail.
         """
         key = peer.identity, peer.stamp
-        if key not in self._refreshed and self.error is None:
+        if key not in self._have_waited and self.error is None:
             self.poll_now()
             with suppress(TimeoutError):
                 async with asyncio.timeout(_REFRESH_S):
                     await self._next_poll.wait()
-            self._refreshed.add(key)
+            self._have_waited.add(key)
 
     def poll_now(self) -> None:
         self._is_due.set()
 
-    def note(self, peer: Peer) -> None:
-        """Record that a caller has a connection now."""
-        seen = self._identities if peer.identity else self._addresses
-        seen_max = _IDENTITIES_MAX if peer.identity else _ADDRESSES_MAX
-        key = peer.identity or peer.address, peer.stamp
-
-        if key in seen:
-            del seen[key]  # The caller moves to the end, as the newest.
-        elif len(seen) >= seen_max:
-            del seen[_least_important(seen)]
-        else:
-            self.poll_now()  # Report a new caller without delay.
-        seen[key] = _Seen(monotonic(), self.verdict_on(peer) == "verified")
-
     async def run(self, certificate_age_s: Callable[[], float]) -> None:
-        """Poll until canceled."""
+        """Poll the registry until canceled."""
         while True:
             # A caller that arrives during this poll must wait for the next one, because the
             # registry may have responded before the caller got its grant.
-            ended = self._next_poll
+            this_poll = self._next_poll
             self._next_poll = asyncio.Event()
             try:
                 async with asyncio.timeout(POLL_S):
@@ -185,13 +171,14 @@ class Authorizer:
                 self.error = None
             except TimeoutError:
                 self.error = self._core.channel.unavailable()
-                if self._core.channel.connection is not None:  # Its node has not responded.
+                if self._core.channel.connection is not None:
+                    # The registry node has not responded, so leave it for another one.
                     self._core.channel.leave()
             except WaypostError as error:
                 self.error = error
 
             self._log_enforcement()
-            ended.set()
+            this_poll.set()
             self.is_settled.set()
 
             await asyncio.sleep(_PAUSE_S)
@@ -217,14 +204,7 @@ class Authorizer:
 
     def _report(self, certificate_age_s: int) -> InboundReport:
         admission = self.admission
-        now_s = monotonic()
-        callers: list[ReportedCaller] = []
-        for (name, stamp), seen in (self._identities | self._addresses).items():
-            age_s = now_s - seen.at_s
-            if age_s < REMEMBERED_S:
-                caller = ReportedCaller(name, stamp, seen.was_verified, ago_s=_reported_age(age_s))
-                callers.append(caller)
-
+        callers = self.recent_callers.report(connected_within_s=POLL_S)
         instance_id, incarnation = self.instance
         return InboundReport(
             service=self.full_name,
@@ -233,7 +213,7 @@ class Authorizer:
             incarnation=incarnation,
             enforced_at=admission.enforced_at if admission else 0,
             expects_enforcement=self._expects_enforcement,
-            callers=tuple(callers),
+            callers=callers,
             bypasses=self.bypasses,
             certificate_age_s=certificate_age_s,
         )
@@ -246,35 +226,9 @@ class Authorizer:
         new_admission = decode_admission(body)
         if new_admission is not None:
             self.admission = new_admission
-            self._refreshed.clear()
+            self._have_waited.clear()
             self._on_change()
             self.poll_now()  # The next report confirms the admission.
 
-        # An unchanged admission is saved again in two cases. A new connection may have a new
-        # credential, for which the cache has no file yet. The cache also deletes old files, so the
-        # file must be renewed from time to time.
-        is_recent = 0 <= time() - self._saved_s < RENEW_S
-        is_saved = self._saved_connection is connection and is_recent
-        if new_admission is not None or not is_saved:
-            self._saved_connection = connection
-            self._saved_s = time()
-            self._cache.write(self.full_name, wire.encode(self.admission))
-
-
-def _least_important(seen: dict[tuple[str, str], _Seen]) -> tuple[str, str]:
-    """Return the caller to forget, which is the oldest verified one, or else the oldest.
-
-    The reports show whom enforcement would cut off, so the unverified callers matter most.
-    """
-    for key, caller in seen.items():
-        if caller.was_verified:
-            return key
-    return next(iter(seen))
-
-
-def _reported_age(seconds: float) -> int:
-    """Round the time since a caller was seen up to seconds, or return 0 if it is very short.
-
-    The proxy notes each open connection every second, so a connected caller always gets 0.
-    """
-    return 0 if seconds < POLL_S else ceil(seconds)
+        if new_admission is not None or self._file.needs_renewal(connection):
+            self._file.save(self.full_name, self.admission, connection)

@@ -1,11 +1,17 @@
 """A new connection to the inbound proxy, whose first bytes decide between TLS and plaintext.
 
+A caller that begins with a TLS hello goes to ``serve_tls``. A plaintext caller is handled here:
+
+- A registry node's health check gets the result of a probe (``_run_probe``).
+- While mutual TLS is not enforced, any other caller is joined to the program (``_join``).
+- While it is enforced, the proxy only fetches *open paths*, which anyone may request with GET
+  (``_fetch``). It denies everything else.
+
 A silent caller may be waiting for the server's greeting, as MySQL's clients do, or its TLS hello
 may be late. The proxy therefore connects to the program, and follows the side that speaks first.
 
-An open path is a path that anyone may request with GET, even while mutual TLS is enforced. To
-report a caller is to tell the registry that it has called in plaintext, so that enforcement would
-cut it off. A caller that requests only open paths is therefore not reported.
+The proxy *reports* plaintext callers to the registry, to show whom enforcement would cut off. A
+caller that requests only open paths would keep working, so it is not reported.
 """
 
 import asyncio
@@ -17,9 +23,9 @@ from waypost._net.http.stream import HTTP2_SETTINGS
 from waypost._net.tls_hello import is_tls_hello
 from waypost._net.tunnel import Tunnel, TunnelEnd
 from waypost._protocol.access.mutual_tls import SILENCE_S
-from waypost._proxy.inbound.admission import Peer
 from waypost._proxy.inbound.entrance import AdmittedEnd, Entrance
 from waypost._proxy.inbound.first_bytes import GET, OpenRequests, needs_more
+from waypost._proxy.inbound.peers import Peer
 from waypost._proxy.inbound.program import CHECKS_PATH, Program
 from waypost._proxy.inbound.refusals import protocol_of, send_and_close
 from waypost._proxy.inbound.tls_caller import serve_tls
@@ -39,10 +45,13 @@ class InboundCaller(AdmittedEnd):
     """A new connection, which becomes one end of a tunnel or is replaced by one inside TLS."""
 
     _task: asyncio.Task[None]
-    _end: TunnelEnd | None = None
+    _to_program: TunnelEnd | None = None
     """The connection to the program, until a tunnel takes it over."""
     _open_requests: OpenRequests | None = None
-    """The requests of an admitted caller that has not been reported so far."""
+    """Checks the requests of a joined caller for open paths, until the caller is reported.
+
+    It is None before the caller is joined to the program, and after it has been reported.
+    """
     _has_spoken = False
     """Whether the caller has sent any data."""
 
@@ -50,9 +59,9 @@ class InboundCaller(AdmittedEnd):
         super().__init__(entrance.connections)
         self._entrance = entrance
         self._program = program
-        self._has_news = asyncio.Event()
+        self._has_new_input = asyncio.Event()
         """An event that is set when the caller or the program has new input."""
-        self.on_input = self._has_news.set
+        self.on_input = self._has_new_input.set
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -62,16 +71,17 @@ class InboundCaller(AdmittedEnd):
         is_first = not self._has_spoken
         self._has_spoken = True
 
-        if self._open_requests is not None:
+        if self._open_requests is not None:  # The caller is joined, but has not been reported.
             if is_first and is_tls_hello(data):
                 # The hello is too late, because the caller is already joined to the program. After
                 # the reset, the caller's outbound proxy connects again.
                 self.reset_now()
                 return
-            if is_first or not self._open_requests.include(data):
-                peer = self._report()
-                if not is_first:  # The earlier line says that it requests an open path.
-                    self._entrance.log_access(peer, "admitted")
+            if is_first:  # The caller responds to the program's greeting in plaintext.
+                self._report()
+            elif not self._open_requests.include(data):
+                # The access log has only shown an open path for this caller, so add another line.
+                self._entrance.log_access(self._report(), "admitted")
 
         super().data_received(data)
 
@@ -92,7 +102,7 @@ class InboundCaller(AdmittedEnd):
         assert self.peer is not None
         self._open_requests = None
         self.is_reported = True
-        self._entrance.authorizer.note(self.peer)
+        self._entrance.authorizer.recent_callers.add(self.peer)
         return self.peer
 
     async def _wait_until(self, condition: Callable[[], object], timeout_s: float) -> None:
@@ -101,10 +111,10 @@ class InboundCaller(AdmittedEnd):
             async with asyncio.timeout(timeout_s):
                 while not (self.has_eof or condition()):
                     self.set_reading(True)
-                    self._has_news.clear()
-                    await self._has_news.wait()
+                    self._has_new_input.clear()
+                    await self._has_new_input.wait()
 
-    def _has_enough(self) -> bool:
+    def _can_decide(self) -> bool:
         """Return True if the caller's first bytes suffice to decide how to serve it."""
         return not needs_more(self.input)
 
@@ -113,7 +123,7 @@ class InboundCaller(AdmittedEnd):
 
         The settings of HTTP/2 do not count, because its clients do not wait for them.
         """
-        end = self._end
+        end = self._to_program
         if end is None:
             return False
         if end.has_eof or end.is_lost:
@@ -121,12 +131,13 @@ class InboundCaller(AdmittedEnd):
         return bool(end.input) and not HTTP2_SETTINGS.match(end.input)
 
     async def _serve(self) -> None:
+        """Wait for the first bytes, and then serve the caller with TLS or in plaintext."""
         address, *_ = self.transport.get_extra_info("peername") or ("",)
         entrance = self._entrance
         peer = Peer(address)
 
         try:
-            await self._wait_until(self._has_enough, SILENCE_S)
+            await self._wait_until(self._can_decide, SILENCE_S)
             is_silent = not self.input and not self.has_eof
             if is_silent:
                 if entrance.authorizer.admits(peer) and not await self._connect_early():
@@ -136,32 +147,33 @@ class InboundCaller(AdmittedEnd):
                 await self._wait_for_either_side()
 
             if is_tls_hello(self.input):
-                self._close_end()
+                self._close_to_program()
                 await serve_tls(entrance, self._program, self, address)
             elif self.input or not self.has_eof:
                 await self._serve_plaintext(peer)
-            else:  # A test of the address only connects.
+            else:  # The caller has closed without sending anything, as a port check does.
                 self.close()
         finally:
-            self._close_end()
+            self._close_to_program()
 
     async def _connect_early(self) -> bool:
         """Let the program speak first. Return False if it is down and the caller stays silent."""
-        self._end = await self._entrance.connect(self._program)
-        if self._end is None:
+        self._to_program = await self._entrance.connect(self._program)
+        if self._to_program is None:
             return bool(self.input)
 
-        self._end.on_input = self._has_news.set
+        self._to_program.on_input = self._has_new_input.set
         return True
 
     async def _wait_for_either_side(self) -> None:
+        """Wait until the caller or the program speaks."""
         await self._wait_until(lambda: self.input or self._has_greeting(), LATE_S)
         # If the caller has spoken, its first bytes may be incomplete.
-        await self._wait_until(lambda: not self.input or self._has_enough(), SILENCE_S)
+        await self._wait_until(lambda: not self.input or self._can_decide(), SILENCE_S)
 
-    def _close_end(self) -> None:
-        end = self._end
-        self._end = None
+    def _close_to_program(self) -> None:
+        end = self._to_program
+        self._to_program = None
         if end is not None:
             end.close()
 
@@ -170,23 +182,24 @@ class InboundCaller(AdmittedEnd):
         get = GET.match(self.input)
         path = get["path"] if get else b""
 
-        # After a restart, the nodes briefly request the paths of the previous process.
+        # Handle unknown check paths here too. After a restart, the registry's nodes briefly request
+        # the paths of the previous process.
         if path.startswith(CHECKS_PATH.encode()):
             await self._run_probe(path)
             return
 
-        is_open = get is not None and path in self._program.open_paths
+        is_open_path = get is not None and path in self._program.open_paths
         if entrance.authorizer.admits(peer):
-            await self._join(peer, is_open=is_open)
-        elif get and is_open:
+            await self._join(peer, is_open_path=is_open_path)
+        elif get and is_open_path:
             await self._fetch(peer, path, get["version"])
         else:
-            entrance.authorizer.note(peer)
+            entrance.authorizer.recent_callers.add(peer)
             entrance.deny(self, peer, protocol_of(self.input))
 
     async def _run_probe(self, path: bytes) -> None:
         """Respond to a node's health check, or reset the connection if there is no result."""
-        self._close_end()
+        self._close_to_program()
         probe = self._program.probes.get(path)
         response = await probe() if probe else b""
         if response:
@@ -194,34 +207,35 @@ class InboundCaller(AdmittedEnd):
         else:
             self.reset()
 
-    async def _join(self, peer: Peer, *, is_open: bool) -> None:
+    async def _join(self, peer: Peer, *, is_open_path: bool) -> None:
         """Join an admitted plaintext caller to the program, and report it when that is due.
 
-        ``is_open`` is True if its first request is for an open path. If the program has spoken
+        ``is_open_path`` is True if its first request is for an open path. If the program has spoken
         first, the report waits, because the caller may still turn out to use TLS.
         """
         entrance = self._entrance
         is_greeted = not self.input and self._has_greeting()
         self.peer = peer
         self._open_requests = OpenRequests(self._program.open_paths)
-        requests_open_path = is_open and self._open_requests.include(self.input)
+        requests_open_path = is_open_path and self._open_requests.include(self.input)
         if not is_greeted and not requests_open_path:
             self._report()
 
+        # With an empty verdict, the access log shows that of the authorizer.
         verdict = "" if self.is_reported or is_greeted else _OPEN_PATH
-        end = self._end or await entrance.connect(self._program)
-        self._end = None
+        end = self._to_program or await entrance.connect(self._program)
+        self._to_program = None
         entrance.log_access(peer, "admitted" if end else "failed", verdict)
-        entrance.join(self, end, self._program, "")
+        entrance.join(self, end, self._program, protocol="")
 
-        if is_greeted:  # Some callers only listen.
+        if is_greeted:  # Also report a caller that only listens and never speaks.
             await asyncio.sleep(LATE_S)  # The end of the connection cancels this task.
             if not self._has_spoken:
                 self._report()
 
     async def _fetch(self, peer: Peer, path: bytes, version: bytes) -> None:
-        """Request an open path. No byte of the caller reaches the program."""
-        self._close_end()
+        """Fetch an open path with the proxy's own request, without the caller's other bytes."""
+        self._close_to_program()
         end = await self._entrance.connect(self._program)
         self._entrance.log_access(peer, "admitted" if end else "failed", _OPEN_PATH)
         if end is None:

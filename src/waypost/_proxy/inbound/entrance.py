@@ -1,4 +1,7 @@
-"""Connects the callers of one inbound proxy to its program or refuses them, and logs the result."""
+"""Connects the callers of one inbound proxy to its program or refuses them, and logs the result.
+
+An inbound proxy accepts mutual TLS in front of a program. Its ``Authorizer`` decides whom to admit.
+"""
 
 import asyncio
 import errno
@@ -17,7 +20,8 @@ from waypost._os.log_limit import LogLimit
 from waypost._protocol.access import mutual_tls
 from waypost._protocol.access.call_grants import how_to_grant
 from waypost._proxy.errors import ProxyError
-from waypost._proxy.inbound.admission import Authorizer, Peer
+from waypost._proxy.inbound.admission import Authorizer
+from waypost._proxy.inbound.peers import Peer
 from waypost._proxy.inbound.program import Program
 from waypost._proxy.inbound.refusals import refuse
 from waypost._proxy.loop_errors import LOG_EVERY_S, log
@@ -40,8 +44,8 @@ class AdmittedEnd(TunnelEnd):
     """A caller's connection.
 
     Attributes:
-        peer: The caller once it is admitted. Every new admission must also admit it.
-        is_reported: Whether the connection counts as a call that enforcement could cut off.
+        peer: The caller, once it is admitted. It is checked again whenever the permissions change.
+        is_reported: Whether the proxy reports the caller to the registry while it is connected.
     """
 
     peer: Peer | None = None
@@ -55,7 +59,7 @@ class Entrance:
         context: The server's TLS context, which a renewal replaces.
         issuers: The subjects of the roots that it trusts.
         program: The program, or None while the proxy does not listen.
-        spares: The connections of outbound proxies that wait for another use.
+        spares: The idle TLS connections that outbound proxies may reuse.
     """
 
     context: ssl.SSLContext
@@ -67,25 +71,25 @@ class Entrance:
         self.program: Program | None = None
         self.spares = set[Connection]()
         self._loop = asyncio.get_running_loop()
-        self._turns = deque[asyncio.Future[None]]()
+        self._waiting_handshakes = deque[asyncio.Future[None]]()
         """The handshakes that wait to begin, the oldest first."""
         self._log_limit = LogLimit(1, LOG_EVERY_S)
 
     async def wait_for_turn(self) -> None:
-        """Wait until another handshake may begin."""
-        if not self._turns:
-            self._loop.call_soon(self._give_turns)
+        """Wait until another TLS handshake may begin. Only a few begin per loop iteration."""
+        if not self._waiting_handshakes:
+            self._loop.call_soon(self._start_handshakes)
         turn = self._loop.create_future()
-        self._turns.append(turn)
+        self._waiting_handshakes.append(turn)
         await turn
 
-    def _give_turns(self) -> None:
-        for _ in range(min(len(self._turns), _HANDSHAKES_PER_TURN)):
-            turn = self._turns.popleft()
+    def _start_handshakes(self) -> None:
+        for _ in range(min(len(self._waiting_handshakes), _HANDSHAKES_PER_TURN)):
+            turn = self._waiting_handshakes.popleft()
             if not turn.done():
                 turn.set_result(None)
-        if self._turns:
-            self._loop.call_soon(self._give_turns)
+        if self._waiting_handshakes:
+            self._loop.call_soon(self._start_handshakes)
 
     async def connect(self, program: Program) -> TunnelEnd | None:
         """Return a new connection to the program, or log the failure and return None."""
@@ -105,12 +109,13 @@ class Entrance:
     def join(
         self, caller: AdmittedEnd, end: TunnelEnd | None, program: Program, protocol: str
     ) -> None:
-        """Copy bytes between an admitted caller and the result of ``connect``.
+        """Start to copy bytes between an admitted caller and the program.
 
-        ``protocol`` is the caller's ALPN name, or "" for plaintext.
+        ``end`` is the connection to the program. If it is None, because ``connect`` has failed, the
+        caller is refused instead. ``protocol`` is the caller's ALPN name, or "" for plaintext.
         """
         if end is not None:
-            if protocol == mutual_tls.PROXIED:
+            if protocol == mutual_tls.PROXIED:  # An outbound proxy waits for this status line.
                 caller.write(mutual_tls.ACCEPTED + b"\n")
             _LingeringTunnel(caller, end).start_unobserved()
         elif protocol:
@@ -167,14 +172,17 @@ class _LingeringTunnel(Tunnel):
     """
 
     _timer: asyncio.TimerHandle | None = None
-    _ends_s = inf
+    _lingers_until_s = inf
     """The time at which the discarding ends, even if the upload has not."""
 
     def pass_end(self, source: TunnelEnd, sink: TunnelEnd) -> None:
-        self._ends_s = min(self._ends_s, monotonic() + _LINGER_S_MAX)
+        """Close ``sink`` because ``source`` has ended, but let a caller finish its upload."""
+        self._lingers_until_s = min(self._lingers_until_s, monotonic() + _LINGER_S_MAX)
         if self._timer is not None:
             self._timer.cancel()
-        if sink is self._server or sink.has_eof or monotonic() >= self._ends_s:
+
+        caller_may_send = sink is not self._server and not sink.has_eof
+        if not caller_may_send or monotonic() >= self._lingers_until_s:
             super().pass_end(source, sink)
             return
 
@@ -182,6 +190,6 @@ class _LingeringTunnel(Tunnel):
         # end on once the caller pauses.
         if not source.is_broken:
             sink.write_eof()
-        source.is_full = False
+        source.is_full = False  # Otherwise, the tunnel would stop reading from the caller.
         sink.set_reading(True)  # All further input calls this method again.
         self._timer = sink.loop.call_later(_LINGER_S, super().pass_end, source, sink)

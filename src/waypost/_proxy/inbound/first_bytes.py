@@ -1,4 +1,9 @@
-"""Tells from a caller's bytes whether more must arrive, and whether it requests only open paths."""
+"""Inspects the first bytes that a caller sends to an inbound proxy.
+
+``needs_more`` tells whether they suffice to recognize a TLS hello or a GET request.
+``OpenRequests`` checks whether a plaintext caller requests only *open paths*, which anyone may
+request with GET even while mutual TLS is enforced.
+"""
 
 import re
 from collections.abc import Collection
@@ -7,6 +12,8 @@ from typing import Final
 from waypost._net.tls_hello import may_become_tls_hello
 
 GET: Final = re.compile(rb"GET (?P<path>\S+) (?P<version>HTTP/1\.[01])\r\n")
+_GET_PREFIX: Final = b"GET /"
+_GET_PREFIX_BYTES: Final = len(_GET_PREFIX)
 _LINE_BYTES_MAX: Final = 2_048
 """The length at which a request line can no longer be that of an open path."""
 _HEAD_END: Final = re.compile(rb"\n\r?\n")
@@ -20,15 +27,16 @@ def needs_more(received: bytes) -> bool:
 
 def _may_become_get(received: bytes) -> bool:
     is_incomplete = b"\n" not in received and len(received) < _LINE_BYTES_MAX
-    return is_incomplete and b"GET /".startswith(received[:5])
+    return is_incomplete and _GET_PREFIX.startswith(received[:_GET_PREFIX_BYTES])
 
 
 class OpenRequests:
-    """Follows a plaintext connection for as long as enforcement would serve all its requests."""
+    """Checks that a plaintext connection carries only GET requests for open paths."""
 
     def __init__(self, open_paths: Collection[bytes]) -> None:
         self._open_paths = open_paths
         self._rest = b""
+        """The start of a request head whose end has not arrived yet."""
 
     def include(self, data: bytes) -> bool:
         """Read more input. Return False if it has anything but GET requests for open paths."""
@@ -46,7 +54,10 @@ class OpenRequests:
 
 
 def _shortened(head: bytes) -> bytes:
-    """Reduce an incomplete head to its request line and the bytes that may begin its end."""
+    """Drop the headers of an incomplete head, so that it takes little memory.
+
+    The request line stays. So do the last two bytes, which may begin the empty line at the end.
+    """
     request_line, newline, headers = head.partition(b"\n")
     if len(headers) <= 2:
         return head

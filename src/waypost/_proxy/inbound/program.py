@@ -45,10 +45,10 @@ class LocalRoute(NamedTuple):
             if self.source:
                 _bind_without_port(sock, self.source)
 
-            # ``sock_connect`` would look up the address on another thread.
-            number = sock.connect_ex((self.host, self.port))
-            if number not in (0, errno.EINPROGRESS, errno.EWOULDBLOCK):
-                raise OSError(number, os.strerror(number))
+            # Don't use the loop's ``sock_connect``, which would resolve the address in a thread.
+            error_number = sock.connect_ex((self.host, self.port))
+            if error_number not in (0, errno.EINPROGRESS, errno.EWOULDBLOCK):
+                raise OSError(error_number, os.strerror(error_number))
 
             try:
                 sock.getpeername()  # A connection within one machine is usually complete by now.
@@ -78,14 +78,14 @@ async def _until_connected(sock: socket.socket) -> None:
     try:
         async with asyncio.timeout(_CONNECT_S):
             await is_writable.wait()
-        number = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        error_number = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
     except TimeoutError:
-        number = errno.ETIMEDOUT
+        error_number = errno.ETIMEDOUT
     finally:
         loop.remove_writer(sock.fileno())
 
-    if number:
-        raise OSError(number, os.strerror(number))
+    if error_number:
+        raise OSError(error_number, os.strerror(error_number))
 
 
 async def find_route(sources: Iterable[str], hosts: Iterable[str], port: int) -> LocalRoute | None:
@@ -106,7 +106,7 @@ class Program(NamedTuple):
     Attributes:
         route: The way to reach it.
         authority: The host and port of the instance.
-        target: The instance's target for ``REJECTED_HEADER``.
+        target: The instance's name in a refusal, which lets a Waypost caller try another instance.
         open_paths: The paths that anyone may request.
         probes: The health check for each secret path.
     """

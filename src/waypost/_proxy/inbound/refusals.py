@@ -1,6 +1,7 @@
 """Tells a caller in its own protocol why its connection does not reach the program.
 
-Only refused connections are parsed as HTTP, and nothing of them is forwarded.
+An HTTP caller gets an error response to each request. Any other caller gets one line with a status
+and the reason. The inbound proxy parses HTTP only for this purpose, and forwards none of it.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ from waypost._proxy.errors import ProxyError, response_of
 _DISCARD_S: Final = 2.0
 """How long input is discarded after a response, because a reset could overtake the response."""
 _HTTP2_S: Final = 1.0
-"""How long a refused HTTP/2 connection accepts streams. The caller's next one is decided anew."""
+"""How long a refused HTTP/2 connection stays open. The caller's next one is checked again."""
 _REFUSED_S_MAX: Final = 10.0
 """How long a refused caller may take to send its request and to read the response."""
 _HTTP1_REQUEST: Final = re.compile(rb"[A-Z-]{1,20} (/|\*|https?://)")
@@ -58,10 +59,11 @@ def refuse(caller: TunnelEnd, protocol: str, error: ProxyError, target: str = ""
 def _refuse_requests(caller: TunnelEnd, protocol: str, error: ProxyError, target: str) -> None:
     """Replace a connection with an HTTP server that responds to each request with the error."""
     connections = Connections()
-    connections.is_stopping = True
+    connections.is_stopping = True  # The server closes after its current request.
     server_class = _Http1Refusal if protocol == mutual_tls.HTTP1 else _http2_refusal()
     server = server_class(connections)
-    server.reason = error, target
+    server.refusal = error
+    server.rejected_target = target
 
     caller.set_reading(True)
     server.replace(caller)
@@ -79,15 +81,16 @@ def send_and_close(caller: Connection, data: bytes) -> None:
     caller.open_connections.discard(caller)
     caller.set_reading(True)
     if not caller.transport.is_closing():
-        caller.transport.set_protocol(asyncio.Protocol())
+        caller.transport.set_protocol(asyncio.Protocol())  # The base class ignores all input.
         caller.loop.call_later(_DISCARD_S, caller.transport.abort)
 
 
 class _Refusing(Connection):
     """An HTTP server that refuses every request."""
 
-    reason: tuple[ProxyError, str]
-    """The ``error`` and the ``target`` that were passed to ``refuse``."""
+    refusal: ProxyError
+    rejected_target: str
+    """The name of this instance if the caller may try another one, or else ""."""
     timers: list[asyncio.TimerHandle]
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -96,7 +99,7 @@ class _Refusing(Connection):
             timer.cancel()
 
     def accept(self, stream: ServerStream) -> None:
-        stream.receiver = _Responder(stream, *self.reason)
+        stream.receiver = _Responder(stream, self.refusal, self.rejected_target)
 
 
 class _Http1Refusal(_Refusing, Http1Server):
@@ -126,7 +129,8 @@ class _Responder:
             return
 
         response = response_of(self._error, part.head)
-        if self._target and (head := response.head) is not None:
+        head = response.head
+        if self._target and head is not None:  # Tell a Waypost caller to try another instance.
             head.set(REJECTED_HEADER.encode(), self._target.encode())
             if not grpc.is_grpc(part.head):
                 head.status = MISDIRECTED

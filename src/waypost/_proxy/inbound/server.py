@@ -1,4 +1,9 @@
-"""The listener of an inbound proxy, with its certificate and its connections."""
+"""The listener of an inbound proxy, with its certificate and its connections.
+
+An inbound proxy accepts mutual TLS in front of a program. It needs two things from the registry: a
+certificate, and an *admission*, which lists the identities that may call the service. When either
+changes, the proxy resets the connections that it would no longer accept.
+"""
 
 import asyncio
 import socket
@@ -15,9 +20,10 @@ from waypost._lifecycle.settings import LOOK_S
 from waypost._net.connection import Connection
 from waypost._os.tasks import cancel_and_wait, start_task
 from waypost._protocol.access import mutual_tls
-from waypost._proxy.inbound.admission import Authorizer, Peer
+from waypost._proxy.inbound.admission import Authorizer
 from waypost._proxy.inbound.caller import InboundCaller
 from waypost._proxy.inbound.entrance import AdmittedEnd, Entrance
+from waypost._proxy.inbound.peers import Peer
 from waypost._proxy.inbound.program import Program
 from waypost._proxy.inbound.tls_caller import FromOutboundProxy
 from waypost.errors import WaypostError
@@ -26,7 +32,7 @@ from waypost.model import ServiceName
 _IDLE_S: Final = 2.0
 """How long a connection without output may stay after the program has exited."""
 _FLUSH_S_MAX: Final = 60.0
-"""How long a slow caller may then take to read. Without the proxy, the kernel would deliver."""
+"""How long a slow caller may take to read the program's last output after the program's exit."""
 _PROTOCOLS: Final = mutual_tls.PROXIED, mutual_tls.HTTP1, mutual_tls.HTTP2
 
 
@@ -37,7 +43,7 @@ class InboundProxy:
         self, core: ConsumerCore, service: ServiceName, *, expects_enforcement: bool
     ) -> None:
         """Start to request the certificate and the admission for a service."""
-        self._source = core.certificate_source(service)
+        self._certificates = core.certificate_source(service)
         self.authorizer = Authorizer(
             core, service, self._on_admission, expects_enforcement=expects_enforcement
         )
@@ -45,7 +51,7 @@ class InboundProxy:
         self._server: asyncio.Server | None = None
         self._fingerprints = "", ""
         """The fingerprints of the cluster's secrets. A change needs a new certificate."""
-        self._source.on_change.append(self._on_certificate)
+        self._certificates.on_change.append(self._on_certificate)
         self._on_certificate()
         self._tasks = (
             start_task("admission", partial(self.authorizer.run, self._certificate_age_s)),
@@ -54,14 +60,14 @@ class InboundProxy:
 
     async def settled(self) -> None:
         """Wait for the first results. A cached admission may be outdated until then."""
-        await self._source.is_settled.wait()
+        await self._certificates.is_settled.wait()
         await self.authorizer.is_settled.wait()
 
     @property
     def error(self) -> WaypostError | None:
         """The reason why the proxy cannot accept connections, once it has settled."""
-        if self._source.current is None:
-            return self._source.error
+        if self._certificates.current is None:
+            return self._certificates.error
         return self.authorizer.error if self.authorizer.admission is None else None
 
     async def listen(self, listener: socket.socket, program: Program) -> None:
@@ -86,15 +92,18 @@ class InboundProxy:
 
         connections = self._entrance.connections
         began_s = monotonic()
-        ends_s = began_s + _IDLE_S
-        while connections and monotonic() < min(ends_s, began_s + _FLUSH_S_MAX):
+        idle_deadline_s = began_s + _IDLE_S  # This moves on while output is waiting.
+        final_deadline_s = began_s + _FLUSH_S_MAX
+        while connections and monotonic() < min(idle_deadline_s, final_deadline_s):
             for connection in list(connections):
                 if connection.has_undelivered_output():
-                    ends_s = monotonic() + _IDLE_S
+                    idle_deadline_s = monotonic() + _IDLE_S
                 elif isinstance(connection, FromOutboundProxy):
                     connection.close()
                 elif connection.has_eof and not isinstance(connection, AdmittedEnd):
-                    connection.close()  # The tunnel then closes the caller's connection normally.
+                    # This is a connection to the program, which has closed its side. The tunnel
+                    # then closes the caller's connection normally.
+                    connection.close()
             await asyncio.sleep(LOOK_S)
 
         for connection in list(connections):
@@ -104,27 +113,30 @@ class InboundProxy:
         access_log.flush()
 
     def _certificate_age_s(self) -> float:
-        return 0 if self._source.current is None else self._source.current.age_s
+        return 0 if self._certificates.current is None else self._certificates.current.age_s
 
     def _on_certificate(self) -> None:
-        if (certificate := self._source.current) is not None:
-            context = certificate.context(*_PROTOCOLS, is_server=True)
-            self._entrance.context = context
+        """Use a new certificate, and reset the callers whose issuer is no longer trusted."""
+        certificate = self._certificates.current
+        if certificate is None:
+            return
+        context = certificate.context(*_PROTOCOLS, is_server=True)
+        self._entrance.context = context
 
-            before = self._entrance.issuers
-            self._entrance.issuers = _issuers_of(context)
-            self._close_unwanted(before - self._entrance.issuers)
+        old_issuers = self._entrance.issuers
+        self._entrance.issuers = _issuers_of(context)
+        self._close_unwanted(distrusted=old_issuers - self._entrance.issuers)
 
     def _on_admission(self) -> None:
         assert self.authorizer.admission is not None
         self._close_unwanted(distrusted=())
-        before = self._fingerprints
+        old_fingerprints = self._fingerprints
         self._fingerprints = self.authorizer.admission.fingerprints
-        if before != self._fingerprints:
-            self._source.request_now()
+        if old_fingerprints != self._fingerprints:
+            self._certificates.request_now()
 
     def _close_unwanted(self, distrusted: Collection[object]) -> None:
-        """Reset the callers that are no longer admitted, and close the unusable spares.
+        """Reset the callers that are no longer admitted, and close unusable idle connections.
 
         ``distrusted`` has the issuers of certificates that the proxy has stopped trusting.
         """
@@ -151,7 +163,7 @@ class InboundProxy:
         connection.reset_now()
 
     async def _sweep(self) -> None:
-        """Close the unused and the dead connections, and note the callers that are connected."""
+        """Close the unused and the dead connections, and record the callers that are connected."""
         connections = self._entrance.connections
         while True:
             await asyncio.sleep(SWEEP_S)
@@ -167,7 +179,7 @@ class InboundProxy:
                     and connection.is_reported
                     and connection.peer is not None
                 ):
-                    self.authorizer.note(connection.peer)
+                    self.authorizer.recent_callers.add(connection.peer)
 
 
 def _issuers_of(context: ssl.SSLContext) -> set[object]:

@@ -13,8 +13,8 @@ from waypost._net.reusable_tls import ReusableTls
 from waypost._net.tls import TlsTransport
 from waypost._net.tunnel import TunnelEnd
 from waypost._protocol.access import mutual_tls
-from waypost._proxy.inbound.admission import Peer
 from waypost._proxy.inbound.entrance import AdmittedEnd, Entrance
+from waypost._proxy.inbound.peers import Peer
 from waypost._proxy.inbound.program import Program
 
 HANDSHAKE_S: Final = 10.0
@@ -24,7 +24,7 @@ SPARES_MAX: Final = 1_024
 
 
 async def serve_tls(entrance: Entrance, program: Program, tcp: TunnelEnd, address: str) -> None:
-    """Take over a connection whose input has the start of the handshake."""
+    """Complete the TLS handshake that ``tcp.input`` begins, and then admit or deny the caller."""
     try:
         async with asyncio.timeout(HANDSHAKE_S):
             await entrance.wait_for_turn()
@@ -42,8 +42,10 @@ async def serve_tls(entrance: Entrance, program: Program, tcp: TunnelEnd, addres
         caller = AdmittedEnd(entrance.connections)
         has_new_context = context is not entrance.context
         if has_new_context and peer.issuer not in entrance.issuers:
-            raise ConnectionResetError  # Its root was dropped during the handshake.
-        if tls.protocol_name == mutual_tls.PROXIED:
+            # The certificate was renewed during the handshake, and the issuer is no longer trusted.
+            raise ConnectionResetError
+
+        if tls.protocol_name == mutual_tls.PROXIED:  # The caller is an outbound proxy.
             FromOutboundProxy(entrance, program, tls, peer, context).start(caller)
         else:
             tls.start(caller)
@@ -64,8 +66,8 @@ async def _admit(
     """Connect a caller to the program if its identity may call the service, or deny it."""
     authorizer = entrance.authorizer
     if not authorizer.admits(peer):
-        await authorizer.refresh_for(peer)
-    authorizer.note(peer)
+        await authorizer.refresh_for(peer)  # The caller may have just been granted access.
+    authorizer.recent_callers.add(peer)
 
     if not authorizer.admits(peer):
         entrance.deny(caller, peer, protocol)
@@ -79,9 +81,11 @@ async def _admit(
 
 
 class FromOutboundProxy(ReusableTls):
-    """A connection that is reused only while a new handshake would have the same result.
+    """The TLS connection of an outbound proxy, which carries one use after another.
 
-    Closing a spare never costs a call, because the caller then opens a new connection.
+    The base class calls ``on_spare`` when a use has ended, and ``on_begin`` when the next begins.
+    The connection is reused only while a new handshake would have the same result. Closing a spare
+    never fails a call, because the outbound proxy then opens a new connection.
     """
 
     spare_s_max = 2 * mutual_tls.SPARE_S  # The caller normally closes first.
