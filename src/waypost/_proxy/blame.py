@@ -11,11 +11,15 @@ from waypost._protocol.reports.traffic import PATIENCE_S
 
 Side = Literal["caller", "instance"]
 Upload = Literal["complete", "waits_for_caller", "waits_for_instance"]
-"""The state of a request. An instance delays it by not reading, or by not sending a 100."""
+"""The state of a request's body. It waits for an instance that does not read, or owes a 100."""
 Cause = Literal["caller", "instance", "wait", "deadline"]
-"""With "wait", the caller has stopped waiting. The duration then decides, as for Python callers.
+"""The reason why an attempt has ended early.
 
-With "deadline", a response has had no message, and only its duration counts against the instance.
+- "caller": The caller is responsible, so nothing counts against the instance.
+- "instance": The attempt counts as a failure of the instance.
+- "wait": The caller has stopped waiting. Only a long wait counts against the instance.
+- "deadline": The deadline has passed after the head of a gRPC response, but before any message.
+  Only the duration counts against the instance.
 """
 
 
@@ -40,6 +44,7 @@ class Ending(NamedTuple):
     has_expired: bool = False
     """Whether the call's own deadline has passed."""
     has_message: bool = False
+    """Whether a gRPC response has had any data after its head."""
 
 
 def cause_of(ending: Ending, limit_s: float = inf) -> Cause:
@@ -69,13 +74,14 @@ def _cause_of_callers_ending(ending: Ending) -> Cause:
 
 
 def _cause_of_instances_ending(ending: Ending, limit_s: float) -> Cause:
-    """An instance may give up on a caller that has closed, reads slowly or has stopped sending."""
+    """Blame the instance, unless it may have given up on a closed, slow or silent caller."""
     if ending.is_half_closed:
         return "caller"
 
     if ending.has_response:
-        is_stalled = ending.had_slow_caller and not ending.is_malformed
+        has_caller_stalled = ending.had_slow_caller and not ending.is_malformed
     else:
+        # A pause in the upload is long if it has lasted PATIENCE_S, or half of the time limit.
         is_idle = ending.upload_idle_s >= min(PATIENCE_S, limit_s / 2)
-        is_stalled = ending.upload == "waits_for_caller" and is_idle
-    return "caller" if is_stalled else "instance"
+        has_caller_stalled = ending.upload == "waits_for_caller" and is_idle
+    return "caller" if has_caller_stalled else "instance"

@@ -1,8 +1,18 @@
-"""Joins a caller's stream to the stream of an instance, whatever their versions of HTTP.
+"""Passes a caller's request to an instance and the response back, for any version of HTTP.
 
-A call makes attempts until it accepts a response. Until then, the forwarder keeps the request for
-the next attempt. An instance may respond before it has read the request. The upload then continues,
-so forwarding lasts until both messages have ended.
+    caller's stream <-> Forwarder <-> Attempt <-> instance's stream
+
+A stream delivers its message in *parts*, which have the head, some data, or the end. Each request
+has one ``Forwarder``, which receives the parts of the request (the *upload*). Each instance that is
+tried has one ``Attempt``, which receives the parts of the response (the *download*).
+
+1. The head of the request arrives, and the ``Handler`` starts a ``Call``.
+2. The call picks an instance, and passes an attempt to ``Forwarder.send``.
+3. When the attempt has the head of a response or has failed, it calls ``Call.on_result``.
+4. The call either returns to step 2, or ends with ``Forwarder.respond`` or ``Forwarder.refuse``.
+
+The forwarder keeps a small request body, so that the next attempt can send it again. An instance
+may respond before it has read the whole request, so the upload can outlast the download.
 """
 
 import asyncio
@@ -33,10 +43,13 @@ from waypost._proxy.tunnel import CallTunnel, WebSocketTunnel
 RETRY_BYTES_MAX: Final = BUFFER_BYTES
 """The largest body that is kept for another attempt. It covers ordinary API requests."""
 TARGET: Final = TARGET_HEADER.encode()
+"""The header in which the proxy names the intended instance. Any other value is removed."""
 _NOT_IN_TRAILERS: Final = frozenset((
     TARGET, b"content-type", b"expect", b"location", b"origin", b"sec-fetch-site",
 ))  # fmt: skip
 """The headers that the proxy checks or writes. Some servers merge trailers into the headers."""
+_CONTINUE: Final = 100
+"""The interim status that lets a caller with ``Expect: 100-continue`` send its body."""
 _H = TypeVar("_H", bound=Head)
 
 
@@ -78,8 +91,8 @@ class Forwarder:
 
     Attributes:
         size: The number of bytes of the request's body that have arrived.
-        call: The call that has yet to choose a response.
-        attempt: The attempt whose stream is open.
+        call: The call, or None once it has ended.
+        attempt: The attempt whose stream is open, or None if there is none at the moment.
         is_complete: Whether the whole request has arrived.
         is_half_closed: Whether the caller has closed its sending side.
         awaits_continue: Whether the caller waits for the status 100 before it sends its body.
@@ -104,8 +117,10 @@ class Forwarder:
 
         self._task: asyncio.Task[None] | None = None
         self._has_response = False
-        self._has_continued = False
+        self._has_sent_continue = False
         """Whether the caller has received the status 100."""
+
+    # The events of the caller's stream
 
     def on_part(self, part: Part[Request]) -> None:
         """Keep a part of the request, and pass it on. The part with the head starts the call."""
@@ -138,21 +153,25 @@ class Forwarder:
                 self.abort()
                 raise
 
-    def run_task(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a step of the call that has to wait. It is canceled if the caller leaves."""
-        self._task = asyncio.create_task(work)
-        self._task.add_done_callback(self._after_task)
+    def on_error(self, error: StreamError) -> None:
+        self._cancel()
+        if error.kind == "invalid" and not self._has_response:
+            self._send_error(bad_request(error.detail), None)
 
-    def _after_task(self, task: asyncio.Task[None]) -> None:
-        if self._task is task:
-            self._task = None
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self.abort()
-            raise error
+    def on_writable(self) -> None:
+        if self.attempt is not None:
+            self.attempt.regulate_download()
+
+    def on_half_close(self) -> None:
+        self.is_half_closed = True
+        if self.attempt is not None:
+            self.attempt.instance.half_close()
+
+    # The upload
 
     @property
     def has_whole_request(self) -> bool:
-        """Whether all of the request that an attempt has sent is kept for another attempt."""
+        """Whether the body so far is small enough to be kept for another attempt."""
         return self.size <= self.kept_bytes_max
 
     @property
@@ -188,13 +207,23 @@ class Forwarder:
         else:
             self.caller.set_reading(not self.attempt.instance.is_full)
 
+    # The response to the caller
+
+    def send_interim(self, part: Part[Response], status: int) -> None:
+        """Pass on an interim response. Only the first attempt's status 100 reaches the caller."""
+        if status != _CONTINUE or not self._has_sent_continue:
+            self.caller.send(part)
+        if status == _CONTINUE:
+            self._has_sent_continue = True
+            self.awaits_continue = False
+
     def respond(self, attempt: "Attempt") -> None:
         """End the call with the response of one of its attempts."""
         self.call = None
         self._has_response = True
         # The stream of a response that was kept from an earlier attempt is no longer open.
         is_detached = self.attempt is not attempt
-        attempt.release()
+        attempt.deliver()
         if is_detached and not self.is_complete:
             self.caller.abort()  # The rest of the request has no destination.
 
@@ -203,7 +232,10 @@ class Forwarder:
         self._send_error(error, self.request)
 
     def let_caller_repeat(self) -> bool:
-        """Show the caller that no instance has seen its request. Return False for HTTP/1.1."""
+        """Refuse the stream, which tells the caller that it can safely send the request again.
+
+        Return False if that is impossible, as it is with HTTP/1.1.
+        """
         is_refused = self.caller.refuse()
         if is_refused:
             self.call = None
@@ -215,23 +247,24 @@ class Forwarder:
         self.caller.send(response_of(error, request))
         self.caller.abort()  # The rest of the request has no destination.
 
+    # Waiting and canceling
+
+    def run_task(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a step of the call that has to wait. It is canceled if the caller leaves."""
+        self._task = asyncio.create_task(work)
+        self._task.add_done_callback(self._after_task)
+
+    def _after_task(self, task: asyncio.Task[None]) -> None:
+        if self._task is task:
+            self._task = None
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.abort()
+            raise error
+
     def abort(self) -> None:
         """End the call and both streams, so that a fault of the proxy leaves no caller waiting."""
         self.caller.abort()
         self._cancel()
-
-    def send_interim(self, part: Part[Response], status: int) -> None:
-        """Pass on an interim response. Only the first attempt's status 100 reaches the caller."""
-        if status != 100 or not self._has_continued:
-            self.caller.send(part)
-        if status == 100:
-            self._has_continued = True
-            self.awaits_continue = False
-
-    def on_error(self, error: StreamError) -> None:
-        self._cancel()
-        if error.kind == "invalid" and not self._has_response:
-            self._send_error(bad_request(error.detail), None)
 
     def _cancel(self) -> None:
         call = self.call
@@ -243,29 +276,22 @@ class Forwarder:
         if call is not None:
             call.cancel()
 
-    def on_writable(self) -> None:
-        if self.attempt is not None:
-            self.attempt.regulate_download()
-
-    def on_half_close(self) -> None:
-        self.is_half_closed = True
-        if self.attempt is not None:
-            self.attempt.instance.half_close()
-
 
 class Attempt:
     """Receives an instance's response, and passes it to the caller if the call accepts it.
 
     Attributes:
         response: The head of the final response, once it has arrived.
+        status: The HTTP status of that response, or 0 until then.
         sent_s: The time at which the latest part of the request was sent.
         is_complete: Whether the whole response has arrived.
         error: The reason why the stream has failed.
-        open_body: The record of an accepted attempt, which lasts until the response ends.
+        open_body: The balancer's record of an accepted response that is still in progress. Ending
+            the record reports the attempt's outcome.
         tunnel: The tunnel that has taken over both connections after an upgrade.
     """
 
-    _first: Part[Response]
+    _head_part: Part[Response]
     """The part with the head of the response, which is held until the call accepts it."""
     tunnel: CallTunnel | None = None
 
@@ -297,7 +323,7 @@ class Attempt:
         return "waits_for_instance" if is_held_up else "waits_for_caller"
 
     def ending(self, by: Side) -> Ending:
-        """Return the facts about this attempt, which one side has just ended."""
+        """Return the facts from which ``cause_of`` decides why this attempt has ended early."""
         return Ending(
             by,
             has_response=self.response is not None,
@@ -309,7 +335,10 @@ class Attempt:
             is_malformed=self.error is not None and self.error.kind == "invalid",
         )
 
+    # The download
+
     def on_part(self, part: Part[Response]) -> None:
+        """Hold the part with the head until the call accepts it, and pass later parts on."""
         forwarder = self.forwarder
         response = part.head
         if response is not None:
@@ -324,7 +353,7 @@ class Attempt:
 
         if part.is_last:
             self.is_complete = True
-            if forwarder.is_complete:
+            if forwarder.is_complete:  # Both messages have now ended.
                 forwarder.attempt = None
             if part.trailers:
                 part = _with_safe_trailers(part)
@@ -334,10 +363,10 @@ class Attempt:
         if response is None:
             self._download(part)
         else:
-            self._first = part
-            self._report()
+            self._head_part = part
+            self._notify_call()
 
-    def _report(self) -> None:
+    def _notify_call(self) -> None:
         """Tell the call that the attempt has a response, or has ended without one."""
         forwarder = self.forwarder
         assert forwarder.call is not None
@@ -347,7 +376,7 @@ class Attempt:
             forwarder.abort()
             raise
 
-    def release(self) -> None:
+    def deliver(self) -> None:
         """Send the response to the caller, and the rest of it as it arrives."""
         response = self.response
         assert response is not None
@@ -356,7 +385,7 @@ class Attempt:
         else:
             # A caller that gets a final response instead of the status 100 may send no body.
             response.ends_upload |= self.forwarder.awaits_continue
-            self._download(self._first)
+            self._download(self._head_part)
 
     def _download(self, part: Part[Response]) -> None:
         caller = self.forwarder.caller
@@ -379,6 +408,12 @@ class Attempt:
         """Read the response only as fast as the caller does."""
         self.instance.set_reading(not self.forwarder.caller.is_full)
 
+    def on_writable(self) -> None:
+        self.forwarder.regulate_upload()
+
+    def on_half_close(self) -> None:
+        """Do nothing, because an instance that closes ends its stream."""
+
     def _switch_protocols(self, response: Response) -> None:
         """Send the response to an upgrade, and join both connections in a tunnel."""
         caller = self.forwarder.caller
@@ -388,18 +423,20 @@ class Attempt:
 
         instance = self.instance.take_over()
         # The bytes that arrived together with the head belong to the new protocol.
-        instance.input = self._first.data + instance.input
+        instance.input = self._head_part.data + instance.input
 
         is_websocket = response.upgrade.lower() == b"websocket"
         tunnel_class = WebSocketTunnel if is_websocket else CallTunnel
         self.tunnel = tunnel_class(caller.take_over(), instance, self.open_body)
         self.tunnel.start()
 
+    # Ending early
+
     def on_error(self, error: StreamError) -> None:
         self.error = error
         self.forwarder.attempt = None
         if self.response is None:
-            self._report()
+            self._notify_call()
         else:
             self.record_ending("instance")
             self.break_off(error)
@@ -418,7 +455,7 @@ class Attempt:
     def time_out(self) -> None:
         """Fail an attempt whose response has not begun in time."""
         self.abort()
-        self._report()
+        self._notify_call()
 
     def abort(self) -> None:
         """Close the stream to the instance, because its response is no longer wanted."""
@@ -429,19 +466,16 @@ class Attempt:
 
     def record_ending(self, by: Side) -> None:
         """End the record of a response that the caller has begun to receive, but not all of it."""
-        if (body := self.open_body) is None:
+        body = self.open_body
+        if body is None:
             return
 
         cause = cause_of(self.ending(by))
-        if cause == "wait":
+        if cause == "wait":  # The caller has stopped waiting, and the instance may have stalled.
             body.abandon(monotonic() - self._received_s)
         elif cause == "deadline":
             body.expire()
-        else:
-            body.end_with(RESET if cause == "instance" else "")
-
-    def on_writable(self) -> None:
-        self.forwarder.regulate_upload()
-
-    def on_half_close(self) -> None:
-        """Do nothing, because an instance that closes ends its stream."""
+        elif cause == "instance":
+            body.end_with(RESET)
+        else:  # The caller is the cause, so nothing counts against the instance.
+            body.close()

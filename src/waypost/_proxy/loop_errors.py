@@ -19,7 +19,10 @@ _NO_FILES: Final = (
 
 
 class LoopErrors:
-    """An exception handler. Without descriptors, asyncio reports thousands of errors per second."""
+    """An event loop's exception handler that limits the errors about too many open files.
+
+    When a process runs out of file descriptors, asyncio reports thousands of errors per second.
+    """
 
     def __init__(self) -> None:
         self._log_limit = LogLimit(1, LOG_EVERY_S)

@@ -27,8 +27,9 @@ _HAS_FAILED: Final = "The proxy has failed. Start the command again, and report 
 class Proxy:
     """A context manager that serves upstreams on a thread of its own.
 
-    Heavy traffic therefore cannot delay the heartbeats or the signals of ``waypost run``. That
-    command also handles SIGCHLD, which uvloop does not allow on its loop.
+    An upstream is a service that the proxy offers on a local port. The thread keeps heavy traffic
+    from delaying the heartbeats or the signals of ``waypost run``. It also lets the proxy use
+    uvloop, which does not allow the SIGCHLD handler that the main thread needs.
     """
 
     def __init__(
@@ -72,7 +73,8 @@ class Proxy:
         try:
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
                 runner.get_loop().set_exception_handler(LoopErrors())
-                # Closing the loop can wait for a lookup, which ends only when its client closes.
+                # Resolve ``ended`` before the loop closes. Closing can wait for a lookup, which
+                # ends only when its client closes.
                 self.ended.set_result(runner.run(self._serve()))
         except BaseException as error:  # noqa: BLE001
             log.error("The proxy has stopped because of an unexpected error.", exc_info=error)
@@ -109,12 +111,17 @@ class Proxy:
             port.sweep()
 
     async def _drain(self, port: LocalPort) -> None:
-        """Give requests and streams as much time as ``waypost run`` gives those of a server."""
+        """Wait for a port's connections to end, and reset those that remain.
+
+        The wait lasts up to ``DRAIN_S`` while a request awaits its response, and otherwise up to
+        ``STREAM_S``. ``waypost run`` gives a server the same times.
+        """
         port.connections.is_stopping = True
         began_s = monotonic()
         while port.connections and not self._is_urgent:
             has_requests = any(connection.awaits_response for connection in port.connections)
-            if monotonic() - began_s > (DRAIN_S if has_requests else STREAM_S):
+            limit_s = DRAIN_S if has_requests else STREAM_S
+            if monotonic() - began_s > limit_s:
                 break
             for connection in list(port.connections):
                 connection.close_if_idle()
@@ -122,7 +129,7 @@ class Proxy:
 
         for connection in list(port.connections):
             connection.reset_now()
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # Let the transports finish closing.
 
 
 def _system_context() -> ssl.SSLContext:

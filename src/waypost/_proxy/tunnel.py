@@ -1,4 +1,8 @@
-"""The tunnels of calls, which end the attempt when their connections end."""
+"""The tunnels that report the outcome of their call when their connections end.
+
+A tunnel copies bytes between a caller (the client) and an instance (the server). Its ``attempt`` is
+the balancer's record of the call, which stays open until the tunnel ends it.
+"""
 
 from waypost._calls.open_body import OpenBody
 from waypost._calls.open_websocket import OpenWebSocket

@@ -100,7 +100,7 @@ async def test_replaced_instance_loses_its_connections_without_an_error(
         await connection.register("a", connection.other_port)
         if kind == "response":
             assert await connection.is_open()
-            monkeypatch.setattr("waypost._proxy.outbound.port.LONG_LIVED_S", 0)
+            monkeypatch.setattr("waypost._proxy.outbound.resetter.LONG_LIVED_S", 0)
         assert not await connection.is_open()
         await wait_until(lambda: counts.requests == 1, "the connection is reported")
     assert not counts.errors
@@ -158,9 +158,9 @@ async def test_ejected_instance_is_no_replacement(
         await server.features.checks.put("db", "a", Check("own", ttl_ms=60_000))
         await server.features.checks.report("db", "a", "own", "critical", "no")
         assert await connection.is_open()
-        assert not connection.port._why_reset(service, instance)
+        assert not connection.port._resetter._why_reset(service, instance)
         service.pool.find("b").ejection.returns_ns = 0
-        assert connection.port._why_reset(service, instance)
+        assert connection.port._resetter._why_reset(service, instance)
 
 
 @pytest.mark.parametrize("kind", _OPENINGS)
@@ -178,11 +178,11 @@ async def test_reset_of_a_dead_machine_needs_two_signals(
 ) -> None:
     async with connection.open(kind):
         assert await connection.is_open()
-        connection.port._arrivals.clear()  # The instance "b" has just arrived.
+        connection.port._resetter._arrivals.clear()  # The instance "b" has just arrived.
         for signal in signals:
             assert await connection.is_open()
             if signal == "silence":
-                monkeypatch.setattr("waypost._proxy.outbound.port.is_unacknowledged", bool)
+                monkeypatch.setattr("waypost._proxy.outbound.resetter.is_unacknowledged", bool)
             elif signal == "arrival":
                 await connection.register("c", connection.other_port)
             else:
@@ -221,7 +221,7 @@ async def test_static_instance_needs_no_tag(connection: Connection) -> None:
 async def test_stream_of_a_replaced_instance_ends_with_the_reason(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("waypost._proxy.outbound.port.LONG_LIVED_S", 0)
+    monkeypatch.setattr("waypost._proxy.outbound.resetter.LONG_LIVED_S", 0)
     async with grpc_replicas() as group:
         await server.register("orders", "a", host="127.0.0.1", port=group.ports[0])
         async with (

@@ -32,11 +32,13 @@ class NewCaller(Connection):
         super().__init__(port.connections)
         self._port = port
         self._input = b""
-        self._head_s = 0
+        self._undecided_s = 0
+        """The seconds for which the input has been too short to show the version."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        if not self._port.has_had_request:  # Later, a silent connection is a spare one in a pool.
+        # Once the port has had a request, a silent connection is just idle in a caller's pool.
+        if not self._port.has_had_request:
             self.loop.call_later(_SILENT_S, self._warn_if_silent)
 
     def _warn_if_silent(self) -> None:
@@ -61,8 +63,8 @@ class NewCaller(Connection):
 
     def close_if_unused(self) -> None:
         if self._input:  # The port calls this method every second.
-            self._head_s += 1
-        if self._head_s > HEAD_S_MAX:
+            self._undecided_s += 1
+        if self._undecided_s > HEAD_S_MAX:
             self.close()
 
     def close_if_idle(self) -> None:
@@ -93,4 +95,5 @@ class _Http1Caller(Http1Server):
 
     def close_if_unused(self) -> None:
         super().close_if_unused()
-        self.close_if_abandoned(PATIENCE_S)  # The proxy stops reading for a hung instance.
+        # The proxy stops reading while an instance hangs, and would not see the caller leave.
+        self.close_if_abandoned(PATIENCE_S)

@@ -1,8 +1,9 @@
-"""Opens the connections to instances, and keeps the spare connections to their inbound proxies.
+"""Opens the connections to instances, in plaintext, with TLS or with mutual TLS.
 
-An inbound proxy accepts mutual TLS for an instance. One TLS connection to it can carry several
-connections of callers, one after another. Each of those is a use, which begins with a status line
-from the inbound proxy. Between two uses, the TLS connection is a spare.
+An instance with mutual TLS has an *inbound proxy* in front of it. To save handshakes, one TLS
+connection to that proxy carries several callers' connections, one after another. Each of those is a
+*use*. It begins with a status line from the inbound proxy, which accepts or denies the caller.
+Between two uses, the TLS connection is a *spare*, which the dialer keeps.
 """
 
 import asyncio
@@ -28,14 +29,14 @@ SPARES_MAX: Final = 128
 _REUSE_S: Final = 0.5
 """How long a spare has for the status line. Most callers then still have time for a handshake."""
 _LATE_HELLOS_MAX: Final = 2
-"""How often a handshake is repeated because its first message may have been late."""
+"""How often a failed handshake is repeated, if its first message (the hello) may have been late."""
 
 
 class Dialer:
     """Opens the connections of one local port.
 
     Attributes:
-        spares: The connections that can carry another use, with the most recent one last.
+        spares: The connections that can carry another use, as an ordered set with the newest last.
     """
 
     def __init__(self, connections: Connections, tls_context: Callable[[], ssl.SSLContext]) -> None:
@@ -53,26 +54,28 @@ class Dialer:
     ) -> _C:
         """Return a new connection, whose TLS offers the protocols in ``alpn``.
 
-        ``limit_s`` is the timeout that the caller applies. A spare gets at most half of it.
+        ``make`` creates the connection's protocol object. ``limit_s`` is the timeout that the
+        caller applies, of which the try with a spare may use at most half.
 
         Raises:
             OSError: The connection has failed.
             ProxyError: The instance's inbound proxy does not admit this caller.
         """
-        new = partial(make, self._connections)
+        new_connection = partial(make, self._connections)
         if to.mutual_tls is not None:
-            reused = await self._reuse(to, new, min(_REUSE_S, limit_s / 2))
-            return reused or await self._dial_inbound_proxy(to, new)
+            reused = await self._reuse(to, new_connection, min(_REUSE_S, limit_s / 2))
+            return reused or await self._dial_inbound_proxy(to, new_connection)
         if not to.uses_tls:
-            _, connection = await self._loop.create_connection(new, to.host, to.port)
+            _, connection = await self._loop.create_connection(new_connection, to.host, to.port)
             return connection
 
         context = self._tls_context()
         context.options |= ssl.OP_NO_RENEGOTIATION
         context.set_alpn_protocols(alpn)  # The transport copies them before another task runs.
-        # The TLS transport of uvloop 0.24 loses data if the server closes while reading is paused.
+        # Use Waypost's own TLS transport. That of uvloop 0.24 loses data if the server closes while
+        # reading is paused.
         tls = await self._shake_hands(TlsTransport(context, to.name), to)
-        connection = new()
+        connection = new_connection()
         tls.start(connection)
         return connection
 
@@ -83,6 +86,7 @@ class Dialer:
                 spare.close()
 
     async def _shake_hands(self, tls: TlsTransport, to: Destination) -> TlsTransport:
+        """Connect and complete the TLS handshake. Clean up if either step fails."""
         with ExitStack() as on_error:
             on_error.callback(tls.handshake.cancel)
             await self._loop.create_connection(lambda: tls, to.host, to.port)
@@ -91,7 +95,9 @@ class Dialer:
             on_error.pop_all()
         return tls
 
-    async def _reuse(self, to: Destination, new: Callable[[], _C], limit_s: float) -> _C | None:
+    async def _reuse(
+        self, to: Destination, new_connection: Callable[[], _C], limit_s: float
+    ) -> _C | None:
         """Return a connection over a spare, or None if there is no spare that works."""
         spare = next((spare for spare in reversed(self.spares) if spare.to == to), None)
         if spare is None:
@@ -99,8 +105,9 @@ class Dialer:
         del self.spares[spare]
 
         if not (spare.has_expired or spare.transport.is_closing()):
-            status = _StatusReader(new)
+            status = _StatusReader(new_connection)
             spare.reuse(status)
+            # A spare that stays silent for too long counts as a lost connection.
             timer = self._loop.call_later(limit_s, status.connection_lost, TimeoutError())
             try:
                 return await status.accepted
@@ -114,14 +121,18 @@ class Dialer:
             finally:
                 timer.cancel()
 
-        # A firewall that has forgotten one connection has probably forgotten the older ones too.
+        # The spare is unusable. Also close the older ones, because a firewall that has forgotten
+        # one connection has probably forgotten those too.
         older_spares = [other for other in self.spares if other.to == to]
         for unusable in (spare, *older_spares):
             unusable.close()  # An abort could discard the last data of the previous use.
         return None
 
     async def _dial_inbound_proxy(
-        self, to: Destination, new: Callable[[], _C], repeats: int = _LATE_HELLOS_MAX
+        self,
+        to: Destination,
+        new_connection: Callable[[], _C],
+        retries_left: int = _LATE_HELLOS_MAX,
     ) -> _C:
         """Open a new connection to an inbound proxy, and wait for its status line."""
         context = to.mutual_tls.certificate.context(PROXIED)
@@ -132,13 +143,13 @@ class Dialer:
         except (ssl.SSLError, ConnectionResetError):
             # If the hello was late, the inbound proxy has taken this for a plaintext caller. It
             # then passes on the greeting of a server such as MySQL, which breaks the handshake.
-            if repeats and self._loop.time() - began_s >= SILENCE_S:
-                return await self._dial_inbound_proxy(to, new, repeats - 1)
+            if retries_left and self._loop.time() - began_s >= SILENCE_S:
+                return await self._dial_inbound_proxy(to, new_connection, retries_left - 1)
             raise
 
         try:
             reusable = _ToInboundProxy(self._connections, tls, to, self.spares)
-            status = _StatusReader(new)
+            status = _StatusReader(new_connection)
             reusable.start(status)
             return await status.accepted
         except BaseException:
@@ -185,8 +196,8 @@ class _StatusReader(asyncio.Protocol, Generic[_C]):
 
     _transport: asyncio.BaseTransport
 
-    def __init__(self, new: Callable[[], _C]) -> None:
-        self._new = new
+    def __init__(self, new_connection: Callable[[], _C]) -> None:
+        self._new_connection = new_connection
         self._input = b""
         self.accepted: asyncio.Future[_C] = asyncio.get_running_loop().create_future()
 
@@ -202,7 +213,7 @@ class _StatusReader(asyncio.Protocol, Generic[_C]):
 
         status, _, why = line[:_STATUS_BYTES_MAX].partition(b" ")
         if status == ACCEPTED:
-            connection = self._new()
+            connection = self._new_connection()
             self._transport.set_protocol(connection)
             connection.connection_made(self._transport)
             self.accepted.set_result(connection)

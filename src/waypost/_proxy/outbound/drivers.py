@@ -1,4 +1,8 @@
-"""Recognizes the upstreams of drivers that find their servers themselves, and bypass the proxy."""
+"""Warns about upstreams whose database or broker driver may bypass the proxy.
+
+Some drivers, such as Kafka's, ask the first server for the addresses of the others, and then
+connect to those directly. This module recognizes them by the scheme or the port in their URL.
+"""
 
 import re
 from typing import Final
@@ -34,7 +38,9 @@ Neo4j and Redis Cluster are missing, because drivers that stay with one server u
 """
 _HTTP_SCHEMES: Final = "http", "https", "ws", "wss", "grpc", "grpcs"
 """The schemes whose port suggests nothing. For example, Alertmanager serves HTTP on 9093."""
-_STAYS: Final = re.compile(r"[?&;](directConnection|loadBalanced)=true\b", re.IGNORECASE)
+_MONGODB_SINGLE_ADDRESS: Final = re.compile(
+    r"[?&;](directConnection|loadBalanced)=true\b", re.IGNORECASE
+)
 """The options with which MongoDB's drivers use only the address in the URL."""
 
 
@@ -50,9 +56,9 @@ def refuse_unusable(scheme: str) -> None:
 
 def bypass_warning(scheme: str, host: str, port: int | None, url: str = "") -> str:
     """Return the warning for an upstream whose driver may leave the proxy, or ""."""
-    named = [word for word in re.split(r"[+.-]", scheme) if word in _REMEDIES]
-    if named:
-        system = named[0]
+    systems = [word for word in re.split(r"[+.-]", scheme) if word in _REMEDIES]
+    if systems:
+        system = systems[0]
         subject = f"A driver for {scheme}://"
     elif port in _USUAL_PORTS and scheme not in _HTTP_SCHEMES:
         system = _USUAL_PORTS[port]
@@ -60,7 +66,7 @@ def bypass_warning(scheme: str, host: str, port: int | None, url: str = "") -> s
     else:
         return ""
 
-    if system == "mongodb" and _STAYS.search(url):
+    if system == "mongodb" and _MONGODB_SINGLE_ADDRESS.search(url):
         return ""
     return (
         f"{subject} can connect to the addresses that {host} announces. Those connections bypass "

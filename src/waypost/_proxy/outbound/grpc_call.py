@@ -1,7 +1,11 @@
-"""A call whose outcome is a status of gRPC, gRPC-Web or Connect, although its HTTP status is 200.
+"""A call in one of the protocols gRPC, gRPC-Web and Connect.
 
-The proxy does not know a method's definition. It retries a stream like a unary call until the
-response begins, and treats a unary call like a stream from then on.
+These protocols respond with the HTTP status 200 even if a call fails. The real outcome is a gRPC
+status in the head, in the trailers or at the end of the body. The attempt classes read that status,
+and ``GrpcCall`` uses it for retries. It also applies the deadline in the request's headers.
+
+The proxy does not know whether a method is unary or a stream. It can retry any call until the
+response begins, and treats any response as a stream from then on.
 """
 
 from math import inf
@@ -32,19 +36,19 @@ KEPT_BYTES_MAX: Final = 256 << 10
 
 gRPC's C core keeps as much on a direct connection, but does not repeat a refused stream.
 """
-_EARLY_S: Final = 0.05
+_DEADLINE_MARGIN_S: Final = 0.05
 """How long before its deadline a call counts as expired, but at most a tenth of its timeout.
 
 The caller's timer has started before the proxy's, so it also fires earlier.
 """
-_OVER_HTTP: Final = b"application/grpc-web", connect.CONTENT_TYPE
-"""The protocols that any HTTP server can serve."""
+_WEB_CONTENT_TYPES: Final = b"application/grpc-web", connect.CONTENT_TYPE
+"""The content types of gRPC-Web and Connect, which any HTTP server can serve."""
 _NO_STATUS: Final = grpc.Status("INTERNAL")
 """The status that a gRPC client reports for a response that has none."""
 
 
 class _GrpcAttempt(Attempt):
-    """Reads the status, and ends a broken response with one.
+    """An attempt that reads the gRPC status of its response.
 
     Attributes:
         grpc_status: The status of a complete response. It is None if the response has an HTTP
@@ -61,8 +65,10 @@ class _GrpcAttempt(Attempt):
             self._has_message = True
         if grpc.OK_TRAILER in part.trailers:
             self.grpc_status = grpc.OK
-        elif part.is_last and (response := part.head or self.response):
-            self.grpc_status = self.status_of(response, part)
+        elif part.is_last:
+            response = part.head or self.response
+            if response:
+                self.grpc_status = self.status_of(response, part)
         super().on_part(part)
 
     def status_of(self, response: Response, last: Part[Response]) -> grpc.Status | None:
@@ -83,6 +89,7 @@ class _GrpcAttempt(Attempt):
         )
 
     def end_record(self, body: OpenBody) -> None:
+        """Report the outcome of a complete response, which its gRPC status decides."""
         status = self.grpc_status
         if status is None or status is grpc.OK:
             super().end_record(body)
@@ -92,10 +99,11 @@ class _GrpcAttempt(Attempt):
             body.end_with(status.code, _outcome_of(status))
 
     def break_off(self, error: StreamError) -> None:
+        """End a broken response with a status in its trailers, if it can have trailers."""
         response = self.response
         assert response is not None
-        has_trailers = not (grpc.is_web(response) or b"content-length" in response.by_name)
-        if has_trailers and grpc.is_grpc(response) and not self.is_complete:
+        can_have_trailers = not (grpc.is_web(response) or b"content-length" in response.by_name)
+        if can_have_trailers and grpc.is_grpc(response) and not self.is_complete:
             why = _deadline_error() if self.has_expired else stream_error(error)
             self.forwarder.caller.send(Part(is_last=True, trailers=why.grpc_status))
         super().break_off(error)
@@ -104,24 +112,25 @@ class _GrpcAttempt(Attempt):
 class _WebAttempt(_GrpcAttempt):
     """Also finds a status at the end of the body, where gRPC-Web and Connect put it."""
 
-    _last: grpc.LastFrame | None = None
+    _last_frame: grpc.LastFrame | None = None
     """The reader of the frame that has the status, or None if the response has no such frame."""
 
     def on_part(self, part: Part[Response]) -> None:
         if part.head is not None and grpc.is_web(part.head):
-            self._last = grpc.LastFrame(part.head, grpc.TRAILERS_FLAG)
+            self._last_frame = grpc.LastFrame(part.head, grpc.TRAILERS_FLAG)
         elif part.head is not None and connect.is_stream(part.head):
-            self._last = grpc.LastFrame(part.head, connect.END_FLAG)
-        if self._last is not None:
-            self._last.read(part.data)
+            self._last_frame = grpc.LastFrame(part.head, connect.END_FLAG)
+        if self._last_frame is not None:
+            self._last_frame.read(part.data)
         super().on_part(part)
 
     def status_of(self, response: Response, last: Part[Response]) -> grpc.Status | None:
-        if self._last is None:
+        if self._last_frame is None:
             return super().status_of(response, last)
         if connect.is_stream(response):
-            return connect.status_in(self._last.content)
-        return grpc.status_in_web_trailers(self._last.content) or grpc.status_in(response.by_name)
+            return connect.status_in(self._last_frame.content)
+        status = grpc.status_in_web_trailers(self._last_frame.content)
+        return status or grpc.status_in(response.by_name)
 
 
 class _StatusError(Exception):
@@ -160,13 +169,13 @@ class GrpcCall(HttpCall):
         if timeout_s < SHORTEST_S:
             raise _deadline_error()
 
-        self._is_web = request.by_name[b"content-type"].startswith(_OVER_HTTP)
+        self._is_web = request.by_name[b"content-type"].startswith(_WEB_CONTENT_TYPES)
         super().__init__(port, pools, route, forwarder, local, names_proxy, timeout_s)
         self._timeout_s = timeout_s
         self._expires_s = inf
         """The time from which the caller's deadline may have expired."""
         if timeout_s < inf:
-            margin_s = min(_EARLY_S, timeout_s / 10)
+            margin_s = min(_DEADLINE_MARGIN_S, timeout_s / 10)
             self._expires_s = self.began_s - margin_s + timeout_s
             self.limit_s = min(self.limit_s, timeout_s)
             self.note_deadline(timeout_s)
@@ -175,6 +184,7 @@ class GrpcCall(HttpCall):
             self.wanted_port = port.grpc_port
 
     def may_repeat(self) -> bool:
+        """Return True if the call is idempotent, as when the settings list its method."""
         globs = self.settings.idempotent
         if globs and globs.match(self.target()):
             return True
@@ -186,16 +196,21 @@ class GrpcCall(HttpCall):
             used_s = monotonic() - self.began_s
             if used_s >= SHORTEST_S:
                 self.request.set(grpc.TIMEOUT, grpc.encode_timeout(self._timeout_s - used_s))
-        if not self.forwarder.is_complete:
-            self.timers["stream"] = self.port.loop.call_later(PATIENCE_S, self._note_stream)
+
+        if not self.forwarder.is_complete:  # The request may be a stream, so look again later.
+            timer = self.port.loop.call_later(PATIENCE_S, self._stop_timing_if_streaming)
+            self.timers["stream"] = timer
 
         attempt_class = _WebAttempt if self._is_web else _GrpcAttempt
         attempt = attempt_class(self.forwarder, instance)
         attempt.expires_s = self._expires_s
         return attempt
 
-    def _note_stream(self) -> None:
-        """Stop timing a call whose request is a stream, because its response cannot be overdue."""
+    def _stop_timing_if_streaming(self) -> None:
+        """Count the call as an open stream if the caller has still not finished its request.
+
+        The instance may be waiting for the rest, so the duration of the call is no latency.
+        """
         attempt = self.attempt
         started = self.started
         if started and attempt and attempt.upload == "waits_for_caller":
@@ -204,24 +219,25 @@ class GrpcCall(HttpCall):
             started.service.traffic.open_stream(started, None)
 
     def after_response(self, started: StartedCall, response: Attempt) -> Step | None:
+        """Return the next step, or None if the caller gets this response."""
         assert isinstance(response, _GrpcAttempt)
         status = response.grpc_status
         if status is None or status is grpc.OK:
             return super().after_response(started, response)
 
-        # A status that arrives with the head has ended the call before any response.
+        # An error status has arrived together with the head, so the call may still be retried.
         outcome = _outcome_of(status)
         ending = response.ending("instance")
         is_rejected = status.trailers.get(REJECTED_HEADER.encode()) == self.pool.target
-        # An expired call is not held against the instance if the caller has delayed it. A rejection
-        # by the hook of another service is like a failed connection.
         if ending.has_expired and cause_of(ending._replace(has_response=False)) == "caller":
-            outcome = "client_error"
+            outcome = "client_error"  # The deadline has passed while the caller was still sending.
         elif is_rejected and self.forwarder.has_whole_request:
+            # The address belongs to another service, which has not acted on the request.
             outcome = "failed_before_sending"
         return self.after_error(started, _StatusError(response, status, outcome))
 
     def result(self) -> Attempt:
+        """Return the attempt whose response the caller gets, or raise the call's error."""
         if isinstance(self._result, _StatusError):
             return self._result.attempt
         if isinstance(self._result, ProxyError) and monotonic() >= self._expires_s:
@@ -231,6 +247,8 @@ class GrpcCall(HttpCall):
     def error_of(self, attempt: Attempt) -> ProxyError:
         assert isinstance(attempt, _GrpcAttempt)
         return _deadline_error() if attempt.has_expired else super().error_of(attempt)
+
+    # The following methods tell ``BalancedCall`` what a ``_StatusError`` means.
 
     def classify(self, error: Exception) -> Outcome:
         return error.outcome if isinstance(error, _StatusError) else super().classify(error)
@@ -252,6 +270,7 @@ class GrpcCall(HttpCall):
 
 
 def _pushback_of(status: grpc.Status) -> str | None:
+    """Return the trailer with which a server delays or forbids a retry, if it has sent one."""
     value = status.trailers.get(PUSHBACK.encode())
     return None if value is None else value.decode("latin-1")
 

@@ -15,10 +15,10 @@ from waypost._proxy.outbound.pools import Pool
 from waypost._proxy.outbound.port import LocalPort
 
 _RPC_TYPES: Final = grpc.CONTENT_TYPE, connect.CONTENT_TYPE
-_USUAL_HEAD_BYTES: Final = 8_000
-"""The size of the headers above which a request does not share a connection with the usual ones.
+_LARGE_HEAD_BYTES: Final = 8_000
+"""The size of the headers above which an HTTP/2 request uses a separate pool of connections.
 
-nginx announces no limit, but ends a whole connection if one header exceeds 8 KiB.
+nginx ends a whole connection, with all of its other requests, if one header exceeds 8 KiB.
 """
 
 
@@ -34,6 +34,7 @@ class HttpHandler:
         self._hosts = Hosts(port.upstream.host, local, port.allowed_hosts)
 
     def start(self, forwarder: Forwarder) -> None:
+        """Check a request's ``Host`` and ``Origin``, find the service, and start the call."""
         port = self._port
         request = forwarder.request
         try:
@@ -56,6 +57,10 @@ class HttpHandler:
             self._call(route, forwarder, names_proxy)
 
     def _call(self, route: Route, forwarder: Forwarder, names_proxy: bool) -> None:
+        """Start the kind of call that a request needs.
+
+        ``names_proxy`` is True if the request's ``Host`` names the proxy instead of a site.
+        """
         request = forwarder.request
         port = self._port
         pools = self._pools
@@ -66,7 +71,7 @@ class HttpHandler:
             if request.target == WATCH and grpc.is_grpc(request) and not grpc.is_web(request):
                 forwarder.run_task(watch_health(port, route, forwarder))
                 return
-            if sum(map(len, fields.values())) > _USUAL_HEAD_BYTES:
+            if sum(map(len, fields.values())) > _LARGE_HEAD_BYTES:
                 pools = port.large_head_pools
 
         call_class = GrpcCall if is_rpc else HttpCall
@@ -75,6 +80,6 @@ class HttpHandler:
         except ProxyError as error:
             forwarder.refuse(error)
         else:
-            if connect.TIMEOUT in fields and not is_rpc:
+            if connect.TIMEOUT in fields and not is_rpc:  # A unary Connect call is ordinary HTTP.
                 call.note_deadline(connect.timeout_of(request))
             call.start()

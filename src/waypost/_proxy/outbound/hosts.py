@@ -1,9 +1,12 @@
 """Decides which ``Host`` and ``Origin`` a request may have, and points redirects to the proxy.
 
-Any web page can make a browser send requests to a local port, also under the page's own domain
-(DNS rebinding). The browser names the page in ``Host`` or ``Origin``. For an image or a link, it
-only sends ``Sec-Fetch-Site: cross-site``, and only to the spellings of loopback that it trusts (W3C
-Secure Contexts, section 3.1).
+Any web page can make a browser send requests to a local port. The proxy recognizes and refuses such
+requests by three headers:
+
+- ``Host`` has the page's domain if that domain resolves to the local address (DNS rebinding).
+- ``Origin`` names the page for a request from a script or a form.
+- ``Sec-Fetch-Site: cross-site`` is the only sign of a request for an image or a link. Browsers send
+  it only to the usual spellings of a loopback address (W3C Secure Contexts, section 3.1).
 """
 
 import re
@@ -21,6 +24,7 @@ _URL: Final = re.compile(rb"(?i)(?:(?P<scheme>https?|wss?):)?//(?P<host>[^/?#]*)
 _SIGNED_URL: Final = re.compile(rb"(?i)[?&]x-(?:amz|goog)-signature=")
 _NAME_CHARS_MAX: Final = 253
 """The length of the longest DNS name, at which an error cuts a name."""
+_NO_PORT: Final = 0
 
 
 class Hosts:
@@ -37,36 +41,39 @@ class Hosts:
         """The latest ``Host`` that has named the proxy. Most callers never send another."""
 
     def admit(self, request: Request) -> bool:
-        """Return True if the request's ``Host`` names the proxy or the service, or is missing.
+        """Check that a request is allowed.
 
-        False means that the request is allowed too, but names another host or port.
+        Returns:
+            True if the request's ``Host`` names the proxy or the service, or is missing. False if
+            it names another host or port that is allowed.
 
         Raises:
             ProxyError: The request is not allowed, or has no valid host.
         """
         headers = request.by_name
-        if request.target[:1] != b"/" and request.target != b"*":
-            _to_origin_form(request)
+        is_absolute_url = request.target[:1] != b"/" and request.target != b"*"
+        if is_absolute_url:
+            _move_host_to_header(request)
 
         origin = headers.get(b"origin")
         if origin is not None:
             _, _, origin_host = origin.rpartition(b"://")
-            name, _ = _split(origin_host)
+            name, _ = _name_and_port(origin_host)
             if not (self._is_local(name) or name in self._service_names):
                 self._require_allowed("Origin", name)
         elif headers.get(b"sec-fetch-site") == b"cross-site" and not self._allowed:
-            raise _denial("a request that another web site has caused", "NAME")
+            raise _denial("a request that another web site has caused", host_to_allow="NAME")
 
         host = request.authority
         if host is None or host == self._own_host:
             return True
 
-        name, port = _split(host)
+        name, port = _name_and_port(host)
         if not name:
             raise bad_request("The request has no valid Host. Send exactly one Host header.")
 
         _, local_port = self._local
-        names_proxy = self._is_local(name) and port in (0, local_port)
+        names_proxy = self._is_local(name) and port in (_NO_PORT, local_port)
         if names_proxy or name in self._service_names:
             self._own_host = host
             return True
@@ -88,7 +95,7 @@ class Hosts:
     def _require_allowed(self, header: str, name: str) -> None:
         if not any(fnmatchcase(name, pattern) for pattern in self._allowed):
             name = name[:_NAME_CHARS_MAX]
-            raise _denial(f"the {header} {name!r}", name or "'*'")
+            raise _denial(f"the {header} {name!r}", host_to_allow=name or "'*'")
 
 
 def has_signed_host(request: Request) -> bool:
@@ -102,12 +109,13 @@ def through_proxy(location: bytes, service: str, to: Destination, proxy: bytes) 
     if (url := _URL.fullmatch(location)) is None:
         return location
 
-    name, port = _split(url["host"])
-    is_to_instance = name == to.name and port in (0, 80, 443, to.port)
+    name, port = _name_and_port(url["host"])
+    is_to_instance = name == to.name and port in (_NO_PORT, 80, 443, to.port)
     if name != service and not is_to_instance:
         return location
 
-    # An instance that requires TLS would repeat its redirect forever.
+    # Keep a redirect to TLS if the proxy calls the instance without TLS. The instance would
+    # otherwise get the same plaintext request again, and redirect it forever.
     scheme = (url["scheme"] or b"http").lower()
     if scheme in (b"https", b"wss") and not to.has_own_tls:
         return location
@@ -116,7 +124,7 @@ def through_proxy(location: bytes, service: str, to: Destination, proxy: bytes) 
     return b"%s://%s%s" % (local_scheme, proxy, url["rest"])
 
 
-def _to_origin_form(request: Request) -> None:
+def _move_host_to_header(request: Request) -> None:
     """Move the host of an absolute target into ``Host`` (RFC 9112, section 3.2.2)."""
     if (url := _URL.fullmatch(request.target)) is None:
         raise bad_request("The request's target is not valid. Send a path, such as /orders.")
@@ -124,19 +132,19 @@ def _to_origin_form(request: Request) -> None:
     request.target = b"/" + url["rest"].removeprefix(b"/")
 
 
-def _split(host: bytes) -> tuple[str, int]:
-    """Return the name, or "" if the host is malformed, and the port, or 0 if there is none."""
+def _name_and_port(host: bytes) -> tuple[str, int]:
+    """Split a host into its name and its port. The name is "" if the host is malformed."""
     try:
-        name, port = parse_host_port(host.decode().lower(), 0)
+        name, port = parse_host_port(host.decode().lower(), _NO_PORT)
     except ValueError:
-        return "", 0
+        return "", _NO_PORT
     return name.removesuffix("."), port
 
 
-def _denial(subject: str, name: str) -> ProxyError:
+def _denial(subject: str, host_to_allow: str) -> ProxyError:
     return ProxyError(
         "http_request_denied",
         f"The proxy refuses {subject}, so that web pages cannot use it. If you forward the "
-        f"requests of your own site, start Waypost with --allow-host {name}. In a file, the "
-        "key is allow_host.",
+        f"requests of your own site, start Waypost with --allow-host {host_to_allow}. In a file, "
+        "the key is allow_host.",
     )

@@ -1,7 +1,8 @@
-"""The adapter that sends a caller's HTTP request to the instances that the balancer picks.
+"""Sends a caller's HTTP request to an instance that the balancer picks, and retries it on others.
 
-The call carries out its steps like the loops of ``_calls``, but in callbacks. It starts a task only
-to look up the service, to connect, to wait or to retry, so that an ordinary call avoids that cost.
+A call consists of *steps*, which the base class ``BalancedCall`` decides. A step is an endpoint to
+try, a ``Wait``, or a ``Return``, which gives up. ``HttpCall`` carries out the steps in callbacks,
+because a task for each request would be slower. It starts a task only to connect, wait or retry.
 """
 
 import asyncio
@@ -9,10 +10,7 @@ from functools import partial
 from math import inf
 from time import monotonic
 
-from msgspec.structs import replace
-
 from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.outcome import Outcome
 from waypost._balance.retries import UNSENT_KINDS, Return, Wait
 from waypost._calls.failover import Step
 from waypost._calls.instance_pools import InstancePools
@@ -23,68 +21,64 @@ from waypost._client.consumer.service import StartedCall
 from waypost._net.host_port import join_host_port
 from waypost._net.http.stream import REFUSED, ClientStream, Response
 from waypost._protocol.calls.destinations import WantedPort
-from waypost._protocol.reports.statuses import CONNECT, status_of_http
-from waypost._protocol.reports.tally import PagePart
+from waypost._protocol.reports.statuses import CONNECT
 from waypost._proxy.blame import cause_of
 from waypost._proxy.errors import ProxyError, bad_request, stream_error, timeout_error
 from waypost._proxy.forward import TARGET, Attempt, Forwarder
 from waypost._proxy.outbound.hosts import has_signed_host, through_proxy
-from waypost._proxy.outbound.pages import (
-    COOKIE_PREFIX,
-    PageRequest,
-    purpose_of,
-    remove_page_header,
-    take_cookies,
-)
+from waypost._proxy.outbound.missing_files import after_page_response
+from waypost._proxy.outbound.page_cookies import COOKIE_PREFIX, take_cookies
+from waypost._proxy.outbound.page_purpose import purpose_of
+from waypost._proxy.outbound.pages import PageRequest, remove_page_header
 from waypost._proxy.outbound.pools import ClientConnection, Pool
-from waypost._proxy.outbound.port import LocalPort, ProxyCall
+from waypost._proxy.outbound.port import LocalPort
+from waypost._proxy.outbound.proxy_call import ProxyCall
 from waypost.model import InstanceId
 
 
 class HttpCall(ProxyCall[Attempt]):
     """The attempts of one request, until the head of a response has arrived.
 
-    ``start`` picks the first step, and ``_take`` carries out each step. An attempt gets a
+    ``start`` picks the first step, and ``_take_step`` carries out each step. An attempt gets a
     connection in ``_begin_attempt`` and sends the request in ``_send``. Its response or failure
     arrives in ``on_result``. The call ends in ``_respond``, ``_give_up`` or ``cancel``.
 
-    The call's state is in three places. ``BalancedCall`` holds what all adapters share, such as
-    ``route``, ``settings``, ``tried``, ``can_resend``, the attempt's time limit ``limit_s`` and the
-    call's deadline ``ends_s``. The slots hold what every HTTP call sets. State that few calls need
-    has a default on the class, so that an ordinary call does not spend time on assigning it.
+    ``BalancedCall`` provides ``route``, ``settings``, ``tried``, the attempt's time limit
+    ``limit_s`` and the call's deadline ``ends_s``. Its methods ``first``, ``after_response``,
+    ``after_error`` and ``next_step`` return the steps.
 
     Attributes:
         pool: The connections to the instance of the latest attempt.
-        started: The record of the current attempt.
+        started: The balancer's record of the current attempt, which is ended with its outcome.
         attempt: The current attempt, once its request has been sent.
         timers: The timers of the current attempt, by their purpose.
     """
 
     # CPython stores at most 30 ordinary attributes compactly. With more, every access is slower.
     __slots__ = (
-        "_callers_host", "_connection", "_local", "_names_proxy", "_pools", "attempt", "forwarder",
-        "pool", "port", "request", "started", "timers", "wanted_port",
+        "_callers_host", "_connection", "_host_names_proxy", "_local_address", "_pools", "attempt",
+        "forwarder", "pool", "port", "request", "started", "timers", "wanted_port",
     )  # fmt: skip
 
     status_field = "status"
     pool: Pool
+    _connection: ClientConnection
+    """The connection of the latest attempt that was sent."""
+
+    # Few calls change the following state, so it has defaults instead of being set in __init__.
     _has_new_host = False
     """Whether the latest attempt was sent with the instance's name as its ``Host``."""
     _origin_follows_host = False
     """Whether the caller's ``Origin`` has the same address as its ``Host``."""
     _was_refused = False
-    """Whether an instance has refused a stream of this call."""
+    """Whether an instance has refused an HTTP/2 stream of this call, without acting on it."""
     _caller_may_repeat = False
     """Whether the proxy has given up on a large request that the caller can safely send again.
 
     That is safe if the last instance has refused the stream, and no earlier attempt was sent.
     """
-    _connection: ClientConnection
-    """The connection of the latest attempt that was sent."""
     _page: PageRequest | None = None
     """The request's place in a web page, if several versions get calls or it has a cookie."""
-    _attempt_without_file: StartedCall | None = None
-    """The attempt whose version lacked the requested file, so that another version was asked."""
 
     def __init__(
         self,
@@ -104,9 +98,9 @@ class HttpCall(ProxyCall[Attempt]):
         self.port = port
         self._pools = pools
         self.wanted_port: WantedPort = port.upstream.port
-        self._local = local
+        self._local_address = local
         self.forwarder = forwarder
-        self._names_proxy = names_proxy
+        self._host_names_proxy = names_proxy
         request = forwarder.request
         self.request = request
         self._callers_host = request.authority
@@ -117,32 +111,28 @@ class HttpCall(ProxyCall[Attempt]):
         self.needs_tls = port.needs_tls
 
         length = request.by_name.get(b"content-length")
-        # Unlike ``int``, ``float`` accepts any number of leading zeros.
+        # ``int`` has a limit on the digits, which a length with many leading zeros could exceed.
         can_resend = length is None or float(length) <= forwarder.kept_bytes_max
         super().__init__(port.router, route, request.method.decode(), can_resend, timeout_s)
 
-    def headers(self) -> HeaderItems:
-        return self.request.headers
-
-    def target(self) -> str:
-        return self.request.target.decode("latin-1")
+    # Choosing the steps
 
     def start(self) -> None:
         self.forwarder.call = self
         fields = self.request.by_name
-        has_cookie = b"cookie" in fields and COOKIE_PREFIX in fields[b"cookie"]
-        if has_cookie or self.route.service.pool.shared_versions:
-            self._take(self._first_for_page())
+        has_page_cookie = b"cookie" in fields and COOKIE_PREFIX in fields[b"cookie"]
+        if has_page_cookie or self.route.service.pool.shared_versions:
+            self._take_step(self._first_for_page())
             return
 
         step = self.first()
-        if isinstance(step, TrackedEndpoint):  # The usual case skips ``_take``.
+        if isinstance(step, TrackedEndpoint):  # The usual case skips ``_take_step``.
             self._begin_attempt(step)
         else:
-            self._take(step)
+            self._take_step(step)
 
     def _first_for_page(self) -> Step:
-        """Return the first step of a request that may belong to a web page."""
+        """Return the first step of a request that may have to stay on its web page's version."""
         request = self.request
         service = self.route.service
         versions = service.pool.shared_versions
@@ -161,13 +151,17 @@ class HttpCall(ProxyCall[Attempt]):
         return self.first()
 
     def last_resorts(self) -> frozenset[InstanceId]:
-        """Keep the first retry on the page's version. A later one can escape a broken version."""
+        """Return the instances that a retry avoids.
+
+        The first retry of a page's request stays on the page's version. Later ones may leave it,
+        because the whole version may be broken.
+        """
         avoided = super().last_resorts()
         if self._page is None or self._page.version is None or len(self.tried) > 1:
             return avoided
         return avoided | self.route.service.pool.ids_except(self._page.version)
 
-    def _take(self, step: Step) -> None:
+    def _take_step(self, step: Step) -> None:
         if isinstance(step, TrackedEndpoint):
             self._begin_attempt(step)
         elif isinstance(step, Wait):
@@ -177,7 +171,9 @@ class HttpCall(ProxyCall[Attempt]):
 
     async def _pause(self, wait: Wait) -> None:
         await self.route.pause(wait)
-        self._take(self.next_step())
+        self._take_step(self.next_step())
+
+    # Sending an attempt
 
     def _begin_attempt(self, endpoint: TrackedEndpoint) -> None:
         if self._page is not None:
@@ -192,8 +188,9 @@ class HttpCall(ProxyCall[Attempt]):
             self.settings.server_name,
         )
 
-        # The proxy hides the instance's Keep-Alive header from the caller, so it checks the age of
-        # a connection even if the service has only one instance.
+        # A request that cannot be repeated avoids old idle connections, which the instance may be
+        # closing. That applies even with a single instance, because the caller never sees the
+        # instance's Keep-Alive header.
         checks_age = self.checks_age or not self.is_idempotent
         connection = self.pool.take(endpoint, checks_age)
         if connection is None:
@@ -207,7 +204,7 @@ class HttpCall(ProxyCall[Attempt]):
                 self.pool.to, partial(self.pool.acquire, endpoint, checks_age)
             )
         except Exception as error:  # noqa: BLE001
-            self._take(self.after_error(self._end_attempt(), error))
+            self._take_step(self.after_error(self._end_attempt(), error))
         else:
             self._send(connection)
 
@@ -220,7 +217,7 @@ class HttpCall(ProxyCall[Attempt]):
         pool = self.pool
         self._connection = connection
         if connection.label is None and self.started is not None:
-            # The label tells the port which instance a connection leads to, if it looks dead.
+            # The resetter needs to know the instance, in case the connection looks dead.
             connection.label = self.route.service, self.started.instance
 
         needs_new_host = pool.needs_name or self.settings.server_name or not self._callers_host
@@ -231,40 +228,10 @@ class HttpCall(ProxyCall[Attempt]):
 
         attempt = self.open_attempt(connection.open_stream())
         self.forwarder.send(attempt)
-        if attempt.error is None:  # Otherwise, the call has already moved on.
+        if attempt.error is None:  # A failed send has already led to ``on_result``.
             self.attempt = attempt
             if self.limit_s < inf:
                 self._enforce_limit(attempt)
-
-    def _choose_host(self, *, needs_new_host: bool) -> None:
-        """Set ``Host`` to the instance's name if that is needed and allowed, else to the caller's.
-
-        A new ``Host`` is needed if the instance expects a certain name, or the caller sent none.
-        """
-        self._has_new_host = needs_new_host and self._may_replace_host()
-        host = self.pool.authority if self._has_new_host else self._callers_host
-        self.request.authority = host
-        self._match_origin_to(host)
-
-    def _match_origin_to(self, host: bytes | None) -> None:
-        """Make ``Origin`` name ``host``, if the caller's ``Origin`` has named its own ``Host``.
-
-        WebSocket clients derive both headers from the URL, and servers check that they agree.
-        """
-        # A retry no longer sees the caller's Origin if it was replaced, so remember the match.
-        origin = self.request.by_name.get(b"origin")
-        if self._callers_host and origin == b"http://" + self._callers_host:
-            self._origin_follows_host = True
-
-        if self._origin_follows_host and host:
-            uses_tls = self._has_new_host and self.pool.to.has_own_tls
-            scheme = b"https://" if uses_tls else b"http://"
-            self.request.set(b"Origin", scheme + host)
-
-    def _may_replace_host(self) -> bool:
-        """Return False if ``Host`` names a site instead of the proxy, or a signature covers it."""
-        is_signed = bool(self._callers_host) and has_signed_host(self.request)
-        return self._names_proxy and not is_signed
 
     def _enforce_limit(self, attempt: Attempt) -> None:
         """Time out an attempt that has used up ``limit_s``, or set a timer to check again.
@@ -278,6 +245,8 @@ class HttpCall(ProxyCall[Attempt]):
             self.timers["limit"] = self.port.loop.call_later(left_s, self._enforce_limit, attempt)
         else:
             attempt.time_out()
+
+    # Handling an attempt's result
 
     def _end_attempt(self) -> StartedCall:
         """Stop waiting for the current attempt, and return its record."""
@@ -308,7 +277,7 @@ class HttpCall(ProxyCall[Attempt]):
             if self._page is None:
                 step = self.after_response(started, attempt)
             else:
-                step = self._after_page_response(self._page, started, attempt)
+                step = after_page_response(self, self._page, started, attempt)
             if step is None:
                 self._respond(attempt)
                 return
@@ -317,50 +286,7 @@ class HttpCall(ProxyCall[Attempt]):
         if isinstance(step, TrackedEndpoint):
             self.forwarder.run_task(self._retry(step))
         else:
-            self._take(step)
-
-    def _after_page_response(
-        self, page: PageRequest, started: StartedCall, attempt: Attempt
-    ) -> Step | None:
-        """Like ``after_response``, but ask another version for a file that this one lacks."""
-        response = attempt.response
-        assert response is not None
-        page.mark(response, started.instance.version)
-
-        if not page.is_lacking(response) or not self.can_resend:
-            return self.after_response(started, attempt)
-
-        earlier = self._attempt_without_file
-        if earlier is None:
-            other = self._pick_other_version(started)
-            if other is not None:
-                self._attempt_without_file = started
-                self._end_outside_page_load(started, response.status)
-                page.has_asked_other = True
-                return other
-        elif earlier.instance.version != started.instance.version:
-            # Both versions lack the file, so it is really missing. Count the earlier attempt too.
-            started.service.traffic.count_missing_file(earlier)
-        return self.after_response(started, attempt)
-
-    def _pick_other_version(self, started: StartedCall) -> TrackedEndpoint | None:
-        for version in started.service.pool.shared_versions - {started.instance.version}:
-            if (endpoint := self.pick_of(version)) is not None:
-                return endpoint
-        return None
-
-    def _end_outside_page_load(self, started: StartedCall, code: int) -> None:
-        """End an attempt whose version lacks a file, without counting it for a page load.
-
-        Versions normally differ in their files, so a rollout must not hold this against one.
-        """
-        started.service.traffic.note_response(started)
-        without_page = replace(started, page_part=PagePart())
-
-        status = status_of_http(code)  # This is "" if the code means success.
-        outcome: Outcome = "client_error" if status else "success"
-        self.end(without_page, outcome, status=status, error=status, has_response=True)
-        self.limit_to_time_left()
+            self._take_step(step)
 
     def _after_no_response(self, started: StartedCall, attempt: Attempt) -> Step:
         error = self.error_of(attempt)
@@ -369,6 +295,14 @@ class HttpCall(ProxyCall[Attempt]):
         if cause_of(attempt.ending("instance"), self.limit_s) == "caller":
             error.outcome = "client_error"
         return self.after_error(started, error)
+
+    def error_of(self, attempt: Attempt) -> ProxyError:
+        """Describe an attempt that has ended without a response."""
+        if attempt.error is None:
+            is_attempt_timeout = self.limit_s == self.settings.attempt_timeout_s
+            name = "attempt_timeout" if is_attempt_timeout else "deadline"
+            return timeout_error(self.limit_s, f"the service's {name}")
+        return stream_error(attempt.error)
 
     def _after_refusal(self, started: StartedCall, error: ProxyError) -> Step:
         """Return the step after an instance has refused a stream without acting on its request."""
@@ -386,14 +320,14 @@ class HttpCall(ProxyCall[Attempt]):
         return started.endpoint
 
     def _after_refusal_of_large_request(self, started: StartedCall, error: ProxyError) -> Return:
-        """End a call whose request was not kept, so that only the caller can repeat it."""
+        """End a refused call whose body was too large to keep. Only the caller can repeat it."""
         failures = self.failover.state.failures
         self._caller_may_repeat = all(failure.kind in UNSENT_KINDS for failure in failures)
         if self._connection.is_usable:
             self.end(started, error.outcome, CONNECT, self.name_of(error))
         else:  # The instance has only retired the connection, and the caller will try again.
             self.forget(started)
-            self.is_unharmed = True
+            self.is_unharmed = True  # The call does not count as failed.
 
         why = f"the request exceeds {self.forwarder.kept_bytes_max // 1024} KiB"
         error.add_note(f"Waypost made no further attempt, because {why}.")
@@ -406,6 +340,8 @@ class HttpCall(ProxyCall[Attempt]):
         Those events may close idle connections that the retry would otherwise use.
         """
         self._begin_attempt(endpoint)
+
+    # Ending the call
 
     def cancel(self) -> None:
         """End the call, because the caller has left."""
@@ -442,13 +378,14 @@ class HttpCall(ProxyCall[Attempt]):
         try:
             attempt = self.result()
         except ProxyError as error:
-            is_repeated = self._caller_may_repeat and self.forwarder.let_caller_repeat()
+            caller_repeats = self._caller_may_repeat and self.forwarder.let_caller_repeat()
             entry = self._recorder.entry if self._recorder else None
-            if entry is not None and not is_repeated:
+            if entry is not None and not caller_repeats:
+                # The access log shows the status of the proxy's own response.
                 entry.own_status = error.grpc_code if self.is_grpc else str(error.status)
             self.finish()
 
-            if is_repeated:
+            if caller_repeats:
                 self.port.warn(error)
             else:
                 self.forwarder.refuse(error)
@@ -466,25 +403,56 @@ class HttpCall(ProxyCall[Attempt]):
         if attempt.tunnel is not None:
             self.port.open_calls.add(attempt.tunnel)
 
+    # Rewriting ``Host``, for instances that expect their own name in it
+
+    def _choose_host(self, *, needs_new_host: bool) -> None:
+        """Set ``Host`` to the instance's name if that is needed and allowed, else to the caller's.
+
+        A new ``Host`` is needed if the instance expects a certain name, or the caller sent none.
+        """
+        self._has_new_host = needs_new_host and self._may_replace_host()
+        host = self.pool.authority if self._has_new_host else self._callers_host
+        self.request.authority = host
+        self._match_origin_to(host)
+
+    def _match_origin_to(self, host: bytes | None) -> None:
+        """Make ``Origin`` name ``host``, if the caller's ``Origin`` has named its own ``Host``.
+
+        WebSocket clients derive both headers from the URL, and servers check that they agree.
+        """
+        # A retry no longer sees the caller's Origin if it was replaced, so remember the match.
+        origin = self.request.by_name.get(b"origin")
+        if self._callers_host and origin == b"http://" + self._callers_host:
+            self._origin_follows_host = True
+
+        if self._origin_follows_host and host:
+            uses_tls = self._has_new_host and self.pool.to.has_own_tls
+            scheme = b"https://" if uses_tls else b"http://"
+            self.request.set(b"Origin", scheme + host)
+
+    def _may_replace_host(self) -> bool:
+        """Return False if ``Host`` names a site instead of the proxy, or a signature covers it."""
+        is_signed = bool(self._callers_host) and has_signed_host(self.request)
+        return self._host_names_proxy and not is_signed
+
     def _point_redirect_to_proxy(self, response: Response) -> None:
+        """Rewrite a redirect to the instance's own name, so that it leads back to the proxy."""
         location = response.by_name.get(b"location")
         if not location:
             return
 
-        proxy = self._callers_host or join_host_port(*self._local).encode()
+        proxy = self._callers_host or join_host_port(*self._local_address).encode()
         new_location = through_proxy(location, self.port.upstream.host, self.pool.to, proxy)
         if new_location != location:
             response.set(b"Location", new_location)
 
-    def error_of(self, attempt: Attempt) -> ProxyError:
-        """Describe an attempt that has ended without a response."""
-        if attempt.error is None:
-            is_attempt_timeout = self.limit_s == self.settings.attempt_timeout_s
-            name = "attempt_timeout" if is_attempt_timeout else "deadline"
-            return timeout_error(self.limit_s, f"the service's {name}")
-        return stream_error(attempt.error)
+    # The methods that ``BalancedCall`` requires. What it calls a response is an ``Attempt`` here.
 
-    # ``BalancedCall`` treats a response as an opaque value. For this adapter, it is an ``Attempt``.
+    def headers(self) -> HeaderItems:
+        return self.request.headers
+
+    def target(self) -> str:
+        return self.request.target.decode("latin-1")
 
     def has_open_body(self, attempt: Attempt, /) -> bool:
         """Return True if the response is still arriving, or its request is still being sent."""

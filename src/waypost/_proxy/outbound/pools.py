@@ -1,4 +1,7 @@
-"""The HTTP connections to an instance."""
+"""The pools of HTTP/1.1 and HTTP/2 connections to one instance.
+
+A call first tries ``take``, which never waits. If that returns None, it awaits ``acquire``.
+"""
 
 import asyncio
 from abc import ABC, abstractmethod
@@ -82,7 +85,7 @@ class Http2Pool(Pool):
         """The task that opens the newest connection, for which several calls may wait."""
         self._streams_max = inf
         """The number of concurrent streams that the latest connection allows."""
-        self._room = inf
+        self._waiters_left = inf
         """How many more calls may wait for ``_opening``. The next call opens another connection."""
 
     def take(self, _endpoint: TrackedEndpoint, _checks_age: bool, /) -> "Http2Client | None":
@@ -94,21 +97,23 @@ class Http2Pool(Pool):
     async def acquire(
         self, endpoint: TrackedEndpoint, checks_age: bool, limit_s: float
     ) -> "Http2Client":
+        """Return a connection with room for a stream. Concurrent calls share a new connection."""
         while (connection := self.take(endpoint, checks_age)) is None:
-            if self._opening is None or self._opening.done() or not self._room:
+            if self._opening is None or self._opening.done() or not self._waiters_left:
                 self._opening = asyncio.create_task(self._open(limit_s))
-                self._room = self._streams_max
+                self._waiters_left = self._streams_max
                 self._opening.add_done_callback(_retrieve_error)
 
             opening = self._opening
-            self._room -= 1
-            await asyncio.wait((opening,))
+            self._waiters_left -= 1
+            await asyncio.wait((opening,))  # Canceling this call must not cancel the shared task.
             opened = opening.result()
             if not opened.is_usable:
                 return opened  # It refuses the stream, and the call decides whether to try again.
         return connection
 
     async def _open(self, limit_s: float) -> "Http2Client":
+        """Add a new connection to the pool, and forget those that are no longer usable."""
         connection = await self._connect(limit_s)
         self._connections = [other for other in self._connections if other.is_usable]
         self._connections.append(connection)
@@ -142,7 +147,12 @@ def _retrieve_error(task: "asyncio.Task[Http2Client]") -> None:
 
 
 class Http1Pool(Pool):
-    """The idle connections, with the most recently used one last."""
+    """The idle HTTP/1.1 connections to an instance, of which the newest is reused first.
+
+    Some servers close a connection right after a chunked response, without announcing it. A request
+    that is sent at that moment is lost. The pool therefore reuses no such connection if the server
+    is known to do that. After an event stream, ``acquire`` first waits briefly to find out.
+    """
 
     def __init__(self, dialer: Dialer, instance: Instance, to: Destination) -> None:
         super().__init__(dialer, instance, to)
@@ -152,24 +162,25 @@ class Http1Pool(Pool):
         """The idle connections. The dictionary serves as an ordered set."""
 
     def take(
-        self, endpoint: TrackedEndpoint, checks_age: bool, /, can_watch: bool = False
+        self, endpoint: TrackedEndpoint, checks_age: bool, /, can_wait: bool = False
     ) -> "PooledConnection | None":
         """Return an idle connection that the instance is unlikely to be closing. See ``reuse``.
 
-        With ``can_watch``, the result may be a connection that must first pass ``stays_open``.
+        With ``can_wait``, the result may be a connection that must first pass ``stays_open``.
         """
         while self.idle:
             connection, _ = self.idle.popitem()
-            is_old = checks_age and is_too_old(endpoint, connection.received_s, lambda: True)
+            is_old = checks_age and is_too_old(
+                endpoint, connection.received_s, is_open=lambda: True
+            )
             is_safe = not is_old
 
-            # Some servers close the connection after a chunked response without announcing it.
             chunked_type = connection.chunked_type
             if is_safe and chunked_type is not None:
-                if self.reuse.is_distrusted:
+                if self.reuse.is_distrusted:  # The server closes after chunked responses.
                     is_safe = False
-                elif not can_watch and is_event_stream(chunked_type):
-                    self.idle[connection] = None  # Put it back for ``acquire``, which can watch it.
+                elif not can_wait and is_event_stream(chunked_type):
+                    self.idle[connection] = None  # Put it back for ``acquire``, which can wait.
                     return None
 
             if is_safe and not connection.transport.is_closing():
@@ -180,7 +191,7 @@ class Http1Pool(Pool):
     async def acquire(
         self, endpoint: TrackedEndpoint, checks_age: bool, limit_s: float
     ) -> "PooledConnection":
-        while connection := self.take(endpoint, checks_age, can_watch=True):
+        while connection := self.take(endpoint, checks_age, can_wait=True):
             if await connection.stays_open():
                 return connection
         return await self._dialer.dial(self.to, partial(PooledConnection, pool=self), limit_s)
@@ -205,7 +216,10 @@ class PooledConnection(Http1Client):
         return not self.transport.is_closing()
 
     async def stays_open(self) -> bool:
-        """Watch whether the instance closes the connection after its previous response."""
+        """Return True unless the instance closes the connection after its previous response.
+
+        This may wait briefly. A connection that is not safe to reuse is aborted.
+        """
         is_closing = self.transport.is_closing
         is_open = False
         try:

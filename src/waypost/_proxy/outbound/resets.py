@@ -1,8 +1,9 @@
 """Decides when a long-lived connection must leave its instance.
 
-A reset interrupts whatever the connection carries, so it needs a fact about the instance. Silence,
-a timeout, an eviction and a deregistration may only mean that the registry has lost contact. They
-count only for a connection whose packets are not acknowledged either.
+A reset interrupts whatever the connection carries, so it needs firm evidence, such as a failed
+health check or a rejected version (``why_wrong``). If the registry only suspects or removes an
+instance (``is_doubted``), it may just have lost contact with it. That justifies a reset only if the
+connection's packets are not acknowledged either.
 
 Source: HAProxy's ``on-marked-down shutdown-sessions``, which also acts on a timeout.
 """
@@ -27,7 +28,8 @@ def why_wrong(
 ) -> str:
     """Return the reason why a connection's instance is the wrong one, or "".
 
-    ``connected`` is the instance when the connection was opened, and ``now`` has the same id.
+    ``connected`` is the instance as it was when the connection was opened. ``now`` is the current
+    record with the same id, or None if there is none.
     """
     if now is None or is_unconfirmed(now):
         return ""
@@ -48,15 +50,21 @@ def why_wrong(
     return ""
 
 
-def is_doubted(then: Instance, now: Record | None) -> bool:
+def is_doubted(connected: Instance, now: Record | None) -> bool:
     """Return True if the registry has removed or moved an instance, or finds it unhealthy."""
-    return now is None or now.suspect or now.health == "critical" or now.instance.host != then.host
+    return (
+        now is None
+        or now.suspect
+        or now.health == "critical"
+        or now.instance.host != connected.host
+    )
 
 
 class Arrivals:
-    """Notices an instance that becomes healthy, as a promoted standby does.
+    """Notices when an instance of a service becomes healthy, as a promoted standby does.
 
-    The check of a dead primary can take 20 s longer to time out than that of its successor to pass.
+    Such an arrival can be the first sign of a failover. The health check of the dead primary may
+    time out 20 s after that of its successor has passed.
 
     Attributes:
         latest_s: The time of the latest arrival.
@@ -65,10 +73,11 @@ class Arrivals:
     def __init__(self) -> None:
         self.latest_s = -inf
         self._healthy: set[str] | None = None
+        """The ids of the healthy instances at the latest update, or None before the first one."""
 
     def update(self, serving: Iterable[Record], now_s: float) -> None:
         healthy = {record.instance.id for record in serving if is_pickable(record)}
-        if self._healthy is not None and not healthy <= self._healthy:
+        if self._healthy is not None and not healthy.issubset(self._healthy):
             self.latest_s = now_s
         self._healthy = healthy
 

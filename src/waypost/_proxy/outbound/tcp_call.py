@@ -1,9 +1,13 @@
-"""The adapter that connects a caller's TCP connection to an instance that the balancer picks.
+"""Connects a caller's TCP connection to an instance that the balancer picks.
 
-Unless the upstream says ``tcp://``, a caller that begins with HTTP/2 is balanced per request
-instead. Some protocols begin with the server, so the proxy cannot wait for the caller. It connects
-at once, and discards that connection if the caller's preface arrives. An HTTP/2 server begins with
-its settings, which the proxy holds back until the caller has spoken.
+Normally, the connection becomes a *tunnel*, which copies bytes in both directions. If the caller
+begins with the *preface* of HTTP/2, its requests are balanced one by one instead, unless the
+upstream says ``tcp://``.
+
+The proxy cannot wait for the caller's first bytes, because in some protocols the server speaks
+first. It therefore connects to an instance at once, and discards that connection if a preface
+arrives. An HTTP/2 server begins with its settings, so the proxy holds those back until the caller
+has spoken.
 """
 
 import asyncio
@@ -26,7 +30,8 @@ from waypost._protocol.calls.destinations import tcp_destination_of
 from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost._proxy.errors import ProxyError
 from waypost._proxy.outbound.callers import serve_http2
-from waypost._proxy.outbound.port import LocalPort, ProxyCall
+from waypost._proxy.outbound.port import LocalPort
+from waypost._proxy.outbound.proxy_call import ProxyCall
 from waypost._proxy.tunnel import CallTunnel
 
 _PREFACE_S: Final = 0.5
@@ -68,6 +73,7 @@ class TcpCaller(TunnelEnd):
         self._task = self.loop.create_task(self._connect())
 
     def data_received(self, data: bytes) -> None:
+        """Look for a preface in the first bytes, and pass all other data on to the tunnel."""
         if not self._has_spoken:
             received = self.input + data
             if self.may_be_http2 and received.startswith(HTTP2_PREFACE):
@@ -97,10 +103,11 @@ class TcpCaller(TunnelEnd):
         self._task.cancel()
 
     async def _connect(self) -> None:
+        """Start a tunnel to an instance, or reset the connection if that fails."""
         port = self._port
         try:
             route = await port.route(port.tcp_router)
-            if not route.service.pool.serving:
+            if not route.service.pool.serving:  # Don't fail a TCP call that may be HTTP/2.
                 await self._wait_for_preface()
             await _TcpCall(port, route, self).run()
         except ProxyError as error:
@@ -111,13 +118,21 @@ class TcpCaller(TunnelEnd):
                 self.reset()
 
     async def _wait_for_preface(self) -> None:
-        """Give the caller time to switch to HTTP/2, which cancels this task."""
+        """Give the caller time to switch to HTTP/2, which cancels this task.
+
+        There is no wait once an instance has responded in a tunnel of this port.
+        """
         if self.may_be_http2 and not self._port.has_tcp_responses:
-            await asyncio.sleep(self._accepted_s + _PREFACE_S - self.loop.time())
+            deadline_s = self._accepted_s + _PREFACE_S
+            await asyncio.sleep(deadline_s - self.loop.time())
 
 
 class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
-    """The attempts to connect one caller. The response is the connection to an instance."""
+    """The attempts to connect one caller.
+
+    The inherited ``run`` calls ``send`` for each instance that it tries. It treats the resulting
+    connection as the response, and passes it to ``follow``, which starts the tunnel.
+    """
 
     def __init__(self, port: LocalPort, route: Route, caller: TcpCaller) -> None:
         self.port = port
@@ -172,13 +187,14 @@ class _TcpTunnel(CallTunnel):
     ) -> None:
         super().__init__(caller, instance, attempt)
         self._port = port
-        self._is_waiting = True
+        self._awaits_first_response = True
         """Whether the instance has sent nothing so far, and the caller has not given up."""
-        self._sent_s = inf
+        self._caller_sent_s = inf
         """The time of the caller's latest data during that wait, or infinity before any."""
         self._caller = caller
 
     def copy(self) -> None:
+        """Pass on the input of both sides, unless the caller may still switch to HTTP/2."""
         caller = self._caller
         server = self._server
         if caller.may_be_http2:
@@ -200,13 +216,14 @@ class _TcpTunnel(CallTunnel):
     def observe(self, client: TunnelEnd, server: TunnelEnd) -> None:
         port = self._port
         if server.input:
-            self._is_waiting = False
+            self._awaits_first_response = False
             port.has_tcp_responses = True
-        elif self._is_waiting and client.input:
-            self._sent_s = port.loop.time()
+        elif self._awaits_first_response and client.input:
+            self._caller_sent_s = port.loop.time()
 
-        if self._is_waiting and (client.has_eof or client.is_lost):
-            self._is_waiting = False
-            if port.has_tcp_responses and port.loop.time() - self._sent_s >= PATIENCE_S:
+        if self._awaits_first_response and (client.has_eof or client.is_lost):
+            self._awaits_first_response = False
+            if port.has_tcp_responses and port.loop.time() - self._caller_sent_s >= PATIENCE_S:
+                # The caller has given up after a long wait, so the instance may be frozen.
                 self.open_body.fail(asyncio.CancelledError())
         super().observe(client, server)

@@ -1,9 +1,14 @@
 """Parses the upstreams that a user names, and opens their local ports.
 
-``waypost run`` uses this module before it starts the program, so it must not import the client.
-
 An upstream is a service that the program reaches through a local port of the proxy. The user names
-it with a fixed port, in a variable whose addresses are replaced, or in a pair of variables.
+it in one of three ways:
+
+- With a fixed local port, as in ``orders:9000`` (``open_fixed``).
+- In a variable such as ``URL=http://orders.waypost/v1``, which becomes something like
+  ``http://127.0.0.1:41234/v1`` (``open_in_variable``).
+- In a pair of variables, one with the host and one with the port (``open_in_pair``).
+
+``waypost run`` uses this module before it starts the program, so it must not import the client.
 """
 
 import re
@@ -31,8 +36,11 @@ _LOCAL_SCHEMES: Final = {
 _SCHEME: Final = r"(?P<scheme>[a-z][a-z0-9+.-]*)://"
 _FIXED: Final = re.compile(rf"(?:{_SCHEME})?(?P<name>[a-z0-9_./-]+):(?P<port>[0-9]{{1,5}})/?")
 _IN_VARIABLE: Final = re.compile(
-    # The host follows a scheme with an optional user, begins a word, or follows ":///".
-    rf"(?:{_SCHEME}(?P<user>[^/?#\s]*@)?|(?<![\w./-])|(?<=:///))"
+    r"(?:"  # The host is preceded by one of these:
+    rf"{_SCHEME}(?P<user>[^/?#\s]*@)?"  # a scheme with an optional user,
+    r"|(?<![\w./-])"  # nothing that could belong to a name or a path,
+    r"|(?<=:///)"  # or the ":///" of a gRPC target.
+    r")"
     r"(?P<host>[\w.-]+\.waypost)\.?"
     r"(?::(?P<port>[0-9]{1,5}))?"
     r"(?![\w.:@-])",  # The address must end here.
@@ -64,7 +72,7 @@ class Upstream(NamedTuple):
 
     @property
     def detects_http2(self) -> bool:
-        """Whether a connection is a tunnel only if its caller does not begin with HTTP/2."""
+        """Whether the proxy checks for HTTP/2 before it treats a connection as plain TCP."""
         return not self.is_http and self.scheme != "tcp"
 
     @property
@@ -115,23 +123,11 @@ def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstr
         if match.start() not in address_starts:
             return match[0]
 
-        scheme = (match["scheme"] or "").lower()
-        port = int(match["port"] or 0) or None
-        host = match["host"].lower()
-        validate_host(host)
-
-        warning = bypass_warning(scheme, host, port, value)
-        upstream = Upstream(scheme, host, port, [_listen(LOOPBACK, _ANY_PORT)], warning)
+        upstream = _open_address(match, value)
         upstreams.append(upstream)
+        return _local_address(match, upstream)
 
-        prefix = ""
-        if scheme:
-            local_scheme = _LOCAL_SCHEMES.get(scheme, match["scheme"])
-            prefix = f"{local_scheme}://"
-        user = match["user"] or ""
-        return f"{prefix}{user}{upstream.address}"
-
-    value = _IN_VARIABLE.sub(replace, value)
+    new_value = _IN_VARIABLE.sub(replace, value)
     if not upstreams:
         problem = "has no URL or HOST:PORT under .waypost" if value else "is not set"
         raise Invalid(
@@ -139,7 +135,28 @@ def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstr
             "has only a host, name the variable with the port in the next --upstream.",
             field="upstream",
         )
-    return value, upstreams
+    return new_value, upstreams
+
+
+def _open_address(match: re.Match[str], value: str) -> Upstream:
+    """Listen for the service whose address was matched in the value of a variable."""
+    scheme = (match["scheme"] or "").lower()
+    port = int(match["port"] or 0) or None  # The port 0 counts as no port.
+    host = match["host"].lower()
+    validate_host(host)
+
+    warning = bypass_warning(scheme, host, port, value)
+    return Upstream(scheme, host, port, [_listen(LOOPBACK, _ANY_PORT)], warning)
+
+
+def _local_address(match: re.Match[str], upstream: Upstream) -> str:
+    """Return the text that replaces a matched address, so that it leads to the local port."""
+    prefix = ""
+    if upstream.scheme:
+        local_scheme = _LOCAL_SCHEMES.get(upstream.scheme, match["scheme"])
+        prefix = f"{local_scheme}://"
+    user = match["user"] or ""
+    return f"{prefix}{user}{upstream.address}"
 
 
 def open_in_pair(
@@ -205,13 +222,15 @@ def loopback_exemptions(env: Mapping[str, str]) -> dict[str, str]:
 
 
 def validate_host(host: str) -> str:
-    """Return the service of a host under .waypost. In the long form, a first label is a tag."""
+    """Return the service of a host under .waypost, or raise ``Invalid``."""
     candidates, _ = parse_service_host(host.removesuffix(".waypost"))
     if not candidates:
         raise Invalid(
             f"{host} names a machine. Name a service, as in orders.waypost.", field="upstream"
         )
 
+    # The long form "primary.db.service.waypost" has several readings. Use the second one, in which
+    # the first label is a tag and the service is "db".
     candidate = candidates[1] if len(candidates) > 1 else candidates[0]
     return validate_service(candidate.service)
 

@@ -1,0 +1,66 @@
+"""The base class of the proxy's HTTP and TCP calls.
+
+``BalancedCall`` picks instances and decides on retries. It asks its subclass what an attempt's
+error means, and ``ProxyCall`` answers those questions for a ``ProxyError``.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from waypost._balance.outcome import Outcome
+from waypost._calls.call import BalancedCall, shorter
+from waypost._calls.failover import Step
+from waypost._client.consumer.service import StartedCall
+from waypost._protocol.calls.destinations import Destination
+from waypost._proxy.errors import ProxyError, connect_error
+from waypost._proxy.outbound.port import LocalPort
+
+_Connection = TypeVar("_Connection")
+_Response = TypeVar("_Response")
+
+
+class ProxyCall(BalancedCall[_Response]):
+    """A call whose attempts raise ``ProxyError``."""
+
+    port: LocalPort
+
+    async def connect(
+        self, to: Destination, dial: Callable[[float], Awaitable[_Connection]]
+    ) -> _Connection:
+        """Open the connection of the current attempt, or raise ``ProxyError``.
+
+        ``dial`` opens the connection. Its argument is the timeout in seconds.
+        """
+        limit_s = min(self.connect_s, self.limit_s)
+        try:
+            async with asyncio.timeout(shorter(None, limit_s)):
+                return await dial(limit_s)
+        except OSError as error:
+            raise connect_error(error, to) from error
+
+    def after_error(self, started: StartedCall, error: BaseException) -> Step:
+        if isinstance(error, ProxyError):
+            # Break a reference cycle: the traceback refers to the future that holds the error.
+            error.__traceback__ = None
+            if error.kind == "http_request_denied":
+                self.port.warn(error)
+        return super().after_error(started, error)
+
+    def classify(self, error: Exception) -> Outcome:
+        return error.outcome if isinstance(error, ProxyError) else "client_error"
+
+    def is_response(self, error: Exception, /) -> bool:
+        """Return True for a denial by the instance's inbound proxy, which counts as a response."""
+        return isinstance(error, ProxyError) and error.kind == "http_request_denied"
+
+    def name_of(self, error: BaseException) -> str:
+        if isinstance(error, ProxyError) and self.is_response(error):
+            return error.grpc_code if self.is_grpc else str(error.status)
+        return super().name_of(error)
+
+    def is_timeout(self, error: Exception) -> bool:
+        return isinstance(error, ProxyError) and error.kind == "http_response_timeout"
+
+    def no_instance(self, why: str) -> Exception:
+        return ProxyError("destination_unavailable", why)
