@@ -13,8 +13,15 @@ _WITH_TLS: Final = {"": "https", "http": "https", "grpc": "grpcs"}
 def scheme_of(instance: Instance) -> str:
     """Return the URL scheme of the instance's main port, or "" if the registration has none.
 
-    Kratos writes ``kind``, and Spring Cloud writes ``secure``. Kratos and Kubernetes name a port
-    after its scheme, and Eureka and ZooKeeper name the TLS port "secure".
+    The metadata key ``scheme`` decides if it is present. Otherwise, the scheme comes from the first
+    of these that has one:
+
+    1. The key ``protocol``.
+    2. The key ``kind``, which the framework Kratos writes.
+    3. The name of the main port, as in Kratos and Kubernetes.
+
+    The scheme becomes its TLS variant if the key ``secure`` is "true" (Spring Cloud), or if the
+    main port is named "secure" (Eureka and ZooKeeper) or after a scheme with TLS.
     """
     meta = instance.meta
     ports = instance.ports

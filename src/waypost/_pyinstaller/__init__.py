@@ -19,6 +19,7 @@ from waypost.integrations._patches import CLIENT_PATCHES, SERVER_PATCHES
 PACKAGE: Final = Path(__file__).parents[1]
 # The type stub of the package hides these two tables.
 _HOMES: Final[dict[str, str]] = vars(waypost)["_HOMES"]
+"""The module that defines each public name of ``waypost``."""
 _INTEGRATIONS: Final[tuple[str, ...]] = vars(waypost)["_INTEGRATIONS"]
 _WITHOUT_LIBRARY: Final = {"asgi", "celery", "gunicorn", "wsgi"}
 """The integrations that import no library, so that bundling them costs almost nothing."""
@@ -38,6 +39,30 @@ def modules_in(package: str) -> list[str]:
 
 def modules_for(graph: Any) -> list[str]:
     """Return the lazily imported modules that the program in a PyInstaller module graph needs."""
+    modules, words = _scan(graph)
+
+    # Also bundle an integration if its library is bundled, because its name may be computed.
+    wanted = _WITHOUT_LIBRARY | words | modules
+    needed = [f"waypost.integrations.{name}" for name in _INTEGRATIONS if name in wanted]
+
+    # Both tables map a module of a library to the integration that patches it.
+    patches = dict(SERVER_PATCHES)
+    if "instrument" in words:
+        patches |= CLIENT_PATCHES
+    needed += [f"waypost.integrations.{patches[name]}" for name in patches if name in modules]
+
+    # Some public functions and classes import further modules when they are used.
+    if "instrument" in words:
+        needed.append("waypost.integrations._instrument.spawned_workers")
+    if "ServiceConsumer" in words:
+        needed.append("httpx2")
+    if {"ServiceRegistry", "embedded"} <= words:
+        needed.append("waypost._server")
+    return [*sorted(set(_HOMES.values())), *needed]
+
+
+def _scan(graph: Any) -> tuple[set[str], set[str]]:
+    """Return the names of the program's modules, and the words in those that mention Waypost."""
     modules: set[str] = set()
     words: set[str] = set()
     for node in graph.iter_graph():
@@ -48,22 +73,7 @@ def modules_for(graph: Any) -> list[str]:
         if "waypost" in module_words:
             words |= module_words
 
-    # Also bundle an integration if its library is bundled, because its name may be computed.
-    wanted = _WITHOUT_LIBRARY | words | modules
-    needed = [f"waypost.integrations.{name}" for name in _INTEGRATIONS if name in wanted]
-
-    patches = dict(SERVER_PATCHES)
-    if "instrument" in words:
-        patches |= CLIENT_PATCHES
-    needed += [f"waypost.integrations.{patches[name]}" for name in patches if name in modules]
-
-    if "instrument" in words:
-        needed.append("waypost.integrations._instrument.spawned_workers")
-    if "ServiceConsumer" in words:
-        needed.append("httpx2")
-    if {"ServiceRegistry", "embedded"} <= words:
-        needed.append("waypost._server")
-    return [*sorted(set(_HOMES.values())), *needed]
+    return modules, words
 
 
 def _words_in(value: object) -> Iterator[str]:

@@ -1,4 +1,7 @@
-"""The traffic reports of all sources: counts of attempts and errors, and a latency histogram.
+"""The format of traffic reports, with counts of attempts and errors, and a latency histogram.
+
+Consumers, proxies and instances send these reports to the registry, where a rollout uses them to
+compare a new version with the old one. A *call* consists of one *attempt* for each try.
 
 Every attempt counts, including retries, so a retry cannot hide a failing instance.
 Whole calls are counted separately, because only a call that fails in the end harms its consumer.
@@ -40,8 +43,8 @@ probably lost interest.
 LONG_POLL_SHARE: Final = 0.9
 """The part of a call's explicit deadline during which the call counts as a long poll.
 
-A server ends a long poll shortly before the deadline, and its caller cancels it on exit.
-Neither its waiting nor its cancellation affects the state of its service.
+A long poll is meant to wait: the server responds shortly before the deadline, or the caller cancels
+it on exit. Neither the wait nor the cancellation affects the state of the service.
 """
 STREAM_S: Final = 60.0
 """The age from which a broken stream is no error. Every deployment ends such streams."""
@@ -85,7 +88,7 @@ _BOUNDS_NS: Final = [
 bucket_of: Final[Callable[[int], int]] = partial(bisect_right, _BOUNDS_NS)
 """Return the histogram bucket for a latency in nanoseconds.
 
-Every call uses this function, so it runs no Python code.
+Every call uses this function, so it is a ``partial``, which is faster than a Python function.
 """
 
 
@@ -107,7 +110,7 @@ class Counts(msgspec.Struct, array_like=True, gc=False):
 
     requests: int = 0
     errors: int = 0
-    """The attempts that the instance failed or rejected. A client error, such as 404, is none."""
+    """The attempts that the instance failed or rejected. This excludes client errors like 404."""
     latency: dict[int, int] = {}
     """The number of attempts in each bucket, without the errors. Empty buckets are omitted.
 
@@ -117,7 +120,7 @@ class Counts(msgspec.Struct, array_like=True, gc=False):
     client_errors: int = 0
     """The attempts that were answered with a client error."""
     overdue: int = 0
-    """The attempts that were first found to be overdue. They count as requests when they end."""
+    """The attempts that became overdue in this period. They count as requests when they end."""
     statuses: dict[str, int] = {}
     """The errors and client errors by their label in ``STATUSES``, as far as it is known."""
     redirects: int = 0

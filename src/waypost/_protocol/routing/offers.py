@@ -1,9 +1,12 @@
 """Decides which instances of a service get calls, and how many. The APIs only encode the result.
 
 The decision about one instance is its *offer*. An instance is *usable* if its health allows calls.
-A usable instance is *serving* if it gets calls, and otherwise a *spare*. Its *own weight* is the
-one that it has registered. Its *equivalent weight* also includes the share of its version, for
-clients that know only weights.
+A usable instance is *serving* if it gets calls, and otherwise a *spare*.
+
+A service's routing rule can give each version a *share* of the calls. An instance's *own weight* is
+the one that it has registered. Its *equivalent weight* also includes the share of its version, for
+clients that know only weights. For example, if v1 and v2 have the shares 75% and 25% and one
+instance each, the equivalent weights are 255 and 85.
 
 Calls go to the first of these that has a usable instance. Steps 1 to 4 are the *tiers*.
 
@@ -13,9 +16,10 @@ Calls go to the first of these that has a usable instance. Steps 1 to 4 are the 
 4. The rejected versions.
 5. The unconfirmed instances of a restored registry, which keep this order among themselves.
 
-A suspect instance may only have lost the registry, so it gets calls unless a healthy instance can
-replace it. In step 1, that must be an instance of its own version or, beside a canary, of any
-accepted version. In the other steps, it can be any instance of that step.
+An instance is *suspect* if the registry has lost contact with it. It may still work, so it gets
+calls unless a healthy instance can replace it. In step 1, the replacement must have the same
+version or, beside a canary, any accepted version. In the other steps, it can be any instance of
+that step.
 
 A lookup that selects instances by tag, version, zone or id decides among the selected ones. A
 health filter applies afterwards, because it must not move calls to a version that should get none.
@@ -46,6 +50,12 @@ _HEALTHY: Final = 0
 _SUSPECT: Final = 1
 _UNCONFIRMED: Final = 2
 
+_Rank = tuple[bool, int, bool]
+"""(is unconfirmed, tier, is suspect). The usable instances with the lowest rank get the calls."""
+_WORST_RANK: Final[_Rank] = True, REJECTED, True
+_ACCEPTED_GROUP: Final = None
+"""The key of the group that all accepted versions form beside a canary. See ``_group_of``."""
+
 
 class Candidate(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     """The properties of an instance that decide its offer. Unlike a record, it is always small."""
@@ -53,6 +63,7 @@ class Candidate(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     version: str
     health: Health
     contact: int
+    """One of ``_HEALTHY``, ``_SUSPECT`` and ``_UNCONFIRMED``."""
     weight: float
     is_resolvable: bool = True
     is_drained: bool = False
@@ -97,9 +108,12 @@ class Offer(msgspec.Struct, frozen=True, gc=False):
     weight: float | None
     """The equivalent weight up to ``HEAVIEST``, or None if the own weights give the fractions."""
     must_state_weight: bool = False
-    """True for a default weight beside a higher one. Kratos counts a missing weight as 100."""
+    """Whether an API must state the default weight of 1, because another instance has more.
+
+    The framework Kratos would count a missing weight as 100.
+    """
     scaled_weight: int | None = None
-    """Replaces the own weight where only integers are allowed, if rounding would change ratios."""
+    """The weight for APIs that allow only integers, if some own weights are not whole numbers."""
 
     @property
     def exact_weight(self) -> int:
@@ -113,26 +127,29 @@ class _Weights(msgspec.Struct, gc=False):
     count: int = 0
     total: float = 0.0
     heaviest: float = 0.0
-    has_fractions: bool = False
+    has_fractional: bool = False
     """Whether any weight is not a whole number."""
 
 
 class Offers(dict[Candidate, Offer]):
     """The offers for the instances of one service, by candidate.
 
-    Add all instances before reading an offer. A large service can be added in several steps. The
-    role of a candidate that was not added is the role that it would have.
+    First ``add`` all instances, in one step or several. Then read ``offers[candidate]``, which
+    computes the offer on first use. It is cached, as are the totals that it depends on, so
+    instances must not be added afterwards.
+
+    The role of a candidate that was not added is the role that it would have.
     """
 
     def __init__(self, rule: RoutingRule | None, records: Iterable[Record] = ()) -> None:
         self._rule = rule
         self._usable: dict[tuple[str, int], _Weights] = defaultdict(_Weights)
         """The weights of the usable instances, by version and contact."""
-        self._healthy: set[str | None] = set()
+        self._healthy_groups: set[str | None] = set()
         """The groups (see ``_group_of``) that have a usable instance that is not suspect."""
-        self._best = True, REJECTED, True
-        """The lowest ``_rank`` of a usable instance. It begins as the worst rank."""
-        self._best_tier = REJECTED
+        self._best_rank = _WORST_RANK
+        """The lowest rank of a usable instance."""
+        self._best_undrained_tier = REJECTED
         """The lowest tier of an instance that is not draining."""
         if records:
             self.add(map(candidate_of, records))
@@ -143,17 +160,17 @@ class Offers(dict[Candidate, Offer]):
             rank = self._rank(candidate.version, candidate.contact)
             _, tier, _ = rank
             if not candidate.is_drained:
-                self._best_tier = min(self._best_tier, tier)
+                self._best_undrained_tier = min(self._best_undrained_tier, tier)
 
             if candidate.is_resolvable:
-                self._best = min(self._best, rank)
+                self._best_rank = min(self._best_rank, rank)
                 weights = self._usable[candidate.version, candidate.contact]
                 weights.count += count
                 weights.total += count * candidate.weight
                 weights.heaviest = max(weights.heaviest, candidate.weight)
-                weights.has_fractions |= candidate.weight % 1 != 0
+                weights.has_fractional |= candidate.weight % 1 != 0
                 if candidate.contact == _HEALTHY:
-                    self._healthy.add(self._group_of(candidate.version))
+                    self._healthy_groups.add(self._group_of(candidate.version))
 
     def of(self, record: Record) -> Offer:
         return self[candidate_of(record)]
@@ -178,13 +195,13 @@ class Offers(dict[Candidate, Offer]):
         must_state_weight = False
         scaled_weight = None
         if len(self.shares) > 1:  # The own weights alone cannot express the versions' shares.
-            weight = HEAVIEST * fraction / self._largest
+            weight = HEAVIEST * fraction / self._largest_fraction
         else:
             has_default_weight = candidate.weight == 1
-            must_state_weight = has_default_weight and 0 < fraction < self._largest
+            must_state_weight = has_default_weight and 0 < fraction < self._largest_fraction
             is_one_of_several = 0 < fraction < 1
-            if is_one_of_several and self._has_fractions:
-                scaled_weight = max(1, round(HEAVIEST * fraction / self._largest))
+            if is_one_of_several and self._has_fractional_weights:
+                scaled_weight = max(1, round(HEAVIEST * fraction / self._largest_fraction))
 
         offer = Offer(role, is_listed, fraction, weight, must_state_weight, scaled_weight)
         self[candidate] = offer
@@ -195,8 +212,8 @@ class Offers(dict[Candidate, Offer]):
             return False
 
         # Without any usable instance, list the best tier that is not entirely draining.
-        _, best_usable_tier, _ = self._best
-        tier_in_use = best_usable_tier if self._usable else self._best_tier
+        _, best_usable_tier, _ = self._best_rank
+        tier_in_use = best_usable_tier if self._usable else self._best_undrained_tier
         return tier_of(self._rule, candidate.version) <= tier_in_use
 
     def rounded(self, candidates: Iterable[Candidate]) -> Iterator[Offer]:
@@ -206,7 +223,7 @@ class Offers(dict[Candidate, Offer]):
         is off by at most 1. If a version has a small share and many instances, those whose weight
         becomes 0 are not listed, but at least one remains.
         """
-        carried: dict[str, float] = {}
+        carried: dict[str, float] = {}  # The rounding error of each version so far
         for candidate in candidates:
             offer = self[candidate]
             if offer.weight:
@@ -215,7 +232,9 @@ class Offers(dict[Candidate, Offer]):
                 lightest = 0 if candidate.version in carried else 1
                 weight = min(max(round(exact), lightest), HEAVIEST)
                 carried[candidate.version] = exact - weight
-                offer = Offer(offer.role, weight > 0, offer.fraction, weight)
+                offer = Offer(
+                    offer.role, is_listed=weight > 0, fraction=offer.fraction, weight=weight
+                )
             yield offer
 
     @cached_property
@@ -238,15 +257,15 @@ class Offers(dict[Candidate, Offer]):
         }
 
     @cached_property
-    def _total(self) -> float:
+    def _total_weight(self) -> float:
         return sum(weights.total for weights in self._serving.values())
 
     @cached_property
-    def _has_fractions(self) -> bool:
-        return any(weights.has_fractions for weights in self._serving.values())
+    def _has_fractional_weights(self) -> bool:
+        return any(weights.has_fractional for weights in self._serving.values())
 
     @cached_property
-    def _largest(self) -> float:
+    def _largest_fraction(self) -> float:
         """The fraction of the instance that receives the most calls."""
         return max(
             self._fraction(version, weights.heaviest) for version, weights in self._serving.items()
@@ -255,33 +274,34 @@ class Offers(dict[Candidate, Offer]):
     def _fraction(self, version: str, weight: float) -> float:
         """Return the part of the service's calls that a serving instance with this weight gets."""
         if not self.shares:
-            return weight / self._total
+            return weight / self._total_weight
         return self.shares[version] * (weight / self._serving[version].total)
 
-    def _rank(self, version: str, contact: int) -> tuple[bool, int, bool]:
-        """Return (is unconfirmed, tier, is suspect). The lowest rank gets the calls."""
+    def _rank(self, version: str, contact: int) -> _Rank:
         return contact == _UNCONFIRMED, tier_of(self._rule, version), contact != _HEALTHY
 
     def _serves(self, version: str, contact: int) -> bool:
         """Return True if the usable instances with this version and contact get calls."""
         rank = self._rank(version, contact)
         is_unconfirmed_instance, tier, _ = rank
-        if tier == SHARED and self._healthy.isdisjoint((self._group_of(version), None)):
-            # Neither this version's group nor the accepted versions beside a canary (None) have a
-            # healthy instance to take over the share. Ignore whether the instances are suspect.
-            is_best_unconfirmed, best_tier, _ = self._best
-            return (is_unconfirmed_instance, tier) <= (is_best_unconfirmed, best_tier)
-        return rank <= self._best
+        if tier == SHARED:
+            replacing_groups = self._group_of(version), _ACCEPTED_GROUP
+            if self._healthy_groups.isdisjoint(replacing_groups):
+                # No healthy instance can take over the version's share, so even its suspect
+                # instances serve. Compare the ranks without their last field.
+                is_best_unconfirmed, best_tier, _ = self._best_rank
+                return (is_unconfirmed_instance, tier) <= (is_best_unconfirmed, best_tier)
+        return rank <= self._best_rank
 
     def _group_of(self, version: str) -> str | None:
         """Return the key of the group of versions that have one share together.
 
-        Beside a canary, all accepted versions form one group, whose key is None. Any other version
-        is a group of its own, whose key is the version.
+        Beside a canary, all accepted versions form one group. Any other version is a group of its
+        own, whose key is the version.
         """
         rule = self._rule
         if rule is not None and rule.canary and rule.accepts(version):
-            return None
+            return _ACCEPTED_GROUP
         return version
 
 

@@ -1,6 +1,10 @@
 """The tiers and the shares that a routing rule gives to the versions of a service.
 
-``offers`` combines them with the health of the instances. The balancer also uses them for retries.
+A rule has either a *split*, which gives versions fixed percentages of the calls, or a *canary*,
+which is a new version with a limited share, or neither. Calls go to the lowest tier that has a
+usable instance.
+
+``offers`` combines the tiers with the health of the instances. The balancer uses them for retries.
 """
 
 from collections.abc import Iterable, Mapping
@@ -9,9 +13,13 @@ from typing import Final
 from waypost._protocol.routing.rules import RoutingRule
 
 SHARED: Final = 0
+"""The versions with a share in a split. Beside a canary, all versions that are not rejected."""
 UNLISTED: Final = 1
+"""The versions that no split lists. Without a rule, these are all versions."""
 EXCLUDED: Final = 2
+"""The versions that a split lists with a share of 0."""
 REJECTED: Final = 3
+"""The versions that a rollout has rejected."""
 
 
 def tier_of(rule: RoutingRule | None, version: str) -> int:
@@ -60,21 +68,22 @@ def shares_among(rule: RoutingRule, instances: Mapping[str, int]) -> dict[str, f
             for version, share in rule.shares.items()
             if share and version in instances
         }
-        return _scaled(running, 1)
+        return _scaled(running, total=1)
 
     # Beside a canary, calls follow the instances, unless the canary would exceed its limit.
     counts = {
         version: count for version, count in instances.items() if version not in rule.rejected
     }
-    shares = _scaled(counts, 1)
+    shares = _scaled(counts, total=1)
     assert rule.rollout is not None
     limit = rule.rollout.limit / 100
     if len(shares) == 1 or shares.get(canary, 0) <= limit:
         return shares
     del shares[canary]
-    return _scaled(shares, 1 - limit) | {canary: limit}
+    return _scaled(shares, total=1 - limit) | {canary: limit}
 
 
 def _scaled(values: Mapping[str, float], total: float) -> dict[str, float]:
+    """Scale values so that they add up to ``total``."""
     current = sum(values.values())
     return {version: total * value / current for version, value in values.items()}

@@ -1,7 +1,11 @@
 """Keeps the roles of a service's instances current for the watches of nodes and clients.
 
-Usable instances with the same version and contact have the same role, and form a *group*. Roles
-change only with the rule or with the set of groups, so other changes take constant time.
+An instance's *role* is "serving" if it gets calls, "spare" if it is usable but gets none, and
+otherwise "down". The role of a usable instance follows from its version and its *contact*, which
+says whether it is healthy, suspect or unconfirmed. Instances that agree in both form a *group*.
+
+The roles of the groups change only if the routing rule or the set of groups does, so any other
+change takes constant time.
 """
 
 from collections.abc import Collection, Generator
@@ -19,50 +23,51 @@ def _group(version: str, contact: int) -> Candidate:
     return Candidate(version, "passing", contact, 1.0)
 
 
-_USUAL: Final = Offers(None)
+_DEFAULT_OFFERS: Final = Offers(None)
 """The decision for every service without a rule or a suspect. Sharing it saves memory."""
-_USUAL.add([_group("", 0)])
+_DEFAULT_OFFERS.add([_group(version="", contact=0)])  # One healthy instance
 
 
 class Roles:
     """The roles of one service's instances, as of the last completed ``decide``."""
 
-    __slots__ = ("_group_of", "_is_regrouped", "_offers", "groups", "rule")
+    __slots__ = ("_group_of", "_have_groups_changed", "_offers", "groups", "rule")
 
     def __init__(self) -> None:
         self.rule: RoutingRule | None = None
         self.groups: dict[Candidate, int] = {}
         """The number of instances in each group."""
         self._group_of: dict[InstanceId, Candidate] = {}
-        self._is_regrouped = False
-        self._offers: Offers = _USUAL
+        self._have_groups_changed = False
+        self._offers: Offers = _DEFAULT_OFFERS
 
     def put(self, instance_id: InstanceId, record: Record | None) -> None:
         """Add or replace an instance, or remove it if ``record`` is None."""
-        before = self._group_of.pop(instance_id, None)
+        old_group = self._group_of.pop(instance_id, None)
         candidate = None if record is None else candidate_of(record)
         if candidate is not None and candidate.is_resolvable:
             group = _group(candidate.version, candidate.contact)
             self._group_of[instance_id] = group
             if group not in self.groups:
-                self._is_regrouped = True
+                self._have_groups_changed = True
             self.groups[group] = self.groups.get(group, 0) + 1
 
-        if before is not None:
-            self.groups[before] -= 1
-            if not self.groups[before]:
-                del self.groups[before]
-                self._is_regrouped = True
+        if old_group is not None:
+            self.groups[old_group] -= 1
+            if not self.groups[old_group]:
+                del self.groups[old_group]
+                self._have_groups_changed = True
 
     def decide(self, rule: RoutingRule | None) -> Generator[Candidate | None]:
         """Update the roles, and yield each group whose role changes.
 
-        Every instance may have its own version, so this also yields None where a caller can pause.
+        This can take long, because every instance may have its own version. The generator therefore
+        also yields None between its steps, so that the caller can pause there.
         """
-        if rule is self.rule and not self._is_regrouped:
+        if rule is self.rule and not self._have_groups_changed:
             return
 
-        offers = _USUAL
+        offers = _DEFAULT_OFFERS
         if rule is not None or any(group.is_suspect for group in self.groups):
             offers = Offers(rule)
             for group in self.groups:
@@ -76,7 +81,7 @@ class Roles:
 
         self.rule = rule
         self._offers = offers
-        self._is_regrouped = False
+        self._have_groups_changed = False
 
     def of(self, record: Record) -> Role:
         return self._offers.role_of(candidate_of(record))
@@ -92,4 +97,5 @@ class Roles:
         members = [
             instance_id for instance_id, group in self._group_of.items() if group in is_spare
         ]
+        # False sorts before True, so the serving instances come first.
         return sorted(members, key=lambda instance_id: is_spare[self._group_of[instance_id]])

@@ -1,8 +1,8 @@
 """A service's routing rule, which decides how the versions of the service share its calls.
 
-A service has at most one rule, which is replicated state. Without one, calls follow the instances.
-A rule makes three exceptions: an operator's split, a canary, and the rejected versions. A split and
-a canary never exist together.
+A service has at most one rule, which is replicated state. Without one, all instances get calls,
+whatever their version. A rule can change that with an operator's split, with a canary, or with a
+list of rejected versions. A split and a canary never exist together.
 
 A *split* gives each version a fixed percentage of the calls. A *canary* is a new version whose
 share a *rollout* raises in steps, until a *verdict* accepts or rejects the version. A *witness* is
@@ -191,7 +191,8 @@ def shares_text(shares: dict[str, float]) -> str:
 
 def event_of(rule: RoutingRule | Split) -> SplitEvent:
     """Return the kind of change that has produced a rule."""
-    if (rollout := rule.rollout) is None:
+    rollout = rule.rollout
+    if rollout is None:
         return "split"
     if rollout.state == "running" and not rollout.has_begun:
         return "waiting"
@@ -216,7 +217,8 @@ def rollout_text(rollout: Rollout) -> str:
 
 def witnesses_of(rule: RoutingRule | Split) -> dict[str, tuple[str, ...]]:
     """Return the witnesses that took part in the decision for a rule, by their role."""
-    if (rollout := rule.rollout) is None:
+    rollout = rule.rollout
+    if rollout is None:
         return {}
     roles = {"decided_by": rollout.decided_by, "named_witnesses": rollout.plan.witnesses}
     return {role: names for role, names in roles.items() if names}
@@ -234,7 +236,8 @@ def validate_rule(rule: RoutingRule) -> RoutingRule:
 
     if rule.rollout is None or rule.shares:  # Only a rule with a rollout may have no shares.
         _validate_shares(rule.shares)
-    if (rollout := rule.rollout) is not None:
+    rollout = rule.rollout
+    if rollout is not None:
         validate_names((rollout.version,), "version")
         validate_names(rollout.plan.witnesses, "witnesses")
         validate_plan(rollout.plan)

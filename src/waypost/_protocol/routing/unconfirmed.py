@@ -1,7 +1,7 @@
 """Recognize the instances that a restored registry lists, but has not heard from.
 
-Such an instance is *unconfirmed*.
-Other suspects were running a moment ago, whereas this one may have stopped long before the restore.
+Such an instance is *unconfirmed*. It is less trustworthy than other suspect instances, which were
+running a moment ago, because it may have stopped long before the registry was restored.
 """
 
 from typing import Final
@@ -9,7 +9,7 @@ from typing import Final
 from waypost.model import Record, is_resolvable
 
 HOLD_MAX_S: Final = 120.0
-"""The longest time for which a copy of a service prefers its own records to unconfirmed ones.
+"""The longest time for which a cached copy of a service is preferred to unconfirmed records.
 
 The time is longer than Eureka's default lease of 90 s, which is the longest of all APIs.
 """

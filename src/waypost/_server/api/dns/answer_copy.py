@@ -1,6 +1,6 @@
 """The copy of a DNS answer from which an agent builds replies during an outage.
 
-A reply is no substitute. It has no weights, and may contain only some of the records.
+Caching an encoded reply would not do, because a reply has no weights and may omit some records.
 """
 
 from collections.abc import Callable
@@ -18,24 +18,29 @@ class AnswerCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     answer: ZoneAnswer
     recursion: int
-    """The RA flag of the node's replies."""
+    """The flag RA (recursion available) of the registry node's replies, or 0."""
     targets: dict[bytes, list[bytes]] = {}
     """The records of the external name that each CNAME record points to, if the node has them."""
 
     def reply_to(
         self, data: bytes, question: Question, random: Callable[[], float], *, over_tcp: bool
     ) -> bytes:
-        """Return the reply to a query, with the records in a new weighted random order."""
+        """Return the reply to a query, with the records in a new weighted random order.
+
+        ``data`` is the encoded query, and ``question`` is its parsed form.
+        """
         answer = self.answer
         items = put_in_order(answer.items, random)
         alias = next((item for item in items if item.record in self.targets), None)
-        if alias is not None:
+        if alias is not None:  # Reply with only this CNAME record and its target's records.
             items = (alias, *map(DnsRecord, self.targets[alias.record]))
             answer = ZoneAnswer(NOERROR, items)
 
         limit = TCP_BYTES_MAX if over_tcp else question.payload
         head, tail = fit(question, answer, items, limit, self.recursion)
-        return data[:2] + head + data[QUESTION_AT : question.end] + tail
+        query_id = data[:2]
+        question_section = data[QUESTION_AT : question.end]
+        return query_id + head + question_section + tail
 
 
 decode_copy: Final = msgspec.msgpack.Decoder(AnswerCopy).decode

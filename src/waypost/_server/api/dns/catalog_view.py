@@ -1,7 +1,8 @@
 """The catalog lookups that the DNS zone needs, by service name, node name and address.
 
-Reverse lookups of services are disabled above ``INDEXED_MAX`` instances. In a large catalog, they
-also find nothing for a moment after the first one, which starts building their index.
+Finding the services at an address needs an index, which the first such lookup starts to build. In
+a large catalog, these lookups find nothing until it is built. Above ``INDEXED_MAX`` instances, they
+are disabled.
 
 A *member* is a node of the registry's cluster, and a *node* is a member or a machine in the
 catalog. A ``scope`` limits a lookup to what its identity may see, and None means no limit.
@@ -36,7 +37,7 @@ class CatalogView:
         """Create a view. ``address`` is this node's native API address."""
         self._address = address
         self._reads = reads
-        self._across = reads.across_sites()
+        self._all_sites = reads.across_sites()
         """The view that also includes the services of remote sites."""
         self._by_address = InstanceIndex(reads, _address_of)
         self._own_revision = 0
@@ -54,7 +55,7 @@ class CatalogView:
 
     @property
     def revision(self) -> int:
-        return self._across.catalog.revision
+        return self._all_sites.catalog.revision
 
     @property
     def age_ms(self) -> int:
@@ -74,32 +75,32 @@ class CatalogView:
         """
         if name == OWN_SERVICE:  # Every client may see this name, so no provider may replace it.
             return own_records(self._members())
-        return self._across.catalog.service(name)
+        return self._all_sites.catalog.service(name)
 
     def rows(self, name: str) -> list[Row]:
         """Return the encoded instances of a service that ``service`` has returned."""
         if name == OWN_SERVICE:
             return list(map(pack, own_records(self._members()).values()))
-        return self._across.catalog.rows(name)
+        return self._all_sites.catalog.rows(name)
 
     def routing(self, name: str) -> RoutingRule | None:
         """Return the routing rule of a service that ``service`` has returned."""
-        return None if name == OWN_SERVICE else self._across.catalog.routing(name)
+        return None if name == OWN_SERVICE else self._all_sites.catalog.routing(name)
 
     def hides(self, name: str, scope: DnsScope | None) -> bool:
         """Return True if DNS clients may not see the service."""
-        return name != OWN_SERVICE and not _seen(self._across, scope).shows(name)
+        return name != OWN_SERVICE and not _visible_catalog(self._all_sites, scope).shows(name)
 
     def awaits_site(self, name: str) -> bool:
         """Return True if the name cannot be resolved until a remote site has been copied."""
-        return name != OWN_SERVICE and bool(self._across.missing_sites(name))
+        return name != OWN_SERVICE and bool(self._all_sites.missing_sites(name))
 
     def awaits_providers(self, names: Collection[str]) -> bool:
         """Return True if the registry was just restored, and no name has a confirmed instance."""
-        across = self._across
-        if not across.restore.is_recent or OWN_SERVICE in names:
+        all_sites = self._all_sites
+        if not all_sites.restore.is_recent or OWN_SERVICE in names:
             return False
-        return bool(names) and all(map(across.awaits_providers, names))
+        return bool(names) and all(map(all_sites.awaits_providers, names))
 
     def service_revision(self, name: str) -> int | None:
         """Return the revision of a service's latest change.
@@ -113,7 +114,7 @@ class CatalogView:
                 self._own_revision -= 1
                 self._own_members = members
             return self._own_revision
-        return self._across.catalog.service_revision(name)
+        return self._all_sites.catalog.service_revision(name)
 
     def hosts_of_node(self, name: str, scope: DnsScope | None) -> list[str]:
         """Return the addresses of a machine or cluster member, given its lowercase name.
@@ -138,7 +139,7 @@ class CatalogView:
 
     def _instance_hosts(self, node: str, scope: DnsScope | None) -> list[str]:
         """Return the hosts of the instances of the service that came first on a node."""
-        nodes = _seen(self._reads, scope).nodes
+        nodes = _visible_catalog(self._reads, scope).nodes
         ranks = {
             (service, instance_id): nodes.rank(node, service)
             for service, instance_id in nodes.each_on(node)
@@ -166,7 +167,7 @@ class CatalogView:
             self._nodes_by_address = self._index_nodes(members)
             self._indexed_state = state
 
-        shown = _seen(self._reads, scope).nodes.entries
+        shown = _visible_catalog(self._reads, scope).nodes.entries
         names = self._nodes_by_address.get(address, [])
         return [name for name in names if name in members or name in shown]
 
@@ -204,7 +205,7 @@ class CatalogView:
 
     def _registered_name(self, name: str, scope: DnsScope | None) -> str:
         """Return the node's name in its registered letter case, or "" if it is unknown."""
-        return next(iter(_seen(self._reads, scope).nodes.spellings(name)), "")
+        return next(iter(_visible_catalog(self._reads, scope).nodes.spellings(name)), "")
 
 
 def _hosts_of(members: dict[str, str]) -> dict[str, str]:
@@ -212,7 +213,7 @@ def _hosts_of(members: dict[str, str]) -> dict[str, str]:
     return {name: split_host_port(address)[0] for name, address in members.items()}
 
 
-def _seen(reads: ReadView, scope: DnsScope | None) -> CatalogReader:
+def _visible_catalog(reads: ReadView, scope: DnsScope | None) -> CatalogReader:
     """Return the part of the catalog that the clients of a scope may see."""
     return reads.catalog if scope is None else FilteredCatalog(reads, scope.identity)
 
