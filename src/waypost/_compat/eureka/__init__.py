@@ -1,7 +1,8 @@
 """The Netflix Eureka REST API, in JSON and XML.
 
-``app`` has the routes and handlers, ``catalog_view`` renders the catalog, and ``xml`` is the XML
-codec. The format of a single instance is defined in ``bodies``.
+``app`` has the routes and handlers. ``catalog_view`` builds the responses to reads, using
+``application_view``, ``delta`` and ``encoding``. ``xml`` is the XML codec. The format of a single
+instance is defined in ``bodies``, and ``instances`` and ``statuses`` translate it for Waypost.
 """
 
 from waypost._extensions import Extension

@@ -5,53 +5,40 @@ and ``/eureka/v2``, with or without a trailing slash. Clients depend on Eureka's
 registration returns 204 with no body, a heartbeat returns 404 if the client must register again,
 and the response is XML unless the client accepts JSON.
 
-An operator's status override to OUT_OF_SERVICE or DOWN is maintenance, which the catalog retains
-across restarts. Any other status override is stored as the reason for the instance's health. A
-registration first reads the latest revision of the catalog, so that it cannot undo that override.
+An instance reports its own status, and ``PUT …/status`` sets an *override* for it, where UNKNOWN
+means no override. An operator's override to OUT_OF_SERVICE or DOWN puts the instance into
+*maintenance*, which the catalog retains when the instance restarts. Any other override is stored
+with the instance's health. A registration first reads the latest revision of the catalog, so that
+it cannot undo that override.
+
+A client's ``lastDirtyTimestamp`` ("dirty" below) is the time at which its instance last changed.
 
 Source: "Eureka REST operations" in the Netflix/eureka wiki, and ``com.netflix.eureka.resources``.
 """
 
 import contextlib
 import re
-import zlib
 from functools import partial
-from typing import Any, Final
+from typing import Final
 from urllib.parse import quote, unquote
 
 import msgspec
 
-from waypost._compat.eureka.bodies import (
-    InstanceInfo,
-    Status,
-    dirty_ms_of,
-    health_of,
-    instance_of,
-    overridden,
-    override_of,
-    own_meta,
-    read_info,
-    read_status,
-    ttl_ms_of,
-)
-from waypost._compat.eureka.catalog_view import (
-    GZIP,
-    CatalogView,
-    Form,
-    What,
-    is_worth_packing,
-    pack,
-)
+from waypost._compat.eureka.bodies import InstanceInfo, Status, read_status
+from waypost._compat.eureka.catalog_view import CatalogView, Listing
+from waypost._compat.eureka.encoding import Form, compress, is_worth_compressing
+from waypost._compat.eureka.instances import dirty_ms_of, instance_of, own_meta, ttl_ms_of
 from waypost._compat.eureka.names import id_of, service_of
+from waypost._compat.eureka.request_body import read_posted_instance
+from waypost._compat.eureka.statuses import health_of, overridden, override_of
 from waypost._compat.eureka.vip_addresses import full_address, with_addresses
-from waypost._compat.eureka.xml import parse
 from waypost._protocol.native.commands import Deregister, OperatorValues, SetHealth
 from waypost._protocol.native.wire import Resolve
 from waypost._protocol.overrides import is_maintenance
 from waypost._server.api.http_server.app import ChunkedResponse, Handler, HttpApi, Response
-from waypost._server.api.http_server.errors import BodyTooLarge, NotSupported, UnknownRoute
+from waypost._server.api.http_server.errors import NotSupported, UnknownRoute
 from waypost._server.api.http_server.request import Request
-from waypost._server.api.http_server.requests import query_pairs, read_body, sender_of
+from waypost._server.api.http_server.requests import query_pairs, sender_of
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.features.container import Features
@@ -60,25 +47,15 @@ from waypost._server.registry.namespaces import full_name
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.key_locks import KeyLocks
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
-from waypost.model import Instance, ServiceName
+from waypost.model import Instance, Record, ServiceName
 
 _MILLIS = re.compile(r"[0-9]{1,18}")
-EUREKA_BODY_BYTES_MAX: Final = 128 << 10
-"""The size limit for a Eureka registration, whose XML is slow to parse.
-
-Real registrations have about 2 KiB, and the largest allowed metadata adds less than 50 KiB.
-"""
-_LATEST: Final = Resolve("", consistency="linearizable")
+_LINEARIZABLE_READ: Final = Resolve("", consistency="linearizable")
+"""A lookup that makes ``make_fresh`` wait until this node has applied all committed writes."""
 _MEDIA: Final[dict[Form, bytes]] = {"json": b"application/json", "xml": b"application/xml"}
 _GZIPPED: Final = (b"content-encoding", b"gzip")
 _MAY_BE_EMPTY: Final[dict[str, str]] = dict.fromkeys(("app", "instance", "address"), "[^/]*+")
 """The pattern of each path parameter, which also matches an empty segment."""
-
-
-class _Posted(msgspec.Struct, frozen=True, gc=False):
-    """The JSON body of a registration request."""
-
-    instance: dict[str, Any]
 
 
 class EurekaApi(HttpApi[Route[Handler]]):
@@ -96,12 +73,12 @@ class EurekaApi(HttpApi[Route[Handler]]):
             Route("GET", "apps/{app}", self._application),
             Route("POST", "apps/{app}", self._register),
             Route("GET", instance, self._instance),
-            Route("PUT", instance, self._renew),
+            Route("PUT", instance, self._heartbeat),
             Route("DELETE", instance, self._cancel),
             Route("PUT", f"{instance}/status", self._override),
             Route("DELETE", f"{instance}/status", self._end_override),
             Route("PUT", f"{instance}/metadata", self._merge_metadata),
-            Route("GET", "instances/{instance}", self._anywhere),
+            Route("GET", "instances/{instance}", self._instance_in_any_service),
             Route("GET", "vips/{address}", partial(self._with_address, "vipAddress")),
             Route("GET", "svips/{address}", partial(self._with_address, "secureVipAddress")),
         ]
@@ -162,9 +139,11 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
     def _regions(self, request: Request) -> frozenset[str]:
         """Return the sites in the ``regions`` parameter. Unknown ones are ignored, as in Eureka."""
-        others = self.reads.site_names[1:]
-        regions = _query(request).get("regions", "").lower().split(",") if others else ()
-        return frozenset(others).intersection(regions)
+        other_sites = self.reads.site_names[1:]
+        if not other_sites:
+            return frozenset()
+        regions = _query(request).get("regions", "").lower().split(",")
+        return frozenset(other_sites).intersection(regions)
 
     def _view_for(self, request: Request) -> CatalogView:
         return self._view.variant(self._regions(request), request.namespace)
@@ -172,41 +151,45 @@ class EurekaApi(HttpApi[Route[Handler]]):
     def _local_view(self, request: Request) -> CatalogView:
         return self._view.variant(frozenset(), request.namespace)
 
-    async def _applications_response(self, what: What, request: Request) -> Response:
+    async def _applications_response(self, listing: Listing, request: Request) -> Response:
         form = _form(request)
         gzip = _accepts_gzip(request)
         # Reject delta requests if this node has no quorum. Its data may be stale, and the client
         # would apply the stale delta on top of newer data from another node.
-        if what == "delta":
+        if listing == "delta":
             await self.registry.node.freshness.require_majority()
         note_listing()
         view = self._view.most_shared(self._regions(request), request.namespace)
-        body = await view.encoded(what, form, gzip=gzip)
+        body = await view.encoded(listing, form, gzip=gzip)
         return ChunkedResponse(body, _MEDIA[form], [_GZIPPED] if gzip else [])
 
     async def _application(self, request: Request, app: str) -> Response:
         body = await self._view_for(request).application(_service_of(request, app), _form(request))
-        return await _found(request, body, f"Application {app!r} has no instances.")
+        return await _response_or_404(request, body, f"Application {app!r} has no instances.")
 
     async def _instance(self, request: Request, app: str, instance: str) -> Response:
         body = self._local_view(request).instance(
             _service_of(request, app), id_of(instance), _form(request)
         )
-        return await _found(request, body, f"Application {app!r} has no instance {instance!r}.")
+        return await _response_or_404(
+            request, body, f"Application {app!r} has no instance {instance!r}."
+        )
 
-    async def _anywhere(self, request: Request, instance: str) -> Response:
-        body = await self._local_view(request).anywhere(id_of(instance), _form(request))
-        return await _found(request, body, f"Instance {instance!r} does not exist.")
+    async def _instance_in_any_service(self, request: Request, instance: str) -> Response:
+        body = await self._local_view(request).instance_in_any_service(
+            id_of(instance), _form(request)
+        )
+        return await _response_or_404(request, body, f"Instance {instance!r} does not exist.")
 
     async def _with_address(self, field: str, request: Request, address: str) -> Response:
-        return await _sent(
+        return await _response(
             request, await self._view_for(request).with_address(field, address, _form(request))
         )
 
     # Writes
 
     async def _register(self, request: Request, app: str) -> Response:
-        info = _posted_info(request, await _body(request))
+        info = await read_posted_instance(request)
         if info.app != app.upper():
             raise Invalid(
                 f"Mismatched appName, expecting {app.upper()!r} but was {info.app!r}", field="app"
@@ -214,7 +197,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
         instance = msgspec.structs.replace(instance_of(info), service=_service_of(request, app))
         instance = with_addresses(instance, full_address, request.namespace)
-        await self.reads.make_fresh(_LATEST)
+        await self.reads.make_fresh(_LINEARIZABLE_READ)
 
         # The lock does not order registrations at different nodes. If the older one wins there, the
         # client's next heartbeat has a newer timestamp, and makes the client register again.
@@ -235,14 +218,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
                 await self.registry.renew(instance.service, instance.id, sender=sender)
                 return
 
-        # Keep the instance's current override, or else use the one in the request. UNKNOWN means
-        # none. Maintenance is not kept here, because the catalog applies it itself, and a copy in
-        # the registration would remain after the maintenance has ended.
-        override: Status = "UNKNOWN"
-        if existing is not None and not is_maintenance(existing.cause):
-            override = override_of(existing)
-        if override == "UNKNOWN":
-            override = info.overridden
+        override = _override_to_keep(existing, info)
         health, why, cause = overridden(info.status, override)
 
         if existing is not None and existing.cause == "eureka_disabled" and health != "draining":
@@ -254,9 +230,9 @@ class EurekaApi(HttpApi[Route[Handler]]):
             instance, ttl_ms=ttl_ms_of(info), health=health, why=why, cause=cause, sender=sender
         )
 
-    async def _renew(self, request: Request, app: str, instance: str) -> Response:
+    async def _heartbeat(self, request: Request, app: str, instance: str) -> Response:
         try:
-            await self._refresh(request, app, instance)
+            await self._renew_lease(request, app, instance)
         except (UnknownService, UnknownInstance, UnknownSession) as error:
             # Send the 404 without a body. Netflix's client tries to parse any body as an instance,
             # and if parsing fails, the client never registers again.
@@ -265,20 +241,20 @@ class EurekaApi(HttpApi[Route[Handler]]):
             )
         return BufferedResponse.of()
 
-    async def _refresh(self, request: Request, app: str, instance: str) -> None:
+    async def _renew_lease(self, request: Request, app: str, instance: str) -> None:
         """Renew a lease. Raise ``UnknownInstance`` if the client must register again."""
         service = _service_of(request, app)
-        own_id = id_of(instance)
-        require(SetHealth(service, own_id, "passing"))  # This only checks the permission.
-        if self.registry.is_connected(service, own_id):
+        waypost_id = id_of(instance)
+        require(SetHealth(service, waypost_id, "passing"))  # This only checks the permission.
+        if self.registry.is_connected(service, waypost_id):
             # A native client has taken over this instance id. Report success anyway, because a 404
             # would make the Eureka client register again and replace the native client's instance.
             return
 
         sender = sender_of(request.client.address, request.headers)
-        await self.registry.renew(service, own_id, sender=sender)
+        await self.registry.renew(service, waypost_id, sender=sender)
 
-        record = self.reads.record(service, own_id)
+        record = self.reads.record(service, waypost_id)
         dirty = _query(request).get("lastDirtyTimestamp", "")
         if record.cause == "eureka_unknown":
             raise UnknownInstance(
@@ -292,28 +268,30 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
     async def _cancel(self, request: Request, app: str, instance: str) -> Response:
         service = _service_of(request, app)
-        own_id = id_of(instance)
-        require(Deregister(service, own_id))
+        waypost_id = id_of(instance)
+        require(Deregister(service, waypost_id))
 
-        if not self.registry.is_connected(service, own_id):
-            await self.registry.deregister(service, own_id)
+        if not self.registry.is_connected(service, waypost_id):
+            await self.registry.deregister(service, waypost_id)
         return BufferedResponse.of()
 
     async def _override(self, request: Request, app: str, instance: str) -> Response:
+        """Override an instance's status. An operator who disables it starts maintenance."""
         key = (_service_of(request, app), id_of(instance))
         query = _query(request)
         status = read_status(query.get("value", ""), "value")
         overrides = self.features.overrides
 
         require(SetHealth(*key, "passing"))
-        await self.reads.make_fresh(_LATEST)
+        await self.reads.make_fresh(_LINEARIZABLE_READ)
         record = self.reads.catalog.find(*key)
-        # Eureka's client libraries add their timestamp when they change their own status.
+        # Guess whether the instance is changing its own status. Eureka's client libraries add
+        # their timestamp when they do that.
         is_from_own_host = record is not None and record.instance.host == request.client.address
-        is_own = "lastDirtyTimestamp" in query or is_from_own_host
+        looks_like_provider = "lastDirtyTimestamp" in query or is_from_own_host
 
         disables = status in ("OUT_OF_SERVICE", "DOWN")
-        if disables and overrides.is_from_operator(key, looks_like_provider=is_own):
+        if disables and overrides.is_from_operator(key, looks_like_provider=looks_like_provider):
             await overrides.begin_maintenance(
                 key, f"Eureka status {status}", is_down=status == "DOWN"
             )
@@ -326,16 +304,18 @@ class EurekaApi(HttpApi[Route[Handler]]):
         return BufferedResponse.of()
 
     async def _end_override(self, request: Request, app: str, instance: str) -> Response:
+        """Remove an instance's override, and set its status to the ``value`` parameter."""
         key = _service_of(request, app), id_of(instance)
         value = _query(request).get("value", "UNKNOWN")
         health, why, cause = health_of(read_status(value, "value"))
         require(SetHealth(*key, health, why))
 
-        await self.reads.make_fresh(_LATEST)
+        await self.reads.make_fresh(_LINEARIZABLE_READ)
         record = self.reads.record(*key)
 
-        # By default the status becomes UNKNOWN, until the client registers again. Only a Eureka
-        # client does that, so an instance without its timestamp keeps its health after maintenance.
+        # By default the status becomes UNKNOWN, which makes a Eureka client register again. An
+        # instance without a dirty timestamp may have no such client and would stay UNKNOWN, so it
+        # keeps its health when maintenance ends.
         keeps_health = is_maintenance(record.cause) and not dirty_ms_of(record)
         if override_of(record) != "UNKNOWN" and not keeps_health:
             await self.registry.set_health(*key, health, why, cause=cause)
@@ -346,6 +326,16 @@ class EurekaApi(HttpApi[Route[Handler]]):
         values = OperatorValues(meta=own_meta(_query(request)))
         await self.features.overrides.change(_service_of(request, app), id_of(instance), values)
         return BufferedResponse.of()
+
+
+def _override_to_keep(existing: Record | None, info: InstanceInfo) -> Status:
+    """Return the override for a registration: the current one, or else the one in the request."""
+    # Maintenance is not copied, because the catalog applies it itself, and a copy in the
+    # registration would remain after the maintenance has ended.
+    if existing is None or is_maintenance(existing.cause):
+        return info.overridden
+    current = override_of(existing)
+    return info.overridden if current == "UNKNOWN" else current
 
 
 def _service_of(request: Request, app: str) -> ServiceName:
@@ -369,61 +359,15 @@ def _accepts_gzip(request: Request) -> bool:
     return "gzip" in request.headers.get("accept-encoding", "").lower()
 
 
-async def _found(request: Request, body: bytes | list[bytes] | None, missing: str) -> Response:
+async def _response_or_404(
+    request: Request, body: bytes | list[bytes] | None, message_if_missing: str
+) -> Response:
     if body is None:
-        raise UnknownInstance(missing)
-    return await _sent(request, [body] if isinstance(body, bytes) else body)
+        raise UnknownInstance(message_if_missing)
+    return await _response(request, [body] if isinstance(body, bytes) else body)
 
 
-async def _sent(request: Request, body: list[bytes]) -> Response:
-    if _accepts_gzip(request) and is_worth_packing(body):
-        return ChunkedResponse(await pack(body), _MEDIA[_form(request)], [_GZIPPED])
+async def _response(request: Request, body: list[bytes]) -> Response:
+    if _accepts_gzip(request) and is_worth_compressing(body):
+        return ChunkedResponse(await compress(body), _MEDIA[_form(request)], [_GZIPPED])
     return ChunkedResponse(body, _MEDIA[_form(request)])
-
-
-async def _body(request: Request) -> bytes:
-    body = await read_body(request, EUREKA_BODY_BYTES_MAX)
-    encoding = request.headers.get("content-encoding", "identity").lower()
-    if encoding == "identity":
-        return body
-
-    if encoding != "gzip":
-        raise Invalid(
-            f"Content-Encoding {encoding[:40]!r} is not supported. Use gzip or send the body "
-            "uncompressed.",
-            field="content-encoding",
-        )
-
-    unpacker = zlib.decompressobj(GZIP)
-    try:
-        body = unpacker.decompress(body, EUREKA_BODY_BYTES_MAX)
-    except zlib.error as error:
-        raise Invalid(f"The body is not valid gzip: {error}", field="body") from None
-
-    if unpacker.unconsumed_tail:
-        raise BodyTooLarge(
-            f"The decompressed body exceeds the limit of {EUREKA_BODY_BYTES_MAX} bytes.",
-            field="body",
-        )
-    if not unpacker.eof:
-        raise Invalid("The gzip body is truncated.", field="body")
-    return body
-
-
-def _posted_info(request: Request, body: bytes) -> InstanceInfo:
-    if not body.strip():
-        raise Invalid("The body is empty. Send an instance as JSON or XML.", field="body")
-
-    is_declared_xml = "xml" in request.headers.get("content-type", "").lower()
-    if is_declared_xml or body.lstrip().startswith(b"<"):
-        root, fields = parse(body)
-        if root != "instance":
-            raise Invalid(f"The root element must be <instance>, not <{root[:80]}>.", field="body")
-        return read_info(fields)
-
-    try:
-        return read_info(msgspec.json.decode(body, type=_Posted).instance)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Invalid(
-            f'The body must have the form {{"instance": {{...}}}}: {str(error)[:200]}', field="body"
-        ) from None

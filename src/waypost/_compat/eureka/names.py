@@ -4,9 +4,11 @@ An application name is the service name in uppercase. For example, ``orders`` is
 ``team-a/orders`` is ``ORDERS.SERVICE.TEAM-A.NS``.
 
 A Eureka instance id that is also a valid Waypost id, such as ``host:app:8080``, is used unchanged.
-Any other id gets the prefix ``eureka:``, and its invalid bytes are escaped as ``@XX``. The mapping
-is reversible for ids from any API: ``instance_id_of(id_of(x)) == x`` and ``id_of(instance_id_of(y))
-== y``. To guarantee this, an id that merely looks escaped is escaped again.
+Any other id gets the prefix ``eureka:``, and its invalid bytes are escaped as ``@XX``. For example,
+``my host`` becomes ``eureka:my@20host``.
+
+Converting an id there and back returns the same id, whichever API it came from. To guarantee this,
+a Eureka id that looks like the result of escaping is itself escaped.
 """
 
 import re
@@ -23,9 +25,9 @@ from waypost.model import (
 )
 from waypost.model._limits import ID_CHARS_MAX
 
-_ESCAPED: Final = "eureka:"
-_PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")
-_OUTSIDE = re.compile(rb"[^A-Za-z0-9._:-]")
+_ESCAPED_PREFIX: Final = "eureka:"
+_VALID_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")
+_BYTE_TO_ESCAPE = re.compile(rb"[^A-Za-z0-9._:-]")
 _ESCAPE = re.compile(rb"@([0-9A-F]{2})")
 
 
@@ -70,31 +72,34 @@ def id_of(instance_id: str) -> InstanceId:
     return escaped
 
 
-def instance_id_of(own_id: InstanceId) -> str:
+def instance_id_of(waypost_id: InstanceId) -> str:
     """Convert a Waypost instance id to a Eureka instance id."""
-    original = _unescaped(own_id)
-    return own_id if original is None else original
+    original = _unescaped(waypost_id)
+    return waypost_id if original is None else original
 
 
 def _is_plain(instance_id: str) -> bool:
     """Return True if a Eureka instance id can be used without escaping."""
-    return _PLAIN.fullmatch(instance_id) is not None and _unescaped(instance_id) is None
+    return _VALID_ID.fullmatch(instance_id) is not None and _unescaped(instance_id) is None
 
 
 def _escaped(instance_id: str) -> str:
     raw = instance_id.encode("utf-8", "surrogatepass")
-    escaped = _OUTSIDE.sub(lambda match: b"@%02X" % ord(match[0]), raw)
-    return _ESCAPED + escaped.decode()
+    escaped = _BYTE_TO_ESCAPE.sub(lambda match: b"@%02X" % ord(match[0]), raw)
+    return _ESCAPED_PREFIX + escaped.decode()
 
 
-def _unescaped(own_id: InstanceId) -> str | None:
-    """Return the original Eureka id, or None if ``own_id`` is not an escaped id."""
-    if not own_id.startswith(_ESCAPED):
+def _unescaped(waypost_id: InstanceId) -> str | None:
+    """Return the original Eureka id, or None if ``waypost_id`` is not an escaped id."""
+    if not waypost_id.startswith(_ESCAPED_PREFIX):
         return None
 
-    raw = own_id.removeprefix(_ESCAPED).encode()
+    raw = waypost_id.removeprefix(_ESCAPED_PREFIX).encode()
     try:
         original = _ESCAPE.sub(lambda code: bytes.fromhex(code[1].decode()), raw).decode()
     except UnicodeDecodeError:
         return None
-    return original if _escaped(original) == own_id and not _is_plain(original) else None
+
+    # Accept the result only if ``id_of`` would convert it back to the same Waypost id.
+    converts_back = _escaped(original) == waypost_id and not _is_plain(original)
+    return original if converts_back else None

@@ -1,8 +1,9 @@
 """Apply a default namespace to virtual IP (VIP) addresses.
 
-Clients look up instances by these addresses, and send the application's name as one. Like a
-service name, an address is therefore stored with its namespace. The grants then apply to it, and a
-client of another environment cannot mistake it for its own.
+In Eureka, a VIP address is a name by which clients look up instances. It is usually the
+application's name, and an instance can have several, separated by commas. Like a service name, an
+address is stored with its namespace. The grants then apply to it, and a client in another namespace
+cannot mistake it for its own.
 """
 
 from collections.abc import Callable
@@ -10,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._compat.eureka.bodies import PREFIX
+from waypost._compat.eureka.instances import PREFIX
 from waypost._server.registry.namespaces import full_name, is_listed, short_name
 from waypost.model import Instance, Record, dotted_name, written_name
 

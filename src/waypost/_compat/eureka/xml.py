@@ -42,7 +42,7 @@ _IN_ATTRIBUTE: Final = {**_IN_TEXT, '"': "&quot;", "\t": "&#9;", "\n": "&#10;"}
 _NOT_IN_NAME = re.compile(r"^[^A-Za-z]|[^A-Za-z0-9.-]")
 _SHORT_CODES: Final = {"_": "__", "$": "_-"}
 _SHORT_CHARS: Final = {"__": "_", "_-": "$"}
-_CODED = re.compile(r"__|_-|_\.([0-9A-Fa-f]{4})")
+_NAME_ESCAPE = re.compile(r"__|_-|_\.([0-9A-Fa-f]{4})")
 
 
 # Encoding
@@ -88,10 +88,10 @@ def _escaped(text: str, codes: dict[str, str]) -> str:
 
 def encode_name(key: str) -> str:
     """Escape a metadata key so that it is a valid element name."""
-    return _NOT_IN_NAME.sub(_code, key)
+    return _NOT_IN_NAME.sub(_escape_char, key)
 
 
-def _code(char: re.Match[str]) -> str:
+def _escape_char(char: re.Match[str]) -> str:
     """Return XStream's escape for a character, with one code for each UTF-16 unit."""
     units = char[0].encode("utf-16-be", "surrogatepass").hex(" ", 2).split()
     return _SHORT_CODES.get(char[0]) or "".join(f"_.{unit}" for unit in units)
@@ -101,12 +101,12 @@ def decode_name(name: str) -> str:
     """Convert an escaped element name back to a metadata key."""
     if "_" not in name:
         return name
-    decoded = _CODED.sub(_char, name)
+    decoded = _NAME_ESCAPE.sub(_unescape_char, name)
     # Join the surrogate pairs that encode characters outside the Basic Multilingual Plane.
     return decoded.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
 
 
-def _char(code: re.Match[str]) -> str:
+def _unescape_char(code: re.Match[str]) -> str:
     """Return the character or the UTF-16 unit for which an escape stands."""
     return _SHORT_CHARS.get(code[0]) or chr(int(code[1], 16))
 
@@ -114,7 +114,7 @@ def _char(code: re.Match[str]) -> str:
 # Decoding
 
 
-class _Open:
+class _OpenElement:
     """An element whose end tag has not been parsed yet."""
 
     __slots__ = ("attributes", "fields", "name", "text")
@@ -130,14 +130,14 @@ class _Reader:
     """Builds nested dictionaries from expat's events.
 
     ``_open`` is the stack of unfinished elements. An element that ends becomes a field of its
-    parent. When the root element ends, ``root`` gets its name and ``found`` gets its fields.
+    parent. When the root element ends, ``root`` and ``root_fields`` get its name and fields.
     """
 
     def __init__(self) -> None:
-        self._open: list[_Open] = []
+        self._open: list[_OpenElement] = []
         self._elements = 0
         self.root = ""
-        self.found: Fields = {}
+        self.root_fields: Fields = {}
 
     def start(self, name: str, attributes: dict[str, str]) -> None:
         self._elements += 1
@@ -153,7 +153,7 @@ class _Reader:
             name = decode_name(name)
         elif name in _WITH_ATTRIBUTES:
             retained = {f"@{key}": value for key, value in attributes.items()}
-        self._open.append(_Open(name, retained))
+        self._open.append(_OpenElement(name, retained))
 
     def text(self, text: str) -> None:
         self._open[-1].text += text
@@ -172,7 +172,7 @@ class _Reader:
             self._open[-1].fields[done.name] = value
         else:
             self.root = name
-            self.found = done.fields
+            self.root_fields = done.fields
 
 
 def parse(body: bytes) -> tuple[str, Fields]:
@@ -194,7 +194,7 @@ def parse(body: bytes) -> tuple[str, Fields]:
     # The parser raises these errors if the document declares an unknown encoding.
     except (ValueError, LookupError) as error:
         raise Invalid(f"The XML body cannot be decoded: {error}", field="body") from None
-    return reader.root, reader.found
+    return reader.root, reader.root_fields
 
 
 def _refuse(*_: object) -> int:

@@ -13,7 +13,8 @@ from tests.support.secured import allow
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.security.test_environments import NAMESPACES, Node
 from tests.unit.security.test_environments import node as node  # noqa: PLC0414
-from waypost._compat.eureka.catalog_view import CatalogView, Form
+from waypost._compat.eureka.catalog_view import CatalogView
+from waypost._compat.eureka.encoding import Form
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("consul", "eureka", "nacos")]
 

@@ -20,16 +20,12 @@ from waypost._compat.eureka.bodies import (
     Port,
     class_of,
     fields_of,
-    health_of,
-    instance_of,
-    overridden,
-    override_of,
     read_info,
-    status_of,
-    ttl_ms_of,
 )
-from waypost._compat.eureka.bodies import info_of_record as shown
+from waypost._compat.eureka.instances import info_of_record as shown
+from waypost._compat.eureka.instances import instance_of, ttl_ms_of
 from waypost._compat.eureka.names import app_of, id_of, instance_id_of, service_of
+from waypost._compat.eureka.statuses import health_of, overridden, override_of, status_of
 from waypost._compat.eureka.xml import decode_name, element, encode_name, parse
 from waypost.errors import Invalid
 from waypost.model import (

@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 
 from tests.support.nodes import LocalServer
-from waypost._compat.eureka.catalog_view import WINDOW_MS, CatalogView, Form
+from waypost._compat.eureka.application_view import WINDOW_MS
+from waypost._compat.eureka.catalog_view import CatalogView
+from waypost._compat.eureka.encoding import Form
 from waypost._protocol.native.commands import Attach, Register, Suspect
 from waypost.model import HEALTHS, Instance
 

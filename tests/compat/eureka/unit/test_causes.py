@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.unit.server.api.test_causes import WEB
-from waypost._compat.eureka.bodies import override_of, status_of
+from waypost._compat.eureka.statuses import override_of, status_of
 from waypost._protocol.native.commands import (
     OperatorValues,
     Override,

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from tests.support.nodes import LocalServer
-from waypost._compat.eureka import catalog_view
+from waypost._compat.eureka import application_view, catalog_view
 
 
 async def get(server: LocalServer, path: str) -> Any:
@@ -46,6 +46,7 @@ async def test_delta_reports_a_split_without_instance_changes(
     await server.features.routing.clear("web")
     assert await statuses(server, "apps/delta") == {"blue": "UP", "green": "UP"}
 
+    monkeypatch.setattr(application_view, "WINDOW_MS", 0)
     monkeypatch.setattr(catalog_view, "WINDOW_MS", 0)
     await server.features.routing.set_split("web", {"blue": 50, "green": 50})
     assert await statuses(server, "apps/delta") == {}

@@ -19,7 +19,8 @@ from urllib.parse import quote
 import msgspec
 from msgspec.structs import replace
 
-from waypost._compat.eureka import bodies
+from waypost._compat.eureka import bodies, statuses
+from waypost._compat.eureka.instances import info_of_record, instance_of
 from waypost._compat.eureka.names import app_of
 from waypost._compat.sync.entries import BackendEntry, flat_meta, read_tags
 from waypost._compat.sync.http_backend import HttpBackend, paced
@@ -108,9 +109,9 @@ def _path_of(entry: BackendEntry) -> str:
 
 def _entry_of(fields: bodies.Fields) -> BackendEntry:
     info = replace(bodies.read_info(fields), dirty_ms=0, duration_s=bodies.DURATION_S)
-    instance = bodies.instance_of(info)
+    instance = instance_of(info)
     instance = replace(instance, tags=read_tags(instance.meta))
-    health, *_ = bodies.health_of(info.status)
+    health, *_ = statuses.health_of(info.status)
     return BackendEntry(info.instance_id, instance, health, is_spare=bodies.is_spare(fields))
 
 
@@ -120,12 +121,12 @@ def _fields_of(copy: BackendEntry) -> bodies.Fields:
     record = Record(
         instance, copy.health, since_ms=0, why="", suspect=False, session="", revision=0
     )
-    status = bodies.status_of(record, is_resolvable=copy.is_pickable)
+    status = statuses.status_of(record, is_resolvable=copy.is_pickable)
     # Report OUT_OF_SERVICE as DOWN, because a registration request cannot switch an existing Eureka
     # instance between UP and OUT_OF_SERVICE.
     if status == "OUT_OF_SERVICE":
         status = "DOWN"
 
-    info = bodies.info_of_record(record, status=status, override="UNKNOWN", ttl_ms=0)
+    info = info_of_record(record, status=status, override="UNKNOWN", ttl_ms=0)
     metadata = {_NOT_IN_XML_NAME.sub("_", key): text for key, text in sorted(info.metadata.items())}
     return bodies.fields_of(replace(info, duration_s=LEASE_S, metadata=metadata))
