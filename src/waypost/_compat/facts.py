@@ -3,6 +3,8 @@
 The facts are the version, the zone, TLS, the protocol, the weight and the named ports. The table is
 in docs/reference/apis/index.md. A field of an API takes precedence over the metadata.
 
+Spring, Kratos, Hertz and Kitex, which are named below, are frameworks whose clients read the facts.
+
 The response in which an API shows an instance to clients is called a *listing* here. A listing adds
 the facts to the metadata. It may also replace the weight that the provider registered with an
 *equivalent weight*, which makes clients follow the traffic split.
@@ -90,7 +92,7 @@ def missing_facts(instance: Instance, facts: dict[str, str]) -> dict[str, str]:
 def additions(
     instance: Instance, facts: dict[str, str], *, is_from_same_api: bool
 ) -> dict[str, str]:
-    """Return the metadata to add in Consul or Nacos, which also have a field for the weight.
+    """Return the metadata that a Consul or Nacos listing adds, with the ``_ADDED_KEY`` record.
 
     ``is_from_same_api`` is True if the instance was registered through the API that lists it.
     """

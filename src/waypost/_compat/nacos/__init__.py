@@ -1,8 +1,8 @@
 """The Nacos API: naming over gRPC and HTTP, plus the configuration service that Dubbo needs.
 
-``catalog_view`` implements reads and ``registrations`` implements writes. ``app`` exposes them over
-HTTP. ``server`` exposes them over gRPC, with one ``connected_client`` per connection. Names and
-instances are translated by ``names`` and ``instances``.
+``catalog_view`` and ``host_list`` implement reads, and ``registrations`` implements writes. ``app``
+exposes them over HTTP. ``server`` exposes them over gRPC, with one ``connected_client`` per
+connection. Names and instances are translated by ``names`` and ``instances``.
 """
 
 from waypost._extensions import Extension

@@ -1,7 +1,7 @@
 """The Nacos HTTP API: its routes, and the handlers for instances and logins.
 
 Version 1 responds with ``ok`` or plain JSON. Versions 2 and 3 wrap the same data in an envelope
-with a result code.
+with a result code. Nacos calls an instance a *host*.
 
 Source: the "Open API" (1.x, 2.x) and "Client API" (3.x) documentation at nacos.io.
 """
@@ -13,8 +13,11 @@ import msgspec
 
 from waypost._compat.facts import without_additions
 from waypost._compat.nacos.admin_routes import AdminRoutes
-from waypost._compat.nacos.catalog_view import POLL_MS, CatalogView, HostList, page_of
+from waypost._compat.nacos.catalog_view import POLL_MS, CatalogView, page_of
+from waypost._compat.nacos.config_listeners import ConfigListeners
 from waypost._compat.nacos.config_routes import ConfigRoutes
+from waypost._compat.nacos.host_finder import HostFinder
+from waypost._compat.nacos.host_list import HostList
 from waypost._compat.nacos.instances import host_of, id_of, meta_of, timeouts_ms
 from waypost._compat.nacos.logins import (
     LOGIN_S,
@@ -23,6 +26,7 @@ from waypost._compat.nacos.logins import (
     login_token,
     token_hash_of,
 )
+from waypost._compat.nacos.long_json import LongArray, encode_in_chunks
 from waypost._compat.nacos.parameters import NacosParameters, read_parameters
 from waypost._compat.nacos.payloads import Envelope, NoConfig, NotServed, message_of
 from waypost._compat.nacos.registrations import Registrations
@@ -30,12 +34,7 @@ from waypost._net.host_port import join_host_port
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.native.commands import OperatorValues, OverrideField
 from waypost._server.api.http_server.app import ChunkedResponse, HttpApi, Response, response_of
-from waypost._server.api.http_server.errors import (
-    STATUSES,
-    WrongMethod,
-    code_of,
-    headers_of,
-)
+from waypost._server.api.http_server.errors import STATUSES, WrongMethod, code_of, headers_of
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.router import Route, Router
@@ -45,7 +44,7 @@ from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView
-from waypost._server.runtime.chunking import cooperatively, json_array
+from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import (
     Invalid,
     Unauthenticated,
@@ -62,7 +61,7 @@ _WITHOUT_ENVELOPE: Final = (*_LOGINS, "/v2/ns/instance/beat")
 _BEAT_OK = 10_200
 _BEAT_UNKNOWN = 20_404
 """The result codes of a heartbeat for a registered and for an unknown instance."""
-_CODES: Final = {400: 10_000, 403: 10_001, 404: 20_004}
+_ERROR_CODES: Final = {400: 10_000, 403: 10_001, 404: 20_004}
 """The version 3 error code for each HTTP status."""
 _INSTANCE_NOT_FOUND = 21_003
 _SERVER_ERROR = 30_000
@@ -86,6 +85,7 @@ class NacosApi(HttpApi[_Route]):
 
     def __init__(self, node: Node, features: Features, view: CatalogView) -> None:
         self._configs = ConfigRoutes(features)
+        self._config_listeners = ConfigListeners(features)
         self._admin = AdminRoutes(view, self._configs)
         routes = [*self._naming_routes(), *self._config_routes(), *self._server_routes()]
         super().__init__(Router(routes), features.registry.unfiltered)
@@ -94,6 +94,7 @@ class NacosApi(HttpApi[_Route]):
         self._node = node
         self._view = view
         self._registrations = Registrations(node, features)
+        self._finder = HostFinder(node)
 
     def _naming_routes(self) -> list[_Route]:
         admin = self._admin
@@ -135,7 +136,7 @@ class NacosApi(HttpApi[_Route]):
         configs = self._configs
         routes: list[_Route] = [
             Route("GET", "/v1/cs/configs", configs.get_v1),
-            Route("POST", "/v1/cs/configs/listener", configs.listen),
+            Route("POST", "/v1/cs/configs/listener", self._config_listeners.listen),
             Route("GET", "/v2/cs/config", configs.content),
             Route("GET", "/v3/client/cs/config", configs.get_v3),
             Route("GET", "/v3/admin/cs/config", configs.details),
@@ -181,17 +182,22 @@ class NacosApi(HttpApi[_Route]):
         return self
 
     def close(self) -> None:
-        self._configs.close()
+        self._config_listeners.close()
 
     def path_of(self, request: Request) -> str:
         return request.path.lstrip("/").removeprefix("nacos").rstrip("/")
 
     async def token_hashes_of(self, request: Request) -> list[bytes]:
+        """Return the hash of the access token with which to authenticate a request, if any.
+
+        A login request sends the access token as its password. Other requests send the short-lived
+        login token that the login has returned.
+        """
         params = await read_parameters(request, is_authenticated=False)
         if self.path_of(request) in _LOGINS:
             token_hash = sha256_of(params.password)
-            is_right = self._node.catalog.identities.owner_of(token_hash) == params.username
-            return [token_hash if is_right else UNKNOWN_TOKEN_HASH]
+            is_own_token = self._node.catalog.identities.owner_of(token_hash) == params.username
+            return [token_hash if is_own_token else UNKNOWN_TOKEN_HASH]
 
         token = params.access_token or request.headers.get("accesstoken")
         bearer = sent_token(request.headers)
@@ -212,6 +218,7 @@ class NacosApi(HttpApi[_Route]):
         request: Request,
         parameters: dict[str, str],  # noqa: ARG002
     ) -> Response:
+        """Call the route's handler, and encode its result in the format of the API version."""
         result = await route.handler(await read_parameters(request))
         if isinstance(result, BufferedResponse | ChunkedResponse):
             return result
@@ -224,7 +231,7 @@ class NacosApi(HttpApi[_Route]):
 
         if isinstance(result, str):
             return BufferedResponse.of(result.encode(), content_type=b"text/plain;charset=UTF-8")
-        return response_of(await _encode(result), b"application/json", [])
+        return response_of(await encode_in_chunks(result), b"application/json", [])
 
     def error_response(self, error: Exception) -> BufferedResponse:
         """Return an error response in the JSON envelope format of Nacos API version 3.
@@ -235,7 +242,9 @@ class NacosApi(HttpApi[_Route]):
             return super().error_response(error)
 
         status = code_of(error, STATUSES | _STATUSES)
-        body = msgspec.json.encode(Envelope(_CODES.get(status, _SERVER_ERROR), message_of(error)))
+        body = msgspec.json.encode(
+            Envelope(_ERROR_CODES.get(status, _SERVER_ERROR), message_of(error))
+        )
         return BufferedResponse.of(body, status, b"application/json", headers_of(error))
 
     def unknown_route(self, path: str) -> NotServed:
@@ -261,33 +270,33 @@ class NacosApi(HttpApi[_Route]):
 
     # Reads
 
-    def _list(self, params: NacosParameters) -> HostList:
+    def _host_list(self, params: NacosParameters) -> HostList:
         return self._view.host_list(params.name(), PRINCIPAL.get())
 
     async def _service_info(self, params: NacosParameters) -> object:
-        hosts = self._list(params)
+        hosts = self._host_list(params)
         await hosts.prepare()
         hosts.require_complete()
         clusters = params.clusters or params.cluster_name
-        info = hosts.info_with(clusters, _LongArray(hosts.hosts(clusters, params.healthy_only)))
+        info = hosts.info_with(clusters, LongArray(hosts.hosts(clusters, params.healthy_only)))
         return info | {"name": params.name().grouped, "cacheMillis": POLL_MS, "allIPs": False}
 
     async def _hosts(self, params: NacosParameters) -> object:
-        hosts = self._list(params)
+        hosts = self._host_list(params)
         await hosts.prepare()
         hosts.require_complete()
-        return _LongArray(hosts.hosts(params.cluster_name, params.healthy_only))
+        return LongArray(hosts.hosts(params.cluster_name, params.healthy_only))
 
     async def _host(self, params: NacosParameters) -> object:
         name = params.name()
-        params = await self._located(params)
+        params = await self._with_cluster(params)
         wanted = id_of(name, params.host())
 
         async for host in cooperatively(await self._admin.hosts(params)):
             if id_of(name, host) == wanted:
                 # Version 1 has ``service`` here, but ``serviceName`` in a list.
                 return msgspec.to_builtins(host) | {"service": name.grouped}
-        raise _unknown(params)
+        raise _unknown_instance(params)
 
     async def _service_names(self, params: NacosParameters) -> object:
         names = await self._view.names(params.namespace_id, params.group_name, PRINCIPAL.get())
@@ -316,10 +325,15 @@ class NacosApi(HttpApi[_Route]):
 
     async def _register(self, params: NacosParameters) -> object:
         """Register a host, or only renew it if the request has the ``heartBeat`` flag."""
+        name = params.name()
+        host = params.host()
         if not params.heart_beat:
-            await self._registrations.register_address(params.name(), params.host(), params.sender)
-        elif not await self._registrations.renew(params.name(), params.host(), params.sender):
-            return Envelope(_INSTANCE_NOT_FOUND, _unknown(params).message)
+            await self._registrations.register_address(name, host, params.sender)
+            return "ok"
+
+        record = await self._registrations.renew(name, host, params.sender)
+        if record is None:
+            return Envelope(_INSTANCE_NOT_FOUND, _unknown_instance(params).message)
         return "ok"
 
     async def _deregister(self, params: NacosParameters) -> object:
@@ -327,17 +341,21 @@ class NacosApi(HttpApi[_Route]):
         return "ok"
 
     async def _update(self, params: NacosParameters) -> object:
-        """Set an operator's values. Unlike Nacos, keep the values that the request omits."""
-        params = await self._located(params)
+        """Override an instance's weight, enabled flag or metadata, as an operator.
+
+        Unlike Nacos, keep the values that the request omits.
+        """
+        params = await self._with_cluster(params)
         name = params.name()
         host = params.host()
-        before = await self._registrations.find_latest(name, host)
+        before = await self._finder.find_latest(name, host)
 
         # An operator may enable an instance again while its provider is restarting.
-        key = key_of(before) if before else self._registrations.retained_override(name, host)
+        key = key_of(before) if before else self._finder.retained_override(name, host)
         if key is None:
-            raise _unknown(params)
+            raise _unknown_instance(params)
 
+        # The parameter has two spellings.
         enabled = params.enable if params.enabled is None else params.enabled
         weight = None if params.weight is None else host.own_weight
         values = OperatorValues(
@@ -357,7 +375,7 @@ class NacosApi(HttpApi[_Route]):
         pairs = without_additions(meta_of(params.pairs()))
 
         updated: list[str] = []
-        for record in await self._registrations.find_all(name, params.hosts()):
+        for record in await self._finder.find_all(name, params.hosts()):
             key = key_of(record)
             host = host_of(name, record)
             if params.request.method == "DELETE":
@@ -395,36 +413,16 @@ class NacosApi(HttpApi[_Route]):
             "lightBeatEnabled": False,
         }
 
-    async def _located(self, params: NacosParameters) -> NacosParameters:
+    async def _with_cluster(self, params: NacosParameters) -> NacosParameters:
         """Add the cluster in which the address is registered, if the request names no cluster."""
         if params.cluster_name or params.cluster:
             return params
-        host = await self._registrations.locate(params.name(), params.host())
+        host = await self._finder.locate(params.name(), params.host())
         return msgspec.structs.replace(params, cluster_name=host.cluster_name or "")
 
 
-def _unknown(params: NacosParameters) -> UnknownInstance:
+def _unknown_instance(params: NacosParameters) -> UnknownInstance:
     return UnknownInstance(
         f"No Nacos client has registered {join_host_port(params.ip[:80], params.port or 0)} in "
         f"{params.name().grouped!r}. Check the cluster and the namespace, or register the instance."
     )
-
-
-class _LongArray:
-    """The encoded items of a JSON array that may be too long to copy in one step."""
-
-    def __init__(self, items: list[bytes]) -> None:
-        self.items = items
-
-
-async def _encode(result: object) -> list[bytes]:
-    """Return the JSON of a result in chunks. The result may contain one ``_LongArray``."""
-    items: list[bytes] = []
-
-    def leave_gap(array: _LongArray) -> msgspec.Raw:
-        items.extend(array.items)
-        return msgspec.Raw(b"[\0]")  # JSON never contains this byte unescaped.
-
-    # Encode the result with a null byte in place of the array's items, and split it there.
-    start, gap, end = msgspec.json.encode(result, enc_hook=leave_gap).partition(b"\0")
-    return await json_array(items, start, end) if gap else [start]

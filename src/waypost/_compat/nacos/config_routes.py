@@ -4,10 +4,7 @@ Clients delete their local copy of a configuration when they receive a 404. That
 only sent after a quorum has confirmed that the configuration does not exist.
 """
 
-import asyncio
-import contextlib
 from typing import Final
-from urllib.parse import quote
 
 import msgspec
 
@@ -20,45 +17,27 @@ from waypost._compat.nacos.payloads import (
     ConfigId,
     ConfigPublishRequest,
     Envelope,
-    KnownConfig,
     NoConfig,
     NotServed,
 )
 from waypost._protocol.access.key_names import full_key
-from waypost._protocol.native.wire import WATCHES_PER_CONNECTION_MAX
 from waypost._server.api.http_server.app import compacted, response_of
-from waypost._server.api.http_server.disconnects import run_until_disconnect
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.features.container import Features
-from waypost._server.registry.auth.principals import PRINCIPAL, identity_usage
+from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid
 
-_EARLY_MS: Final = 500
-"""How long before the client's timeout a listener responds. Nacos uses the same margin."""
-_WAIT_MS_MAX: Final = 120_000
-"""The longest wait of a listener. Clients request 30 s by default."""
 _RESOURCE_NOT_FOUND: Final = 20_004
-_END_OF_CONFIG = "\x01"
-_END_OF_FIELD = "\x02"
-"""The separators in a listener's list of configurations, and in the response to it."""
 
 
 class ConfigRoutes:
-    """Reads, publishes, deletes and listens to configurations for the current principal."""
+    """Reads, searches, publishes and deletes configurations for the current principal."""
 
     def __init__(self, features: Features) -> None:
         self._features = features
         self._registry = features.registry
-        self._listeners: set[asyncio.Event] = set()
-        self._is_closing = False
-
-    def close(self) -> None:
-        """Complete all waiting listeners, and stop new ones from waiting."""
-        self._is_closing = True
-        for woken in self._listeners:
-            woken.set()
 
     async def get_v1(self, params: NacosParameters) -> object:
         """Return a configuration's content, its details, or the result of a search."""
@@ -129,51 +108,6 @@ class ConfigRoutes:
         await configs.remove(self._features, _config_of(params))
         return True
 
-    async def listen(self, params: NacosParameters) -> object:
-        """Wait until a configuration differs from the client's copy, and name those that do."""
-        principal = PRINCIPAL.get()
-        request = params.request
-        known = {
-            configs.key_of(config, principal): config
-            async for config in cooperatively(_listened(params))
-        }
-
-        reads = self._registry.view(principal)
-        woken = asyncio.Event()
-        changed: list[KnownConfig] = []
-
-        async def compare() -> None:
-            woken.clear()
-            changed[:] = [
-                config
-                async for key, config in cooperatively(known.items())
-                if configs.md5_of(reads.catalog.keys.find(key)) != config.md5
-            ]
-
-        async def wait() -> None:
-            while not changed and not self._is_closing:
-                await woken.wait()
-                await compare()
-
-        usage = identity_usage(principal)
-        # The request holds the list three times: as a form, as parsed text and as keys.
-        size = 3 * len(params.listening_configs)
-        with contextlib.ExitStack() as stack:
-            request.client.info.hold_watch(usage, size)
-            stack.callback(request.client.info.release_watch, usage, size)
-            self._listeners.add(woken)
-            stack.callback(self._listeners.discard, woken)
-
-            async for key in cooperatively(known):
-                stack.callback(reads.key_waits.on_key(key, woken.set))
-
-            await compare()
-            wait_s = 0 if changed else _wait_s(params)
-            if wait_s:
-                await run_until_disconnect(wait(), request, asyncio.sleep(wait_s))
-
-        return "".join([_line_of(config) async for config in cooperatively(changed)])
-
     async def stored(self, prefix: str = "") -> list[tuple[ConfigId, Pair]]:
         """Return the configurations under a key prefix that the principal may read."""
         reads = self._registry.view(PRINCIPAL.get())
@@ -208,7 +142,7 @@ class ConfigRoutes:
         def matches(text: str | None, pattern: str | None) -> bool:
             if not pattern:
                 return True
-            if params.search == "blur":
+            if params.search == "blur":  # This is Nacos's name for a search with wildcards.
                 return _is_like(text or "", pattern)
             return text == pattern
 
@@ -219,8 +153,15 @@ class ConfigRoutes:
             and matches(config.group, wanted.group)
             and matches(config.data_id, wanted.data_id)
         ]
+        return await self._encode_page(matching, params, wanted.tenant)
 
-        # Build the JSON object from chunks, so that a large page is not encoded in one step.
+    async def _encode_page(
+        self, matching: list[tuple[ConfigId, Pair]], params: NacosParameters, tenant: str | None
+    ) -> list[bytes]:
+        """Encode the requested page in chunks, so that a large page does not block the event loop.
+
+        ``tenant`` is Nacos's word for a namespace. It is shown as the client has sent it.
+        """
         head = page_fields(len(matching), params.page_no, params.page_size)
         open_object = msgspec.json.encode(head).removesuffix(b"}")
         parts = [open_object + b',"pageItems":[']
@@ -228,7 +169,7 @@ class ConfigRoutes:
             page_of(matching, params.page_no, params.page_size)
         ):
             self._features.keys.note_read(pair.key, PRINCIPAL.get())
-            as_sent = msgspec.structs.replace(config, tenant=wanted.tenant)
+            as_sent = msgspec.structs.replace(config, tenant=tenant)
             item = msgspec.json.encode(_details(as_sent, configs.fields_of(pair)))
             is_first_item = len(parts) == 1
             parts.append(item if is_first_item else b"," + item)
@@ -242,8 +183,8 @@ def _json_response(chunks: list[bytes]) -> object:
 def _config_of(params: NacosParameters) -> ConfigId:
     """Return the configuration that a request names.
 
-    Raise ``NotServed`` for a request about a gray release, which must not affect the configuration
-    itself, and for the bulk operations that share the path.
+    Raise ``NotServed`` for an export, and for a request about a gray release (a version for only
+    some clients), which must not affect the configuration itself.
     """
     if params.tag or params.beta or params.export or params.export_v2:
         raise NotServed(
@@ -259,10 +200,12 @@ def _config_of(params: NacosParameters) -> ConfigId:
 
 def _is_like(text: str, pattern: str) -> bool:
     """Return True if the text matches a pattern in which ``*`` stands for any characters."""
+    # Limiting the number of splits bounds the work for a pattern with many stars.
     first, *others = pattern.split("*", len(text) + 1)
     if not others or not text.startswith(first):
         return text == pattern
 
+    # The text starts with the first part. Find the middle parts in order, and then the last part.
     *middle, last = others
     rest = text.removeprefix(first)
     for part in filter(None, middle):
@@ -273,42 +216,6 @@ def _is_like(text: str, pattern: str) -> bool:
 
 
 def _details(config: ConfigId, fields: dict[str, object]) -> dict[str, object]:
+    """Return a configuration's fields, with its identifiers under the names of every version."""
     names_v3 = {"namespaceId": config.tenant or PUBLIC, "groupName": config.group}
     return fields | config.as_sent() | names_v3 | {"type": fields["contentType"], "appName": ""}
-
-
-def _listened(params: NacosParameters) -> list[KnownConfig]:
-    """Parse a listener's list, whose entries have a data id, a group, an MD5 and maybe a tenant."""
-    lines = params.listening_configs.rstrip(_END_OF_CONFIG).split(_END_OF_CONFIG)
-    are_well_formed = (line.count(_END_OF_FIELD) in (2, 3) for line in lines)
-    if len(lines) > WATCHES_PER_CONNECTION_MAX or not all(are_well_formed):
-        raise Invalid(
-            f"Listening-Configs must have 1 to {WATCHES_PER_CONNECTION_MAX} entries of the form "
-            "dataId%02group%02md5%02tenant%01. The tenant is optional.",
-            field="Listening-Configs",
-        )
-
-    listened: list[KnownConfig] = []
-    for line in lines:
-        data_id, group, md5, *optional = line.split(_END_OF_FIELD)
-        tenant = optional[0] if optional else ""
-        listened.append(KnownConfig(md5, data_id=data_id, group=group, tenant=tenant))
-    return listened
-
-
-def _line_of(config: ConfigId) -> str:
-    fields = [config.data_id or "", config.group or ""]
-    if config.tenant:
-        fields.append(config.tenant)
-    return quote(_END_OF_FIELD.join(fields) + _END_OF_CONFIG, safe="")
-
-
-def _wait_s(params: NacosParameters) -> float:
-    """Return how long a listener may wait for a change, or 0 if it must respond at once."""
-    headers = params.request.headers
-    timeout = headers.get("long-pulling-timeout", "")[:12]
-    if not timeout.isdecimal() or headers.get("long-pulling-timeout-no-hangup") == "true":
-        return 0
-
-    wait_ms = max(int(timeout) - _EARLY_MS, _EARLY_MS)
-    return min(wait_ms, _WAIT_MS_MAX) / 1000

@@ -1,7 +1,7 @@
 """Store Nacos configurations as the keys ``nacos/public/GROUP/DATA-ID`` of their namespaces.
 
 The key's value is the content, and its flags identify the format. Nacos identifies a version of a
-configuration by the MD5 hash of its content.
+configuration by the MD5 hash of its content. *Tenant* is Nacos's word for a namespace.
 """
 
 from hashlib import md5
@@ -22,7 +22,12 @@ _FORMATS: Final = ("text", "properties", "xml", "json", "html", "yaml", "toml")
 
 The indexes are persisted, so new formats must be added at the end.
 """
-_NOT_SERVED: Final = ("betaIps", "tag", "grayName", "encryptedDataKey")
+_UNSUPPORTED_ADDITIONS: Final = ("betaIps", "tag", "grayName", "encryptedDataKey")
+_ANY_REVISION: Final = -1
+"""The expected revision that makes a ``PutKey`` unconditional."""
+_CAS_FAILED: Final = (
+    "The configuration has changed and no longer matches casMd5. Read it and publish again."
+)
 
 
 def key_of(config: ConfigId, principal: Principal | None) -> str:
@@ -39,8 +44,8 @@ def config_of(key: str) -> ConfigId | None:
         case [namespace, "nacos", tenant, group, data_id] if tenant and group and data_id:
             tenant = namespace if namespace and tenant == PUBLIC else tenant
             # A Consul client can write a key that names the tenant of another namespace.
-            is_own = key == config_key(tenant, group, data_id)
-            return ConfigId(tenant=tenant, group=group, data_id=data_id) if is_own else None
+            is_canonical = key == config_key(tenant, group, data_id)
+            return ConfigId(tenant=tenant, group=group, data_id=data_id) if is_canonical else None
         case _:
             return None
 
@@ -71,35 +76,38 @@ def fields_of(pair: Pair) -> dict[str, object]:
 
 
 async def publish(features: Features, request: ConfigPublishRequest) -> None:
+    """Store a configuration. With ``cas_md5``, only replace content that has this MD5 hash."""
     key = key_of(request, PRINCIPAL.get())
     additions = request.addition_map or {}
     require(PutKey(key, b""))
-    for field in _NOT_SERVED:
+    for field in _UNSUPPORTED_ADDITIONS:
         if additions.get(field):
             raise Invalid(
                 f"Waypost does not support gray releases or encryption. Omit {field}.",
                 field=field,
             )
 
-    revision = -1
-    is_expected = True
+    revision = _ANY_REVISION
     if request.cas_md5:
-        reads = features.registry.view(PRINCIPAL.get())
-        await reads.barrier()
-        pair = reads.catalog.keys.find(key)
-        revision = 0 if pair is None else pair.revision
-        is_expected = pair is None or request.cas_md5 == md5_of(pair)
+        revision = await _revision_with_md5(features, key, request.cas_md5)
 
-    if is_expected:
-        form = additions.get("type") or ""
-        flags = _FORMATS.index(form) if form in _FORMATS else 0
-        put = PutKey(key, request.content.encode(), flags, revision)
-        _, is_expected = await features.keys.put(put)
+    form = additions.get("type") or ""
+    flags = _FORMATS.index(form) if form in _FORMATS else 0
+    _, was_stored = await features.keys.put(PutKey(key, request.content.encode(), flags, revision))
+    if not was_stored:
+        raise Rejected(_CAS_FAILED)
 
-    if not is_expected:
-        raise Rejected(
-            "The configuration has changed and no longer matches casMd5. Read it and publish again."
-        )
+
+async def _revision_with_md5(features: Features, key: str, expected_md5: str) -> int:
+    """Return a key's revision, or 0 if it is absent. Raise ``Rejected`` if its MD5 differs."""
+    reads = features.registry.view(PRINCIPAL.get())
+    await reads.barrier()
+    pair = reads.catalog.keys.find(key)
+    if pair is None:
+        return 0
+    if expected_md5 != md5_of(pair):
+        raise Rejected(_CAS_FAILED)
+    return pair.revision
 
 
 async def remove(features: Features, config: ConfigId) -> None:

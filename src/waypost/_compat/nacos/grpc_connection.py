@@ -15,17 +15,15 @@ Source: ``doc/PROTOCOL-HTTP2.md`` in the gRPC repository.
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import Callable
-from functools import partial
 from typing import Final, cast
 
 import ngh2
 
+from waypost._compat.nacos.stages import CHUNK_BYTES, Stages
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tls
-from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost.errors import ProtocolViolation, WaypostError
 
 log = logging.getLogger("waypost.api.nacos")
@@ -39,92 +37,36 @@ The server stops processing requests from a slow client, so that the send buffer
 growing.
 """
 _SMALL_BYTES: Final = 2_048
-"""The size up to which a request in progress is only limited by ``CALLS_MAX``.
+"""The size above which a request counts toward the client's memory limit until its response.
 
-Ordinary registrations are smaller, so they avoid the cost of the accounting.
+Ordinary registrations are smaller, so they avoid the cost of this accounting.
 """
-_BATCH_SIZE: Final = 64
-"""The number of socket reads to process before the responses are sent.
-
-With a larger batch, the first request in the batch would wait longer for its response.
-"""
-_PARSED_AT_ONCE: Final = 16 << 10
-"""The number of bytes to parse in one step. They hold about a hundred small requests."""
-_UNARY: Final = (b":path", b"/Request/request")
-_STREAM: Final = (b":path", b"/BiRequestStream/requestBiStream")
+_UNARY_PATH: Final = (b":path", b"/Request/request")
+_BIDI_PATH: Final = (b":path", b"/BiRequestStream/requestBiStream")
 _HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
-_OK: Final = ((b"grpc-status", b"0"),)
+_OK_TRAILERS: Final = ((b"grpc-status", b"0"),)
 _UNIMPLEMENTED: Final = (*_HEADERS, (b"grpc-status", b"12"))
 _PREFIX_BYTES: Final = 5
-"""The size of a message's prefix: a one-byte compression flag and a four-byte length."""
+"""The size of a message's prefix: a one-byte compression flag and a four-byte length.
+
+For an uncompressed message the flag is 0, so the whole prefix is the length as a five-byte integer.
+"""
 _CONFIGURATION: Final = ngh2.Configuration(max_inbound_header_list_size=8_192)
-
-
-class Stages:
-    """Processes the data of all connections in batches, one stage at a time.
-
-    The stages are parsing, handling and sending. Running one stage for many connections in a row
-    keeps that stage's code in the CPU cache, whereas a system call after every request would evict
-    the code. Under load, batching saves about a third of the CPU time.
-
-    A stage never raises. An error closes only the connection that caused it.
-    """
-
-    def __init__(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._scheduler = scheduler()
-        self._received: dict[str, deque[tuple[GrpcConnection, bytes]]] = {}
-        """The chunks that wait to be parsed, by the account that the scheduler charges for them."""
-        self._sending: dict[GrpcConnection, None] = {}
-
-    def receive(self, connection: "GrpcConnection", account: str, data: bytes) -> None:
-        if account not in self._received:
-            self._received[account] = deque()
-            self._defer(account)
-        self._received[account].append((connection, data))
-
-    def _defer(self, account: str) -> None:
-        self._scheduler.defer(partial(self._handle_some, account), Priority.URGENT, account)
-
-    def send(self, connection: "GrpcConnection") -> None:
-        if not self._sending:
-            self._loop.call_soon(self._send_all)
-        self._sending[connection] = None
-
-    def _handle_some(self, account: str) -> None:
-        received = self._received[account]
-        while received:
-            group = list[tuple[GrpcConnection, bytes]]()
-            size = 0
-            while received and len(group) < _BATCH_SIZE and size < _PARSED_AT_ONCE:
-                connection, data = received.popleft()
-                group.append((connection, data))
-                size += len(data)
-
-            for connection, data in group:
-                connection.parse(data)
-            for connection, _ in group:
-                connection.take_events()
-            self._send_all()
-
-            if received and not self._scheduler.has_time():
-                self._defer(account)
-                return
-        del self._received[account]
-
-    def _send_all(self) -> None:
-        sending = self._sending
-        self._sending = {}
-        outputs = [(connection, connection.serialize()) for connection in sending]
-        for connection, data in outputs:
-            connection.write(data)
 
 
 class GrpcConnection(asyncio.Protocol, ABC):
     """The server side of a gRPC connection. Subclasses interpret the messages.
 
-    ``data_received`` queues the bytes in ``Stages``, which later calls ``parse``, ``take_events``,
-    ``serialize`` and ``write`` in that order. A call is identified by its HTTP/2 stream id.
+    A *call* is one gRPC request, and is identified by its HTTP/2 stream id. A client makes many
+    unary calls, and one long-lived call for the bidirectional stream.
+
+    ``data_received`` only queues chunks in ``Stages``, which later calls ``parse``,
+    ``handle_events``, ``serialize`` and ``write`` in that order. A complete message is normally
+    delivered to the subclass at once. It waits in ``_unread`` if it is incomplete, if other
+    messages are waiting, or if the client is slow.
+
+    Reading from the socket is paused in two cases: while the send buffer is full, and from the time
+    that several chunks are queued until all of them have been parsed.
     """
 
     def __init__(self, clock: Callable[[], int], stages: Stages) -> None:
@@ -134,21 +76,24 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self.is_closed = False
 
         self._http2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
-        self._stream = 0
+        self._bidi_stream = 0
         """The HTTP/2 stream id of the bidirectional stream, or 0 until the client opens it."""
-        self._expected: set[int] = set()
+        self._receiving_calls: set[int] = set()
         """The HTTP/2 stream ids of the calls that can still receive a message from the client."""
         self._unread: dict[int, bytearray] = {}
         """The buffered bytes of incomplete or deferred messages, by call id."""
-        self._is_paused = False
+        self._is_send_buffer_full = False
         """True while the transport's send buffer is full. Reading is paused for that time."""
-        self._unparsed = 0
+        self._queued_chunks = 0
         """The number of chunks that are queued in ``Stages``."""
         self._account = ""
-        """The account of those chunks. It changes only while none is queued, to keep the order."""
-        self._is_throttled = False
+        """The scheduler account under which those chunks are queued.
+
+        It changes only while no chunk is queued, so that the chunks stay in order.
+        """
+        self._waits_for_parsing = False
         """True if reading is paused until the queued chunks have been parsed."""
-        self._handling: dict[int, int] = {}
+        self._large_call_sizes: dict[int, int] = {}
         """The sizes of the large messages whose calls have no response yet, by call id."""
         self.client_info: ClientInfo
 
@@ -173,23 +118,24 @@ class GrpcConnection(asyncio.Protocol, ABC):
         """Return True if the client is reading too slowly to be sent more data."""
         if self.is_closed:
             return True
-        if not self._is_paused and self._http2.queued_body_size() > UNSENT_BYTES_MAX:
-            self.write(self.serialize())
+        if not self._is_send_buffer_full and self._http2.queued_body_size() > UNSENT_BYTES_MAX:
+            self.write(self.serialize())  # The data may only be waiting for the sending stage.
             if self._http2.queued_body_size() > UNSENT_BYTES_MAX:
                 return True
-        return self._is_paused
+        return self._is_send_buffer_full
 
     def respond(self, call: int, message: bytes) -> None:
+        """Send the response to a unary call."""
         http2 = self._http2
-        if self._handling:
-            size = self._handling.pop(call, 0)
+        if self._large_call_sizes:
+            size = self._large_call_sizes.pop(call, 0)
             if size:
                 self.client_info.hold_more(UNFINISHED, -size)
 
         try:
             http2.send_response(call, _HEADERS)
             http2.send_data(call, len(message).to_bytes(_PREFIX_BYTES) + message)
-            http2.send_trailers(call, _OK)
+            http2.send_trailers(call, _OK_TRAILERS)
         except ngh2.NGH2Error:
             return  # The client has canceled the call, so discard the response.
         self._stages.send(self)
@@ -197,7 +143,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
     def push(self, message: bytes) -> None:
         """Send a message on the bidirectional stream."""
         try:
-            self._http2.send_data(self._stream, len(message).to_bytes(_PREFIX_BYTES) + message)
+            self._http2.send_data(self._bidi_stream, len(message).to_bytes(_PREFIX_BYTES) + message)
         except ngh2.NGH2Error:
             self.close()
         self._stages.send(self)
@@ -226,6 +172,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
         if data and not self._transport.is_closing():
             write_to_tls(self._transport, data)
         if not self.is_closed:
+            # Report a backlog of responses that the client has not read yet.
             unsent = self._http2.queued_body_size() + self._transport.get_write_buffer_size()
             self.client_info.note_unread(unsent if unsent > WRITE_BUFFER_BYTES else 0)
 
@@ -246,34 +193,34 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self._stages.send(self)
 
     def pause_writing(self) -> None:
-        self._is_paused = True
+        self._is_send_buffer_full = True
         self._transport.pause_reading()
 
     def resume_writing(self) -> None:
-        self._is_paused = False
+        self._is_send_buffer_full = False
         self._transport.resume_reading()
         self._stages.send(self)
         self.data_received(b"")  # Deliver the messages that were buffered in the meantime.
 
     def data_received(self, data: bytes) -> None:
         self.last_contact_ns = self._clock()
-        if not self._unparsed:
+        if not self._queued_chunks:
             self._account = self.client_info.account
-        # Empty data also queues a step, which delivers the buffered messages.
-        for at in range(0, len(data) or 1, _PARSED_AT_ONCE):
-            self._unparsed += 1
-            self._stages.receive(self, self._account, data[at : at + _PARSED_AT_ONCE])
+        # Queue at least one chunk. An empty one makes ``handle_events`` deliver buffered messages.
+        for start in range(0, len(data) or 1, CHUNK_BYTES):
+            self._queued_chunks += 1
+            self._stages.receive(self, self._account, data[start : start + CHUNK_BYTES])
 
-        if self._unparsed > 1 and not self.is_closed:
-            self._is_throttled = True
+        if self._queued_chunks > 1 and not self.is_closed:
+            self._waits_for_parsing = True
             self._transport.pause_reading()
 
     def parse(self, data: bytes) -> None:
-        self._unparsed -= 1
+        self._queued_chunks -= 1
         try:
-            if self._is_throttled and not self._unparsed:
-                self._is_throttled = False
-                if not (self._is_paused or self._transport.is_closing()):
+            if self._waits_for_parsing and not self._queued_chunks:
+                self._waits_for_parsing = False
+                if not (self._is_send_buffer_full or self._transport.is_closing()):
                     self._transport.resume_reading()
             self._http2.receive_data(data)
             if self._http2.want_write:
@@ -281,64 +228,67 @@ class GrpcConnection(asyncio.Protocol, ABC):
         except Exception as error:  # noqa: BLE001 - the other connections must go on
             self.fail(error)
 
-    def take_events(self) -> None:
+    def handle_events(self) -> None:
         try:
-            self._take_events()
+            self._dispatch_events()
             if self._unread and not self.is_closed:
-                self._take_unread()
+                self._deliver_unread()
         except Exception as error:  # noqa: BLE001 - the other connections must go on
             self.fail(error)
 
-    def _take_events(self) -> None:
+    def _dispatch_events(self) -> None:
         for event in self._http2.events():
             if type(event) is ngh2.DataReceived:
-                self._take_data(event.stream_id, event.data)
-                if event.stream_id == self._stream and event.end_stream:
+                self._receive_call_data(event.stream_id, event.data)
+                if event.stream_id == self._bidi_stream and event.end_stream:
                     self.close()
             elif type(event) is ngh2.RequestReceived:
-                if _UNARY in event.headers:
-                    self._expected.add(event.stream_id)
+                if _UNARY_PATH in event.headers:
+                    self._receiving_calls.add(event.stream_id)
                 else:
                     self._open_stream(event)
             elif type(event) is ngh2.StreamClosed:
-                if event.stream_id == self._stream:
+                if event.stream_id == self._bidi_stream:
                     self.close()
-                self._expected.discard(event.stream_id)
+                self._receiving_calls.discard(event.stream_id)
             elif type(event) is ngh2.ConnectionClosed:
                 self.close()
 
     def _open_stream(self, request: ngh2.RequestReceived) -> None:
+        """Accept the bidirectional stream, or reject a call to an unknown method."""
         self._stages.send(self)
-        if _STREAM not in request.headers:
+        if _BIDI_PATH not in request.headers:
             self._http2.send_response(request.stream_id, _UNIMPLEMENTED, end_stream=True)
             return
 
-        if self._stream:
+        if self._bidi_stream:
             raise ProtocolViolation(
                 "The connection already has a bidirectional stream. Configure any proxy to "
                 "forward TCP instead of gRPC."
             )
 
-        self._stream = request.stream_id
-        self._expected.add(self._stream)
-        self._http2.send_response(self._stream, _HEADERS)
+        self._bidi_stream = request.stream_id
+        self._receiving_calls.add(self._bidi_stream)
+        self._http2.send_response(self._bidi_stream, _HEADERS)
 
-    def _take_data(self, call: int, data: bytes) -> None:
-        if call not in self._expected:
+    def _receive_call_data(self, call: int, data: bytes) -> None:
+        if call not in self._receiving_calls:
             return
-        # The compression flag is the prefix's first byte, so the whole prefix equals the length
-        # only if the message is not compressed.
+        # Usually the data is exactly one uncompressed message, which needs no buffering.
         is_one_message = int.from_bytes(data[:_PREFIX_BYTES]) == len(data) - _PREFIX_BYTES
         if is_one_message and not self._unread and not self.is_slow():
             self._deliver(call, data[_PREFIX_BYTES:])
         else:
             self._unread.setdefault(call, bytearray()).extend(data)
 
-    def _take_unread(self) -> None:
-        """Deliver one step of the buffered messages, and queue another step if more may remain."""
-        room = 2 * _PARSED_AT_ONCE  # A step delivers more than it receives, so a backlog shrinks.
+    def _deliver_unread(self) -> None:
+        """Deliver some buffered messages, and schedule another round if more may remain."""
+        # Each chunk triggers one round. Deliver more than a chunk holds, so that a backlog shrinks.
+        budget_bytes = 2 * CHUNK_BYTES
         for call, unread in list(self._unread.items()):
-            while room > 0 and unread and call in self._expected and not self.is_slow():
+            while (
+                budget_bytes > 0 and unread and call in self._receiving_calls and not self.is_slow()
+            ):
                 is_compressed = unread[0]
                 if is_compressed:
                     raise ProtocolViolation(
@@ -350,23 +300,23 @@ class GrpcConnection(asyncio.Protocol, ABC):
                     break
                 self._deliver(call, bytes(unread[_PREFIX_BYTES:end]))
                 del unread[:end]
-                room -= end
+                budget_bytes -= end
 
-            if not unread or call not in self._expected:
+            if not unread or call not in self._receiving_calls:
                 del self._unread[call]
 
         self.hold_unread(sum(map(len, self._unread.values())))
-        if room <= 0 and self._unread and not self._unparsed:
-            self.data_received(b"")
+        if budget_bytes <= 0 and self._unread and not self._queued_chunks:
+            self.data_received(b"")  # Schedule the next round.
 
     def _deliver(self, call: int, message: bytes) -> None:
         if self.is_closed:
             return
-        if call == self._stream:
+        if call == self._bidi_stream:
             self.message_received(message)
         else:
-            self._expected.remove(call)
+            self._receiving_calls.remove(call)
             if len(message) > _SMALL_BYTES:
                 self.client_info.hold_more(UNFINISHED, len(message))
-                self._handling[call] = len(message)
+                self._large_call_sizes[call] = len(message)
             self.call_received(call, message)

@@ -24,7 +24,8 @@ _CLOCK_SKEW_S: Final = 60
 
 The margin allows for clock skew between nodes.
 """
-_FORM: Final = re.compile(r"((.{1,256})\.([0-9]{1,12}))\.([0-9a-f]{32})")
+_LOGIN_TOKEN: Final = re.compile(r"((.{1,256})\.([0-9]{1,12}))\.([0-9a-f]{32})")
+"""The format ``NAME.EXPIRY.SIGNATURE``. The first group, ``NAME.EXPIRY``, is the signed payload."""
 UNKNOWN_TOKEN_HASH: Final = b"?"
 """A token hash that matches no identity."""
 
@@ -42,17 +43,19 @@ def login_token(node: Node, identity: str, token_hash: bytes) -> str:
 
 def is_login_token(token: str) -> bool:
     """Return True if the token has the format of a login token."""
-    return _FORM.fullmatch(token) is not None
+    return _LOGIN_TOKEN.fullmatch(token) is not None
 
 
 def token_hash_of(node: Node, token: str) -> tuple[bytes, int]:
     """Verify a login token and return the hash of the access token that it was issued for.
 
     Also return the login token's expiry time in Unix milliseconds. If the login token is invalid or
-    has expired, return ``(UNKNOWN_TOKEN_HASH, 0)``. The hash of an expired access token is returned
-    at any time, so that the client is refused for the right reason.
+    has expired, return ``(UNKNOWN_TOKEN_HASH, 0)``.
+
+    If the access token itself has expired, its hash is returned even for an expired login token.
+    The client then learns that it needs a new access token, and not only a new login.
     """
-    match = _FORM.fullmatch(token)
+    match = _LOGIN_TOKEN.fullmatch(token)
     if match is None:
         return UNKNOWN_TOKEN_HASH, 0
     payload, name, ends_s, signature = match.groups()
@@ -62,8 +65,8 @@ def token_hash_of(node: Node, token: str) -> tuple[bytes, int]:
         return UNKNOWN_TOKEN_HASH, 0
 
     ends_ms = int(ends_s) * 1000
-    valid = identity.credentials if ends_ms > node.wall_ms() else ()
-    for key, credential in itertools.product(_keys(node), valid + identity.expired):
+    current = identity.credentials if ends_ms > node.wall_ms() else ()
+    for key, credential in itertools.product(_keys(node), current + identity.expired):
         if hmac.compare_digest(signature, _signature(key, credential.sha256, payload)):
             return credential.sha256, ends_ms
     return UNKNOWN_TOKEN_HASH, 0

@@ -17,13 +17,7 @@ import msgspec
 from waypost._net.name_caches import name_cache
 from waypost._protocol.access.key_names import full_key
 from waypost.errors import Invalid
-from waypost.model import (
-    NACOS_ALIAS_KEY,
-    NACOS_NAME_KEY,
-    Instance,
-    ServiceName,
-    validate_service,
-)
+from waypost.model import NACOS_ALIAS_KEY, NACOS_NAME_KEY, Instance, ServiceName, validate_service
 
 PUBLIC: Final = "public"
 DEFAULT_GROUP: Final = "DEFAULT_GROUP"
@@ -60,7 +54,9 @@ _STEM_CHARS: Final = 63 - 1 - _DIGEST_CHARS
 Together with a hyphen and the hash, this part must fit in a 63-character DNS label.
 """
 _LABEL: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
+"""One DNS label: up to 63 letters, digits and inner hyphens."""
 _DNS_NAME: Final = re.compile(r"(?=.{,200}$)[^\W_][\w-]{,62}(?:\.[\w-]{1,63})*", re.ASCII)
+"""Up to 200 characters of dotted labels, which may contain underscores, except at the start."""
 
 
 class NacosName(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
@@ -93,13 +89,15 @@ class NacosName(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
         if service != self.plain or self.namespace != PUBLIC:
             meta |= {NAMESPACE_KEY: self.namespace, GROUP_KEY: self.group}
         if self.plain and service != self.plain:
+            # The instance is under the hashed name, so record its plain name as an alias.
             meta[NACOS_ALIAS_KEY] = self.plain
         return meta
 
     def includes(self, instance: Instance) -> bool:
         """Return True if the instance belongs to this Nacos service.
 
-        The instance must come from one of the Waypost services in ``services``.
+        The instance must come from one of the Waypost services in ``services``. An instance from
+        another API has no Nacos name in its metadata, and is included based on its service alone.
         """
         meta = instance.meta
         if self.plain and self.plain not in (instance.service, meta.get(NACOS_ALIAS_KEY)):

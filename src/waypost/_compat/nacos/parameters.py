@@ -38,7 +38,7 @@ class Beat(msgspec.Struct, frozen=True, gc=False):
     metadata: dict[str, object] | None = None
 
 
-class _Place(msgspec.Struct, frozen=True, rename="camel", gc=False):
+class _BatchItem(msgspec.Struct, frozen=True, rename="camel", gc=False):
     """One item of the ``instances`` parameter, which identifies an instance."""
 
     ip: str
@@ -148,15 +148,15 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
 
     def hosts(self) -> list[Host]:
         """Parse the ``instances`` parameter, which selects the instances of a batch."""
-        places = _decode("instances", self.instances or "[]", list[_Place])
-        return [Host(place.ip, place.port, cluster_name=place.cluster_name) for place in places]
+        items = _decode("instances", self.instances or "[]", list[_BatchItem])
+        return [Host(item.ip, item.port, cluster_name=item.cluster_name) for item in items]
 
 
 async def read_parameters(request: Request, *, is_authenticated: bool = True) -> NacosParameters:
     """Parse a request's parameters. Before authentication, a large form is left unread."""
     pairs = query_pairs(request.query_string)
     may_be_large = "/cs/" in request.path  # These are the configuration routes.
-    length = request.headers.get("content-length", "")[:12]
+    length = request.headers.get("content-length", "")[:12]  # Limit the parsing cost.
     is_small = length.isdecimal() and int(length) <= FORM_BYTES_MAX
     if is_authenticated or is_small or not may_be_large:
         limit = BODY_BYTES_MAX if may_be_large else FORM_BYTES_MAX

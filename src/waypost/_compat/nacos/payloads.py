@@ -246,7 +246,9 @@ class Header(msgspec.Struct, frozen=True, gc=False):
 def split_payload(payload: bytes) -> tuple[Header, bytes]:
     """Split a payload into its header and its JSON body.
 
-    Headers are cached, because a client's payloads usually differ only in the body.
+    A client's payloads usually differ only in the body, which comes last. To avoid parsing the
+    protobuf each time, the header is cached by the bytes that precede the body. If that shortcut
+    does not apply, the whole payload is parsed.
     """
     # Guess that the body starts at the first JSON object. ``_header_before`` checks the guess.
     start = payload.find(b'{"', 0, _METADATA_BYTES_MAX)

@@ -1,26 +1,29 @@
 """Register and deregister Nacos hosts, for both the gRPC and the HTTP API.
 
-An ephemeral host either belongs to its connection's session or has a lease that heartbeats renew. A
-persistent host remains until it is deregistered, and the registry probes its port, as Nacos does.
+Nacos calls an instance a *host*. There are three kinds:
 
-A host that registers again keeps its incarnation. After a failover, a client can therefore take
-over its records without disturbing consumers and without undoing an operator's drain.
+- An ephemeral host that was registered over gRPC belongs to the session of its connection.
+- An ephemeral host that was registered over HTTP has a lease, which heartbeats renew.
+- A persistent host remains until it is deregistered. The registry probes its port, as Nacos does.
+
+A host that registers again keeps its incarnation, the number that distinguishes one run of an
+instance from the next. After a failover, a client can therefore take over its records without
+disturbing consumers and without undoing an operator's drain.
 
 A Nacos name maps to two Waypost services, ``name.plain`` and ``name.hashed``. Several Nacos names
 can have the same plain name. The first to register there *owns* it, and the others use their hashed
-names. The commands for a registration are *settled* if its service is known before the write.
+names. ``HostFinder.service_of`` makes that choice, and returns "" while there is no owner yet.
 """
 
 import contextlib
-from collections.abc import Iterable
 from typing import Final
 
 from msgspec.structs import replace
 
+from waypost._compat.nacos.host_finder import HostFinder, owner_in
 from waypost._compat.nacos.instances import (
     BEAT_MS,
     Host,
-    cluster_of,
     health_of,
     id_of,
     instance_of,
@@ -32,15 +35,15 @@ from waypost._net.host_port import join_host_port
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import Command, Deregister, Register, SetHealth
 from waypost._server.catalog.leases import has_silent_session
-from waypost._server.catalog.rows import Row, pack, unpack
-from waypost._server.catalog.tables.services import ServiceEntry, key_of
+from waypost._server.catalog.rows import pack
+from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import require
 from waypost._server.registry.node import Node
 from waypost._server.registry.writes.errors import unwrap
-from waypost._server.runtime.chunking import batches, cooperatively
+from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
-from waypost.model import NACOS_NAME_KEY, NO_PORT, InstanceKey, Record, ServiceName, SessionId
+from waypost.model import NO_PORT, Instance, Record, ServiceName, SessionId
 from waypost.model._limits import TTL_MS_MAX, TTL_MS_MIN
 
 BATCH_MAX: Final = 2_000
@@ -49,27 +52,7 @@ BATCH_MAX: Final = 2_000
 The whole batch must fit in a single write to the log.
 """
 _PACKED_DISABLED: Final = pack("nacos_disabled")
-_PACKED_NAME_KEY: Final = pack(NACOS_NAME_KEY)
-"""Strings as they appear in an encoded row. Searching for them is faster than decoding the row."""
-
-
-def owner_of(rows: Iterable[Row]) -> NacosName | None:
-    """Return the Nacos name that owns a service.
-
-    The owner is the name used by the oldest instance that was registered through the Nacos API.
-    Return None if the service has no such instance.
-    """
-    for row in rows:
-        if _PACKED_NAME_KEY not in row:  # This test is faster than decoding the row.
-            continue
-        instance = unpack(row).instance
-        if NACOS_NAME_KEY in instance.meta:
-            return name_of(instance)
-    return None
-
-
-def _owner_in(service: ServiceEntry | None) -> NacosName | None:
-    return None if service is None else owner_of(service.rows.values())
+"""A cause as it appears in an encoded row. Searching for it is faster than decoding the row."""
 
 
 class Registrations:
@@ -79,138 +62,31 @@ class Registrations:
         self._node = node
         self._registry = features.registry
         self._checks = features.checks
+        self._finder = HostFinder(node)
 
-    def find(self, name: NacosName, host: Host) -> Record | None:
-        """Return a host's record in this node's catalog, which may lack the latest writes."""
-        instance_id = id_of(name, host)
-        by_name = self._node.catalog.services.by_name
-        for service in (name.plain, name.hashed):
-            row = by_name[service].rows.get(instance_id) if service in by_name else None
-            if not row:
-                continue
-            record = unpack(row)
-            if service == name.plain or name.includes(record.instance):
-                return record
-        return None
-
-    async def locate(self, name: NacosName, host: Host) -> Host:
-        """Return the host with the cluster in which its address is registered, if there is one.
-
-        Nacos identifies an instance by its address, so clients often omit the cluster when they
-        send a heartbeat or deregister. A registration in the host's own cluster takes precedence.
-        """
-        # The host may have just registered through another node, so catch up and look again.
-        if self.find(name, host) is None:
-            await self._node.barrier()
-        if self.find(name, host) is None:
-            records = await self._at_address(name, host)
-            if records:
-                return replace(host, cluster_name=cluster_of(records[0].instance))
-        return host
-
-    async def _at_address(self, name: NacosName, host: Host) -> list[Record]:
-        """Return the Nacos registrations that have the host's address and kind, in any cluster."""
-        if not 0 <= host.port <= 65_535:
-            return []
-
-        packed = pack(host.bare_ip) + pack(host.port or NO_PORT)
-        records: list[Record] = []
-        async for batch in cooperatively(batches(self._rows(name))):
-            records += [unpack(row) for row in batch if packed in row]
-
-        def is_same_host(record: Record) -> bool:
-            in_its_cluster = replace(host, cluster_name=cluster_of(record.instance))
-            has_same_id = record.instance.id == id_of(name, in_its_cluster)
-            return has_same_id and is_ephemeral(record) == host.ephemeral
-
-        return [record for record in records if is_same_host(record)]
-
-    def _rows(self, name: NacosName) -> list[Row]:
-        by_name = self._node.catalog.services.by_name
-        services = [by_name[service] for service in (name.plain, name.hashed) if service in by_name]
-        return [row for service in services for row in service.rows.values()]
-
-    async def find_all(self, name: NacosName, hosts: list[Host]) -> list[Record]:
-        """Return the current records of some hosts, or of all Nacos hosts if the list is empty.
-
-        Raise ``Denied`` if the principal may not change the service.
-        """
-        await self._node.barrier()
-        require(Deregister(self._service_of(name) or name.plain, ""))
-
-        if hosts:
-            records = [self.find(name, host) async for host in cooperatively(hosts)]
-            distinct = {key_of(record): record for record in records if record}
-            return list(distinct.values())
-
-        return [
-            record
-            async for record in cooperatively(map(unpack, self._rows(name)))
-            if NACOS_NAME_KEY in record.instance.meta and name.includes(record.instance)
-        ]
-
-    def retained_override(self, name: NacosName, host: Host) -> InstanceKey | None:
-        """Return the key of the override that has outlived a host's registration, if any."""
-        for service in (name.plain, name.hashed):
-            key = service, id_of(name, host)
-            if key in self._node.catalog.overrides.layers:
-                return key
-        return None
-
-    async def find_latest(self, name: NacosName, host: Host) -> Record | None:
-        """Look up the current record of an instance that the client wants to change.
-
-        Wait for all committed writes first, because the instance may have just been registered
-        through another node. Raise ``Denied`` if the principal may not change the instance.
-        """
-        await self._node.barrier()
-        record = self.find(name, host)
-        if record:
-            service = record.instance.service
-        else:
-            service = self._service_of(name) or name.plain
-        require(Deregister(service, id_of(name, host)))
-        return record
-
-    def holds_others(self, name: NacosName, host: Host, session: SessionId) -> bool:
-        """Return True if the session may hold a different host in the same service."""
-        opened = self._node.catalog.sessions.find(session)
-        services = (name.plain, name.hashed)
-        if opened is None or (name.plain not in opened.held and name.hashed not in opened.held):
-            return False
-
-        own_id = id_of(name, host)
-        by_name = self._node.catalog.services.by_name
-        # In ``held``, services and instance ids alternate.
-        for service, instance_id in zip(opened.held[::2], opened.held[1::2], strict=True):
-            if service in services and instance_id != own_id and service in by_name:
-                row = by_name[service].rows.get(instance_id, b"")
-                # The encoded row contains the id of the session that holds the instance.
-                if session.encode() in row:
-                    return True
-        return False
-
-    def settled_commands(self, name: NacosName, host: Host, session: SessionId) -> list[Command]:
+    def single_write_commands(
+        self, name: NacosName, host: Host, session: SessionId
+    ) -> list[Command]:
         """Return the commands that register an ephemeral host in a single write.
 
         Return an empty list if the registration may need more than one write.
         """
-        usual = self._node.catalog.services.by_name.get(name.plain or name.hashed)
+        usual_service = self._node.catalog.services.by_name.get(name.plain or name.hashed)
         # Usually the instance is either new or already belongs to this session. Both cases can be
         # detected without decoding the stored row, which is faster.
-        if usual is not None:
-            instance = instance_of(name, host, usual.name)
-            row = usual.rows.get(instance.id)
+        if usual_service is not None:
+            instance = instance_of(name, host, usual_service.name)
+            row = usual_service.rows.get(instance.id)
             if row is None:
-                is_settled = self._service_of(name) == usual.name
+                is_simple = self._finder.service_of(name) == usual_service.name
             else:
-                is_settled = session.encode() in row and _PACKED_DISABLED not in row
-            if is_settled:
+                is_simple = session.encode() in row and _PACKED_DISABLED not in row
+            if is_simple:
                 return [Register(instance, session, *health_of(host))]
 
-        before = self.find(name, host)
-        service = self._service_of(name) if before is None else before.instance.service
-        return _commands(name, host, service, before, session) if service else []
+        before = self._finder.find(name, host)
+        service = self._finder.service_of(name) if before is None else before.instance.service
+        return _register_commands(name, host, service, before, session) if service else []
 
     async def register(self, name: NacosName, host: Host, session: SessionId, sender: str) -> None:
         """Register a host.
@@ -218,18 +94,17 @@ class Registrations:
         An ephemeral host belongs to ``session``. If ``session`` is empty, the host gets a lease
         instead. ``sender`` is the client's address.
         """
-        before = self.find(name, host)
-        service = self._service_of(name) if before is None else before.instance.service
-        await self._put(name, host, service or name.plain, session, sender)
-
+        before = self._finder.find(name, host)
+        service = self._finder.service_of(name) if before is None else before.instance.service
         if service:
+            await self._put(name, host, service, session, sender)
             return
 
-        # The plain name had no owner before the write, so check which name owns it now.
-        owner = _owner_in(self._node.catalog.services.by_name.get(name.plain))
-        # Another Nacos name maps to the same plain service name and registered there first. Move
-        # this instance to the service with the hashed name, which cannot collide.
+        # The plain name has no owner yet. Register there, and then check which name owns it.
+        await self._put(name, host, name.plain, session, sender)
+        owner = owner_in(self._node.catalog.services.by_name.get(name.plain))
         if owner not in (name, None):
+            # Another Nacos name was faster. Move to the hashed name, which cannot collide.
             await self._registry.deregister(name.plain, id_of(name, host))
             await self._put(name, host, name.hashed, session, sender)
 
@@ -237,16 +112,16 @@ class Registrations:
         """Register a host without a connection, replacing its address in any other cluster."""
         # The client may have sent its previous write to another node.
         await self._node.barrier()
-        is_new = self.find(name, host) is None
-        others = await self._at_address(name, host) if is_new else []
-        await self.register(name, host, "", sender)
+        is_new = self._finder.find(name, host) is None
+        others = await self._finder.at_address(name, host) if is_new else []
+        await self.register(name, host, session="", sender=sender)
         for record in others:
             if not self._registry.is_connected(*key_of(record)):
                 await self.remove(record)
 
     async def renew(self, name: NacosName, host: Host, sender: str) -> Record | None:
         """Handle a heartbeat. Return the record, or None if the host must be registered again."""
-        record = await self.find_latest(name, await self.locate(name, host))
+        record = await self._finder.find_latest(name, await self._finder.locate(name, host))
         if record is None:
             return None
 
@@ -270,35 +145,40 @@ class Registrations:
                 field="instances",
             )
 
-        retained = {instance_of(name, host, name.hashed).id async for host in cooperatively(hosts)}
+        new_ids = {instance_of(name, host, name.hashed).id async for host in cooperatively(hosts)}
         # If no Nacos name owns the plain name yet, register one host first. That decides the
         # service for the whole batch.
-        if hosts and not self._service_of(name):
-            await self.register(name, hosts[0], session, "")
-        service = self._service_of(name) or name.plain
+        if hosts and not self._finder.service_of(name):
+            await self.register(name, hosts[0], session, sender="")
+        service = self._finder.service_of(name) or name.plain
 
         catalog = self._node.catalog
         commands: list[Command] = []
         async for host in cooperatively(hosts):
-            commands += _commands(name, host, service, self.find(name, host), session)
+            commands += _register_commands(
+                name, host, service, self._finder.find(name, host), session
+            )
 
-        opened = catalog.sessions.find(session)
-        registered = [] if opened is None else [record.instance for record in catalog.held(opened)]
+        registered: list[Instance] = []
+        open_session = catalog.sessions.find(session)
+        if open_session is not None:
+            registered = [record.instance for record in catalog.held(open_session)]
         if not hosts:
-            # Clients deregister a batch by sending an empty one. The hosts may belong to an earlier
-            # connection, and only their address shows that it was this client's.
+            # Clients deregister a batch by sending an empty one. The hosts may still belong to
+            # this client's earlier connection, so also remove those at the client's address whose
+            # session has gone silent.
             registered += [
                 record.instance
                 async for record in cooperatively(catalog.records(service))
                 if has_silent_session(record) and record.instance.host == sender
             ]
 
-        gone = [
+        replaced = [
             instance
             for instance in registered
-            if instance.id not in retained and name_of(instance) == name
+            if instance.id not in new_ids and name_of(instance) == name
         ]
-        commands += [Deregister(instance.service, instance.id) for instance in gone]
+        commands += [Deregister(instance.service, instance.id) for instance in replaced]
         if commands:
             await self._write(commands)
 
@@ -308,7 +188,7 @@ class Registrations:
         As in Nacos, do nothing if the host is not registered, belongs to a gRPC connection, or was
         registered with a different ``ephemeral`` flag.
         """
-        record = await self.find_latest(name, await self.locate(name, host))
+        record = await self._finder.find_latest(name, await self._finder.locate(name, host))
         if (
             record is not None
             and is_ephemeral(record) == host.ephemeral
@@ -332,9 +212,9 @@ class Registrations:
         if not self._registry.is_connected(*key_of(record)):
             await self.remove(record)
             return
-        take_over = Register(record.instance, "", record.health, record.why, record.cause)
+        detach = Register(record.instance, "", record.health, record.why, record.cause)
         remove = Deregister(*key_of(record), record.instance.incarnation)
-        await self._registry.write([take_over, remove])
+        await self._registry.write([detach, remove])
 
     async def _update_connected(self, name: NacosName, before: Record, host: Host) -> None:
         """Update a provider's weight, metadata and enabled flag, keeping its session."""
@@ -359,30 +239,14 @@ class Registrations:
         if commands:
             await self._write(commands)
 
-    def _service_of(self, name: NacosName) -> ServiceName:
-        """Return the Waypost service in which to register new instances of a Nacos name.
-
-        Return an empty string if the plain service name is available but no Nacos name owns it yet.
-        """
-        if not name.plain:
-            return name.hashed
-
-        by_name = self._node.catalog.services.by_name
-        owner = _owner_in(by_name.get(name.plain))
-        if owner is not None:
-            return name.plain if owner == name else name.hashed
-
-        records = self._node.catalog.records(name.hashed)
-        return name.hashed if any(name.includes(record.instance) for record in records) else ""
-
     async def _put(
         self, name: NacosName, host: Host, service: ServiceName, session: SessionId, sender: str
     ) -> None:
         """Write a host to ``service``: in a session, with a lease, or with a TCP check."""
-        before = self.find(name, host)
+        before = self._finder.find(name, host)
         registry = self._registry
         if session:
-            await self._write(_commands(name, host, service, before, session))
+            await self._write(_register_commands(name, host, service, before, session))
             return
 
         if before is not None and host.ephemeral and registry.is_connected(*key_of(before)):
@@ -427,7 +291,7 @@ class Registrations:
             unwrap(outcome)
 
 
-def _commands(
+def _register_commands(
     name: NacosName, host: Host, service: ServiceName, before: Record | None, session: SessionId
 ) -> list[Command]:
     """Return the commands that register an ephemeral host whose current record is ``before``."""

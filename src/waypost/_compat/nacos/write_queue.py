@@ -8,11 +8,14 @@ applied, and later writes are queued behind it.
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from waypost._compat.nacos.names import NacosName
+from waypost._server.registry.auth.principals import Principal
+
 
 class WriteQueue:
     """The unfinished writes of one connection."""
 
-    __slots__ = ("_all_completed", "offers", "waiting")
+    __slots__ = ("_all_completed", "offered_by", "offered_names", "offers", "waiting")
 
     def __init__(self) -> None:
         self.waiting: list[Callable[[], Awaitable[None]]] = []
@@ -23,6 +26,10 @@ class WriteQueue:
         """
         self.offers = 0
         """The number of writes that were submitted to the log and have not completed."""
+        self.offered_names: dict[int, NacosName] = {}
+        """The service of each of those writes, by the id of its call."""
+        self.offered_by: dict[int, Principal | None] = {}
+        """The principal of each of those writes, by the id of its call."""
         self._all_completed: asyncio.Event | None = None
 
     async def run(self) -> None:
@@ -31,11 +38,14 @@ class WriteQueue:
             await self.waiting[0]()
             del self.waiting[0]
 
-    def offer_completed(self) -> None:
+    def offer_completed(self, call: int) -> Principal | None:
+        """Forget a submitted write that has completed or failed, and return its principal."""
+        self.offered_names.pop(call, None)
         self.offers -= 1
         if self._all_completed is not None and not self.offers:
             self._all_completed.set()
             self._all_completed = None
+        return self.offered_by.pop(call, None)
 
     async def wait_for_offers(self) -> None:
         if self.offers:

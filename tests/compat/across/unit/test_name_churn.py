@@ -10,7 +10,7 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
 from tests.unit.server.api.containers import sizes
 from tests.unit.server.api.test_name_churn import ROUNDS
-from waypost._compat.nacos import catalog_view as nacos_view
+from waypost._compat.nacos import cache_budget
 from waypost._protocol.native.commands import Deregister, Register
 from waypost._server.api.dns import replies
 from waypost._server.catalog.deduplication import EXPIRY_MS
@@ -53,7 +53,7 @@ def short_retention(monkeypatch: pytest.MonkeyPatch) -> None:
         (observers, "_SPARE_NAMES", 0),
         (replies, "CACHE_S", 0),
         (shared, "RETAINED_S", 0),
-        (nacos_view, "SWEEP_MS", 0),
+        (cache_budget, "SWEEP_MS", 0),
     ]:
         monkeypatch.setattr(module, name, value)
 

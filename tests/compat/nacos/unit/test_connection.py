@@ -13,6 +13,7 @@ from tests.support.nacos_peer import UNARY, framed, payload, read
 from tests.support.nodes import running_server, secured_config, server_in_thread
 from tests.support.ports import free_port, free_ports
 from tests.support.waiting import wait_until
+from waypost._compat.nacos.connected_client import ConnectedClient
 from waypost._compat.nacos.listener import NacosListener
 from waypost._compat.nacos.server import NacosServer
 
@@ -67,7 +68,8 @@ async def test_responses_do_not_pile_up_for_a_stalled_client(nacos: NacosHarness
         greedy.send(greedy.open(UNARY), framed(request), ends=True)
     await other.register("web", 1)
 
-    connections = nacos.server.listener(NacosListener).server.clients.open
+    clients = nacos.server.listener(NacosListener).server.clients
+    connections = [client for client in clients.open if isinstance(client, ConnectedClient)]
     assert 0 < sum(each._http2.queued_body_size() for each in connections) < 1_000_000
 
 

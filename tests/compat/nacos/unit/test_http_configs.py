@@ -80,12 +80,12 @@ async def test_listener_waits_for_a_change_or_for_shutdown(nacos: NacosHarness):
     current = f"shop.yaml\2G\2{md5(b'a', usedforsecurity=False).hexdigest()}\1"
 
     waiting = asyncio.create_task(listen(nacos, current + "new\2G\2\2dev\1"))
-    await wait_until(lambda: api._configs._listeners, "the listener is waiting")
+    await wait_until(lambda: api._config_listeners._listeners, "the listener is waiting")
     await nacos.http(f"POST {V1}", tenant="dev", group="G", dataId="new", content="b")
     assert await waiting == "new%02G%02dev%01"
 
     waiting = asyncio.create_task(listen(nacos, current))
-    await wait_until(lambda: api._configs._listeners, "the listener is waiting")
+    await wait_until(lambda: api._config_listeners._listeners, "the listener is waiting")
     api.close()
     assert await waiting == ""
     await listen(nacos, "shop.yaml", 400)

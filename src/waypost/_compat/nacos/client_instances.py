@@ -1,0 +1,252 @@
+"""Register and deregister the instances of one Nacos gRPC connection.
+
+Ephemeral instances belong to a registry *session*, and are removed when it ends. A connection opens
+one session for each principal that registers such an instance.
+
+A registration takes one of two paths. The *fast path* submits ("offers") a simple registration
+directly to the log, without an asyncio task, which would double its cost. Every other write takes
+the *slow path*, where it waits for its turn in the connection's ``WriteQueue``.
+
+If another connection registers the same host, that connection takes over the record. This one then
+keeps the instance on ``Standby``, and registers it again if the record is removed or is suspect.
+"""
+
+import contextlib
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from waypost._compat.nacos import payloads
+from waypost._compat.nacos.connected_clients import NACOS, Client, ConnectedClients
+from waypost._compat.nacos.instances import Host, id_of, is_ephemeral
+from waypost._compat.nacos.names import NacosName
+from waypost._compat.nacos.payloads import InstanceRequest, Message
+from waypost._compat.nacos.standby import Standby
+from waypost._compat.nacos.write_queue import WriteQueue
+from waypost._protocol.native.commands import Attach, Deregister, Detach, encode_part
+from waypost._server.catalog.permissions import session_of
+from waypost._server.registry.auth.principals import PROTOCOL, Principal, origin_of
+from waypost._server.registry.operations.writer import write_for
+from waypost._server.registry.writes.errors import unwrap
+from waypost._server.registry.writes.replica import Owner
+from waypost.errors import UnknownSession, WaypostError
+from waypost.model import GRACE_MS_DEFAULT, Attachment, Record, SessionId
+
+
+class ClientInstances:
+    """The sessions, the unfinished writes and the standby instances of one connection.
+
+    Methods take the connection as an argument, because storing it would create a reference cycle.
+    """
+
+    __slots__ = (
+        "_clients",
+        "_connection_id",
+        "_node",
+        "_sessions",
+        "_standby",
+        "lease_ms",
+        "writes",
+    )
+
+    def __init__(self, clients: ConnectedClients, connection_id: str, lease_ms: int) -> None:
+        self._clients = clients
+        self._node = clients.node
+        self._connection_id = connection_id
+        self.lease_ms = lease_ms
+        """The lease duration for new sessions."""
+        self.writes = WriteQueue()
+        self._sessions: dict[Principal | None, SessionId] = {}
+        self._standby: Standby | None = None
+        """The instances that other connections have taken over, or None until that first occurs."""
+
+    def require_grants(self, principal: Principal) -> None:
+        """Raise ``Denied`` unless a principal's grants still cover the instances in its session."""
+        if session := self._node.catalog.sessions.find(self._sessions.get(principal, "")):
+            services = set(session.held[::2])  # Services and instance ids alternate.
+            principal.require([Deregister(service, "") for service in services])
+
+    # The fast path
+
+    def offer(self, call: int, request: Message, principal: Principal | None, owner: Owner) -> bool:
+        """Submit a simple registration to the log. Return False if it needs the slow path.
+
+        The node later calls ``owner.completed`` or ``owner.failed`` with the id ``call``.
+        """
+        if type(request) is not InstanceRequest:
+            return False
+
+        session = self._sessions.get(principal)
+        host = request.instance
+        if session is None or request.type != "registerInstance" or not host.ephemeral:
+            return False
+
+        # A registration replaces the connection's other hosts in the service, which only the slow
+        # path can do. Such hosts may be on standby, in flight, or already registered.
+        name = request.name(principal)
+        if (
+            self._standby is not None
+            or name in self.writes.offered_names.values()
+            or self._clients.finder.holds_others(name, host, session)
+        ):
+            return False
+
+        commands = self._clients.registrations.single_write_commands(name, host, session)
+        if not commands:
+            return False
+
+        self._node.admit("register")
+        if principal is None:
+            self._node.offer(encode_part(commands), owner, call, None, NACOS)
+        else:
+            principal.require(commands)
+            principal.offer(commands, owner, call)
+
+        self.writes.offers += 1
+        self.writes.offered_names[call] = name
+        self.writes.offered_by[call] = principal
+        return True
+
+    # The slow path
+
+    def enqueue(self, write: Callable[[], Awaitable[None]]) -> None:
+        """Run a write after all writes that are already queued."""
+        self.writes.waiting.append(write)
+        if len(self.writes.waiting) == 1:
+            self._clients.run(self.writes.run())
+
+    async def register(
+        self, request: InstanceRequest, principal: Principal | None, connection: Client
+    ) -> None:
+        registrations = self._clients.registrations
+        name = request.name(principal)
+        host = request.host()
+        session = await self._session_of(principal, connection) if host.ephemeral else ""
+
+        # As in Nacos, a registration replaces the connection's other hosts in the service.
+        if self._clients.finder.holds_others(name, host, session):
+            await registrations.replace_all(name, [host], session)
+        else:
+            await registrations.register(name, host, session, connection.client_info.address)
+
+        if self._standby is not None and host.ephemeral:
+            self._standby.forget_service(name, but={id_of(name, host)})
+
+    async def register_batch(
+        self,
+        request: payloads.BatchInstanceRequest,
+        principal: Principal | None,
+        connection: Client,
+    ) -> None:
+        name = request.name(principal)
+        hosts = request.instances or []
+        session = await self._session_of(principal, connection)
+        await self._clients.registrations.replace_all(
+            name, hosts, session, connection.client_info.address
+        )
+
+        if self._standby is not None:
+            self._standby.forget_service(name, but={id_of(name, host) for host in hosts})
+
+    async def deregister(self, name: NacosName, host: Host, connection: Client) -> None:
+        """Deregister a host, unless another connection's registration of it should remain."""
+        registrations = self._clients.registrations
+        host = await self._clients.finder.locate(name, host)
+        record = await self._clients.finder.find_latest(name, host)
+        was_on_standby = False
+        if host.ephemeral and self._standby is not None:
+            was_on_standby = self._standby.forget(id_of(name, host))
+
+        if record is None or is_ephemeral(record) != host.ephemeral:
+            return
+
+        owned = self._node.owned(record.session)
+        holder = None if owned is None else owned.connection
+        if holder is connection:
+            await registrations.remove(record)
+        elif not was_on_standby and holder not in self._clients.open:
+            # No open connection on this node holds the instance, but one on another node may.
+            await registrations.remove_unless_alive(record)
+
+    # Standby
+
+    def put_on_standby(self, record: Record, connection: Client) -> None:
+        """Remember an instance that another registration has replaced."""
+
+        def on_change() -> None:
+            self.enqueue(partial(self._register_again, connection))
+
+        if self._standby is None:
+            self._standby = Standby(self._clients.registry.unfiltered, on_change)
+        self._standby.add(record)
+
+    def close_standby(self) -> None:
+        if self._standby is not None:
+            self._standby.close()
+
+    async def _register_again(self, connection: Client) -> None:
+        """Register the instances on standby whose record has been removed or is suspect."""
+        assert self._standby is not None
+        PROTOCOL.set(NACOS)
+        await self.writes.wait_for_offers()
+        due = self._standby.take_due()
+
+        try:
+            for principal, session in list(self._sessions.items()):
+                commands = [command for command in due if command.session == session]
+                if not commands:
+                    continue
+                done = await write_for(self._node, principal, [*commands])
+                for outcome in done.outcomes:
+                    unwrap(outcome)
+        except WaypostError:
+            # Close the connection. The client will reconnect and register all of its instances
+            # again.
+            connection.send_away()
+
+    # Sessions
+
+    def end_sessions(self, connection: Client, *, is_broken: bool) -> None:
+        """End the sessions of a closed connection, which removes their instances.
+
+        If the connection broke, the client may still be running. The node then marks the instances
+        as suspect, and ends the sessions early only if it finds that the client has died.
+        """
+        for principal, session in self._sessions.items():
+            end = partial(self._end_session, principal, session)
+            if is_broken:
+                self._node.disconnected(connection, session, on_death=end)
+            else:
+                end()
+
+    async def _session_of(self, principal: Principal | None, connection: Client) -> SessionId:
+        """Return the id of the principal's session, opening the session on first use.
+
+        Opening a session requires a write to the log. Opening it lazily avoids that cost for
+        clients that never register an instance.
+        """
+        if principal not in self._sessions:
+            node = self._node
+            lease_ms = self.lease_ms
+            session = self._connection_id
+            if principal is not None:
+                session = session_of(principal.identity.name, self._connection_id)
+
+            attach = Attach(session, node.name, lease_ms, min(GRACE_MS_DEFAULT, lease_ms))
+            done = await write_for(node, principal, [attach])
+            attachment = Attachment(unwrap(done.outcomes[0]))
+            origin = origin_of(connection.client_info.address, principal)
+            node.own_session(session, attachment, lease_ms, attach.grace_ms, connection, origin)
+            self._sessions[principal] = session
+
+        if connection.is_closed:
+            raise UnknownSession("The connection is closed.")
+        return self._sessions[principal]
+
+    def _end_session(self, principal: Principal | None, session: SessionId) -> None:
+        async def detach() -> None:
+            PROTOCOL.set(NACOS)
+            # Errors can be ignored, because the session also ends when its lease expires.
+            with contextlib.suppress(WaypostError):
+                await write_for(self._node, principal, [Detach(session)])
+
+        self._clients.run(detach())
