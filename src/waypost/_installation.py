@@ -30,15 +30,16 @@ class RestartNeededError(ImportError):
 class Installation:
     """The state of the package's directory when this process first imported from it.
 
-    The *stamp* of a file is its modification time and size. ``_stamp`` is that of the package's
-    ``__init__.py``, and ``_commit`` is the recorded commit, or b"" if none identifies the files.
+    The *stamp* of a file is its modification time and size.
     """
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
         self._loaded_at = time()
         self._stamp = self._stamp_of("__init__.py")
+        """The stamp of the package's ``__init__.py``, or None if there is no such file."""
         self._commit = self._read_commit()
+        """The commit from which the package was built, or b"" if none identifies the files."""
         self._logged_pid = 0  # The process that has logged the error. A fork logs it again.
 
     def require_unchanged(self, module: str) -> None:
@@ -76,12 +77,16 @@ class Installation:
             return not is_same_commit
 
         # Git and rsync replace only the files that differ, so check the module's own file too.
+        installed_at, _ = self._stamp
+        return self._is_newer_than_process(module, installed_at)
+
+    def _is_newer_than_process(self, module: str, installed_at: float) -> bool:
+        """Return True if a module's file was modified after this process loaded the package."""
         path = os.path.join(*module.split(".")[1:])
         stamp = self._stamp_of(f"{path}.py") or self._stamp_of(path, "__init__.py")
         if stamp is None:
             return False
 
-        installed_at, _ = self._stamp
         modified_at, _ = stamp
         # A modification time in the future comes from another clock, and therefore proves nothing.
         are_times_plausible = installed_at <= self._loaded_at and modified_at <= time() + _COARSE_S
@@ -118,9 +123,10 @@ def _is_application_loading() -> bool:
 
 
 def _log(message: str) -> None:
-    # It is too late to import the logger that is safe on Waypost's threads. Without that module,
-    # there are no such threads.
-    if logger := getattr(sys.modules.get("waypost._os.safe_logging"), "log", None):
+    # Waypost's own threads need the logger in safe_logging, which can no longer be imported safely.
+    # If that module is not loaded yet, there are no such threads, and the standard logger will do.
+    logger = getattr(sys.modules.get("waypost._os.safe_logging"), "log", None)
+    if logger:
         logger.error(message)
     else:
         import logging

@@ -21,7 +21,10 @@ class Reporter(Protocol):
 
 
 class ProgressLines:
-    """Shows the progress of each subject when its phase changes, and otherwise at intervals."""
+    """Shows a line of progress when a subject's phase changes, and otherwise every ``PROGRESS_S``.
+
+    A subject is the name at the beginning of the line, such as that of a program.
+    """
 
     def __init__(self, reporter: Reporter, now: Callable[[], float]) -> None:
         self._reporter = reporter
@@ -31,7 +34,7 @@ class ProgressLines:
         self._shown_s = dict[str, float]()
 
     def reset(self, subject: str) -> None:
-        """Begin a new wait, which needs no line if it is short."""
+        """Restart a subject's interval, so that a short wait shows no line."""
         self._phases[subject] = ""
         self._shown_s[subject] = self._now()
 
@@ -85,14 +88,15 @@ def describe_run(step: Step, machine: str, run: OngoingRun) -> str:
 
 def report_intention(reporter: Reporter, step: Step) -> None:
     """Show what a step would change."""
-    if step.batches:
+    is_stopped_somewhere = any(machine in step.versions for machine in step.superseded)
+    if step.batches:  # Some machines would change.
         why = f"On {', '.join(step.changing)}."
         if step.is_canary and step.old_versions:
             why += " It is a canary."
         if step.stops_first:
             why += " The old version stops first."
         report_step(reporter, step, _intention_of(step), why)
-    elif not step.runs_once and set(step.superseded) & step.versions.keys():
+    elif not step.runs_once and is_stopped_somewhere:
         report_step(reporter, step, "would start", "An earlier deploy has stopped it.")
     elif step.spec is not None:
         report_unchanged(reporter, step)

@@ -1,8 +1,9 @@
 """The versions under which ``--restart`` starts a program again. This module performs no I/O.
 
 New replicas can only run beside the old ones under another version, so a restart turns "r2-67607c"
-into "r2.restart1-67607c". The hash stays. The name alone therefore shows that the code and the
-definition are those of an accepted version, even if the record has missed the restart.
+into "r2.restart1-67607c". A version consists of a label ("r2") and a hash of the program's
+definition. A restart keeps the hash, so the name alone shows that the program is unchanged, even if
+the deploy's record has missed the restart.
 """
 
 import re
@@ -10,7 +11,10 @@ from collections.abc import Iterable
 from typing import Final
 
 _RESTART: Final = re.compile(r"(?:\.restart([0-9]{1,9}))+(?=-[0-9a-f]+$)")
-"""Matches the part that a restart adds. A label may happen to end with such a part too."""
+"""Matches ".restartN" directly before the hash, and captures N.
+
+The part may repeat, because a label can happen to end with it too. The last N is captured.
+"""
 
 
 def original_of(version: str) -> str:

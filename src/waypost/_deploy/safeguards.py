@@ -1,4 +1,8 @@
-"""Refuses a restart or a removal that the user cannot have meant. This module performs no I/O."""
+"""Refuses a restart or a removal that the user cannot have meant. This module performs no I/O.
+
+The checks compare the release folder that the user has named with the application's *record*, which
+is the registry's history of its deploys.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 
@@ -31,7 +35,9 @@ def check_restart(fleet: Fleet, record: ApplicationRecord, names: Collection[str
             f"{folder} is not the current release of {record.source}. Name {record.current}, or "
             "deploy without --restart."
         )
-    if others := set(record.unfinished) - {folder}:
+
+    others = set(record.unfinished) - {folder}
+    if others:
         raise Rejected(
             f"Some programs already run from {listed(others)}, and this deploy would roll them "
             "back. First deploy one of the folders without --restart."
@@ -39,7 +45,7 @@ def check_restart(fleet: Fleet, record: ApplicationRecord, names: Collection[str
 
 
 def check_removal(fleet: Fleet, record: ApplicationRecord) -> None:
-    """Raise an error unless the folder stands for the whole application."""
+    """Raise ``Rejected`` unless the application is deployed, and the user has named its release."""
     installed = set[str]()
     for survey in fleet.surveys.values():
         installed.update(accepted.folder for accepted in survey.accepted.values())

@@ -21,7 +21,7 @@ class Schedule:
     """Performs the steps of a plan. ``pause`` sleeps between two turns.
 
     Attributes:
-        current: The step that has had the latest turn, and has therefore raised any exception.
+        current: The step that has had the latest turn. If ``run`` raises, this step has failed.
     """
 
     def __init__(self, plan: Plan, pause: Callable[[], None]) -> None:
@@ -83,10 +83,15 @@ class Schedule:
 
 
 def _runs_alone(step: Step) -> bool:
-    """Return False only for a service that the failure of another can end without any harm."""
+    """Return True if no other step may be in progress together with this one.
+
+    The failure of one step undoes all steps in progress. Steps therefore overlap only if they
+    start a service, and can be undone without harm.
+    """
     if step.kind != "service" or step.spec is None:
         return True
 
-    # To undo these, the deploy would interrupt the service again, or give new data to old code.
+    # Undoing a start with data would give new data to old code. Undoing a step that has stopped
+    # the old version, or has left a machine, would interrupt the service a second time.
     starts_with_data = step.has_data and bool(step.batches or step.superseded)
     return starts_with_data or step.stops_first or bool(step.leaving)

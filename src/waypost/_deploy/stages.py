@@ -1,7 +1,16 @@
-"""The entries that the registry has at each stage of a deploy. This module performs no I/O.
+"""Computes the registry's entries for each stage of a deploy. This module performs no I/O.
+
+An *entry* is a declaration from the application's services.toml, such as a service, or an identity
+with its grants. Its key is its kind and its name, as in ``("services", "shop/web")``.
 
 The old release must keep working until the new one is accepted, and again after a rejection. A
 deploy therefore only adds at first, and applies the exact file at the end.
+
+The functions share these arguments:
+
+- ``stored``: The application's entries in the registry before the deploy.
+- ``file``: The entries in the new release's services.toml.
+- ``programs``: The declared name of each program, by the name of its identity.
 """
 
 from collections.abc import Collection, Mapping
@@ -25,22 +34,31 @@ Entries = dict[EntryKey, Entry]
 def before_release(
     stored: Entries, file: Entries, programs: Mapping[str, str], canaries: Collection[str]
 ) -> Entries:
-    """Add the programs and their grants, and the plans by which they are judged.
+    """Return the entries to apply before the first new program starts.
 
-    Args:
-        stored: The entries of the file's source before the deploy.
-        file: The entries of the file.
-        programs: The declared name of each program, by the name of its identity.
-        canaries: The declared names of the services whose new version is a canary.
+    They add the programs, their grants, and the rollout plans by which new versions are judged.
+    ``canaries`` has the declared names of the services whose new version is a canary.
     """
     entries = with_programs(stored, file, programs)
+    _prepare_new_programs(entries, stored, file, programs.values(), canaries)
+    _allow_removed_programs_to_stop(entries, stored, file)
+    return entries
 
+
+def _prepare_new_programs(
+    entries: Entries,
+    stored: Entries,
+    file: Entries,
+    declared_names: Collection[str],
+    canaries: Collection[str],
+) -> None:
+    """Give the services in ``entries`` their new rollout plans, and let new programs be absent."""
     for (kind, name), new in file.items():
-        if name not in programs.values() or not isinstance(new, DeclaredService | DeclaredWorker):
+        if name not in declared_names or not isinstance(new, DeclaredService | DeclaredWorker):
             continue
 
         entry = entries[kind, name]
-        if (kind, name) not in stored:  # Its turn may be minutes away.
+        if (kind, name) not in stored:  # The deploy may start the program only minutes later.
             entry = replace(entry, min_instances=0)
         if isinstance(new, DeclaredService):
             is_canary = name in canaries
@@ -49,17 +67,18 @@ def before_release(
             )
         entries[kind, name] = entry
 
+
+def _allow_removed_programs_to_stop(entries: Entries, stored: Entries, file: Entries) -> None:
+    """Require no instances of a program that the deploy stops before it deletes the entry."""
     for (kind, name), old in entries.items():
         is_program = ("identities", identity_of(name)) in stored
         is_removed = is_program and (kind, name) not in file
         if is_removed and isinstance(old, DeclaredService | DeclaredWorker):
-            # The deploy stops it before it deletes the entry, which must not be an error.
             entries[kind, name] = replace(old, min_instances=0)
-    return entries
 
 
 def with_programs(stored: Entries, file: Entries, programs: Mapping[str, str]) -> Entries:
-    """Add only the entries and the grants that some programs lack."""
+    """Return the stored entries, plus the declarations and grants that ``programs`` lack."""
     entries = dict(stored)
     for (kind, name), entry in file.items():
         if kind in NAMED_KINDS and name in programs.values():
@@ -75,7 +94,7 @@ def with_old_access(stored: Entries, file: Entries) -> Entries:
     for (kind, name), old in stored.items():
         if kind == "identities" and (kind, name) in file:
             entries[kind, name] = _with_old_grants(old, file[kind, name])
-        elif kind not in NAMED_KINDS:
+        elif kind not in NAMED_KINDS:  # It is not a service, a worker or a job.
             entries[kind, name] = old
     return entries
 
@@ -96,6 +115,7 @@ def services_with_identity(entries: Entries) -> list[str]:
 
 
 def _with_old_grants(old: Entry | None, new: Entry) -> Entry:
+    """Return an identity with the union of its old and its new grants."""
     if not (isinstance(old, Grants) and isinstance(new, Grants)):
         return new
 

@@ -1,7 +1,8 @@
 """The files that a deploy keeps on a machine for one application, apart from the units.
 
-docs/reference/stability.md lists them. A later build must read them, and a program that still runs
-an earlier build must read its confirmation.
+docs/reference/stability.md lists them. A later build of Waypost must be able to read all of them.
+A program that still runs an earlier build must be able to read its *confirmation*, the file which
+states that this machine should run the program's version.
 """
 
 from collections.abc import Iterable
@@ -38,9 +39,11 @@ class MachineState:
             systemd_host.write_file(self._private / "key", key, 0o600)
 
     def key(self) -> str:
+        """Return the secret key from which versions are derived, or "" if none is stored."""
         return _text_of(self._private / "key")
 
     def copy(self) -> ApplicationRecord | None:
+        """Return this machine's copy of the application's record in the registry, if it has one."""
         text = _text_of(self._private / "record.json")
         return msgspec.json.decode(text, type=ApplicationRecord) if text else None
 
@@ -61,7 +64,7 @@ class MachineState:
             file.unlink()
 
     def store_owner(self, mark: Mark) -> None:
-        """Remember a program for good, because its log outlives its units."""
+        """Record which application a program belongs to, because its log outlives its units."""
         owner = Mark(mark.source, mark.program, namespace=mark.namespace)
         systemd_host.write_file(
             self._private / f"{mark.program}.owner", msgspec.json.encode(owner), 0o600
@@ -83,7 +86,7 @@ class MachineState:
         systemd_host.write_file(file, msgspec.json.encode(confirmation))
 
     def keep_only(self, versions: Iterable[tuple[str, str]]) -> None:
-        """Delete the files of all versions, except those of some pairs of program and version."""
+        """Delete the files of each version that is not among the (program, version) pairs."""
         stems = {f"{program}@{version}" for program, version in versions}
         for file in *self._private.glob("*@*"), *self._public.glob("*@*"):
             if file.stem not in stems:

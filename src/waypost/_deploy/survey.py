@@ -1,15 +1,17 @@
 """Reads a release folder as root, and finds the faults that would stop its programs here.
 
+A release folder has an application's code, and a services.toml ("the file") that describes its
+programs. A program has two names: the full name under which it is declared in the registry, and the
+name without a namespace that the deploy's record uses.
+
 Root runs nothing from the folder, and a link in it cannot make root read a file elsewhere for a
 program. Variables come only from ``.env``, because a unit does not have those of root's shell.
 """
 
-import hashlib
 import re
 import stat
 import sys
-from collections.abc import Collection, Iterator
-from contextlib import suppress
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
@@ -19,10 +21,10 @@ from waypost._application import order, program_checks
 from waypost._application.environments import in_environment, refuse_production_upstreams
 from waypost._application.files import DEFAULT_FILE, Configuration, read_configuration
 from waypost._application.local_programs import LocalProgram
-from waypost._application.programs import FileProgram, variables_in
+from waypost._application.programs import FileProgram
 from waypost._application.variables import Environment, env_file_name, expanded, read_env_file
-from waypost._application.writable_paths import linked_volumes
 from waypost._deploy import env_files, systemd_host, units
+from waypost._deploy.digests import digest_of
 from waypost._deploy.messages import TEXT_CHARS_MAX, LocalSpec, ProgramSpec
 from waypost._protocol.native.applications import environment_of, identity_of, short_name
 from waypost.errors import Invalid, Rejected
@@ -34,12 +36,6 @@ _ACCOUNT: Final = re.compile(r"[a-z][a-z0-9_.-]{0,30}")
 """Matches a user name that both useradd and systemd accept."""
 _LABEL_CHARS_MAX: Final = 48
 """Fits a full hash of Git, and keeps the names of units and instances below their limits."""
-_HASHED_BYTES_MAX: Final = 1 << 20
-"""The size above which a file in a command is data, rather than a script or a configuration."""
-_NOT_HASHED: Final = "machines", "replicas", "after", "only", "min_instances"
-"""The keys whose change needs no restart."""
-_BUILD_FOLDERS: Final = frozenset({".venv", "node_modules"})
-"""The folders whose files differ between the machines, because each machine builds them."""
 
 
 class ReleaseFolder(NamedTuple):
@@ -94,18 +90,9 @@ def read_release(
     file = folder / DEFAULT_FILE
     text = file.read_text("utf-8-sig", "replace")
     env_file = read_env_file(env_path, {})
-    configuration = read_configuration(file, "", env_file)
-    if configuration.source == str(file.resolve()):
-        raise Invalid(f'{file} does not name the application. Begin it with source = "shop".')
-    if environment_of(configuration.source):
-        raise Invalid(f"{file}: The source has a dot, which marks an environment. Use a hyphen.")
-
-    if is_removal:
-        configuration = configuration._replace(entries={}, programs={})
-    elif not configuration.programs:
-        raise Invalid(f"{file} has no program for production. Add [services.NAME.run].")
-
+    configuration = _read_application(file, env_file, is_removal=is_removal)
     configuration = in_environment(configuration, environment)
+
     names = _names_in_record(configuration)
     prerequisites = order.prerequisites(configuration.programs, {})
 
@@ -133,6 +120,21 @@ def read_release(
         programs=programs,
         env_file=env_file,
     )
+
+
+def _read_application(file: Path, env_file: dict[str, str], *, is_removal: bool) -> Configuration:
+    """Read services.toml, which must name its application and have a program to deploy."""
+    configuration = read_configuration(file, "", env_file)
+    if configuration.source == str(file.resolve()):  # The path is the default source.
+        raise Invalid(f'{file} does not name the application. Begin it with source = "shop".')
+    if environment_of(configuration.source):
+        raise Invalid(f"{file}: The source has a dot, which marks an environment. Use a hyphen.")
+
+    if is_removal:
+        return configuration._replace(entries={}, programs={})
+    if not configuration.programs:
+        raise Invalid(f"{file} has no program for production. Add [services.NAME.run].")
+    return configuration
 
 
 def _names_in_record(configuration: Configuration) -> dict[str, str]:
@@ -170,7 +172,7 @@ def local_spec_of(release: ReleaseFolder, name: str, *, has_data_folder: bool) -
     return LocalSpec(
         label=re.sub(r"[^\w.-]", "_", label, flags=re.ASCII)[:_LABEL_CHARS_MAX],
         is_pinned="version" in program.options,
-        digest=_digest_of(program, release),
+        digest=digest_of(program, release.path, release.configuration.programs),
         replicas=program.replicas,
         stop_s=program.stop_s,
         stops_first=stops_first(program),
@@ -189,6 +191,7 @@ def stops_first(program: LocalProgram) -> bool:
 def _spec_of(
     program: FileProgram, service: str, prerequisites: Collection[str], env_file: Environment
 ) -> ProgramSpec:
+    """Describe a program with the facts that do not depend on the machine."""
     try:
         version = expanded(getattr(program.table, "version", "") or "", env_file)
     except Invalid:
@@ -209,7 +212,10 @@ def _spec_of(
 def _machines_of(
     program: FileProgram, env_file: Environment
 ) -> tuple[str, ...] | Literal["all"] | None:
-    """Return the machines of a program. The value of a variable may name several."""
+    """Return the machines of a program, or None if its table names none.
+
+    The value of a variable may name several machines, separated by commas or spaces.
+    """
     written = program.table.machines
     if written is msgspec.UNSET:
         return None
@@ -223,56 +229,14 @@ def _machines_of(
     names = value.replace(",", " ").split()
     if not names:
         raise program.invalid("machines", f"The value is empty. Set it in {program.env_file.name}.")
-    if names == ["all"] and written != ("all",):  # A list can name a host that is called so.
+    # machines = "all" means every machine, but machines = ["all"] names a host called "all".
+    if names == ["all"] and written != ("all",):
         return "all"
     return tuple(sorted(set(map(short_name, names))))
 
 
-def _digest_of(program: LocalProgram, release: ReleaseFolder) -> str:
-    """Hash everything whose change makes a new version."""
-    folder = release.path
-    table = dict[str, object]()
-    # The keys are sorted, so that the order of their declaration cannot change a version.
-    for key, value in sorted(msgspec.structs.asdict(program.table).items()):
-        if key not in _NOT_HASHED and value is not msgspec.UNSET:
-            table[key] = value
-
-    for key in "volumes", "temporary":
-        if not table[key]:  # A version from a build without these keys must keep its name.
-            del table[key]
-    if program.table.volumes:  # The linked volumes decide which user runs the program.
-        tables = [other.table for other in release.configuration.programs.values()]
-        table["linked_volumes"] = linked_volumes(program.table.volumes, tables)
-
-    used = variables_in(table)
-    secrets = {name: value for name, value in program.from_env_file.items() if name in used}
-
-    definition = (
-        program.options.get("version") or str(folder),
-        table,
-        "mtls" in program.options,
-        sorted(secrets.items()),
-        [hashlib.sha256(script).hexdigest() for script in _scripts_of(program, folder)],
-    )
-    return hashlib.sha256(msgspec.json.encode(definition)).hexdigest()
-
-
-def _scripts_of(program: LocalProgram, folder: Path) -> Iterator[bytes]:
-    """Yield the contents of the release's scripts and configuration files in a command."""
-    for word in program.command:
-        with suppress(OSError, ValueError, RuntimeError):  # Most words are no path.
-            _, _, value = word.rpartition("=")  # As in --config=FILE.
-            path = (program.directory / value).resolve()
-            is_in_release = path.is_relative_to(folder) and _BUILD_FOLDERS.isdisjoint(path.parts)
-            if not (is_in_release and path.is_file()) or path.stat().st_size > _HASHED_BYTES_MAX:
-                continue
-
-            contents = path.read_bytes()
-            if b"\0" not in contents:  # A binary may differ between the machines.
-                yield contents
-
-
 def _check_folder(folder: Path, env_path: Path) -> None:
+    """Raise an error unless units can use the folder, and root can trust the files in it."""
     file = folder / DEFAULT_FILE
     if not file.is_file():
         raise Invalid(f"{file} does not exist. Copy the release to this machine first.")
@@ -301,10 +265,12 @@ def _check_folder(folder: Path, env_path: Path) -> None:
 
 
 def _require_readable(path: Path) -> None:
+    """Raise ``Rejected`` unless a program, which has its own user and /tmp, can read a path."""
     if any(path.resolve().is_relative_to(private) for private in ("/tmp", "/var/tmp")):
         raise Rejected(f"Each program has its own /tmp, so it cannot see {path}. Use /srv or /opt.")
 
-    if part := systemd_host.unreachable_part(path):
+    part = systemd_host.unreachable_part(path)
+    if part:
         raise Rejected(
             f"The programs have their own users, which cannot read {part}. Run "
             f"'chmod o+rX {part}', or keep {path} below /srv or /opt."
@@ -312,6 +278,7 @@ def _require_readable(path: Path) -> None:
 
 
 def _check_table(program: FileProgram, account: str) -> None:
+    """Raise ``Invalid`` if a program's table cannot be deployed on any machine."""
     if not _ACCOUNT.fullmatch(account):
         raise program.invalid(
             "",
@@ -351,6 +318,7 @@ def _checked(
         refuse_production_upstreams(program)
 
     _require_readable(program.directory)
-    if executable := program_checks.find_executable(program, environment):
+    executable = program_checks.find_executable(program, environment)
+    if executable:
         _require_readable(executable)
     return program

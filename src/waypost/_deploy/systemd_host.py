@@ -64,13 +64,10 @@ def run(*words: str | Path, check: bool = True) -> subprocess.CompletedProcess[s
         raise Rejected(f"Cannot run {words[0]} ({error.strerror}). Install it.") from None
 
     if check and process.returncode:
-        reason = (
-            " ".join((process.stderr or process.stdout).split())
-            or f"exit code {process.returncode}"
-        )
-        raise Rejected(
-            f"'{' '.join(map(str, words))}' has failed ({reason}). Fix that, and try again."
-        )
+        command = " ".join(map(str, words))
+        output = process.stderr or process.stdout
+        reason = " ".join(output.split()) or f"exit code {process.returncode}"
+        raise Rejected(f"'{command}' has failed ({reason}). Fix that, and try again.")
     return process
 
 
@@ -193,7 +190,7 @@ def unreachable_part(path: Path) -> Path | None:
             links += 1
             if links > _LINKS_MAX:
                 return step
-            parts[:0] = step.readlink().parts
+            parts = [*step.readlink().parts, *parts]  # Continue with the link's target.
         elif stat.S_ISDIR(mode) and not mode & stat.S_IXOTH:
             return step
         else:
@@ -207,10 +204,11 @@ def journal_lines(unit: str, count: int) -> list[str]:
     name = unit if unit.endswith(".service") else f"{unit}.service"
     run("journalctl", "--sync", check=False)
 
-    # The lines of a short-lived process have no invocation id, and systemd forgets the id of an
-    # unloaded unit. Its own messages about the unit therefore separate the invocations.
+    # An invocation is one start of a unit. Filtering by its id would not work, because the lines of
+    # a short-lived process have none, and systemd forgets the id of an unloaded unit. This also
+    # reads the messages of systemd (process 1) about the unit, and stops at the second id.
     options = "--quiet", "--all", "--reverse", "--output=json", f"--lines={count + _NOTICES_MAX}"
-    matches = f"_SYSTEMD_UNIT={name}", "+", "_PID=1", f"UNIT={name}"
+    matches = f"_SYSTEMD_UNIT={name}", "+", "_PID=1", f"UNIT={name}"  # "+" means "or".
     newest_first = _journalctl(*options, *matches)
 
     lines = list[str]()
@@ -219,18 +217,19 @@ def journal_lines(unit: str, count: int) -> list[str]:
         entry = json.loads(text)
         is_own = entry.get("_SYSTEMD_UNIT") == name
         invocation_field = "_SYSTEMD_INVOCATION_ID" if is_own else "INVOCATION_ID"
-        if invocation := entry.get(invocation_field):
+        invocation = entry.get(invocation_field)
+        if invocation:
             invocations.add(invocation)
 
         if len(invocations) > 1:
             break
         if is_own:
             lines.append(message_text(entry.get("MESSAGE")))
-    return lines[:count][::-1]
+    return list(reversed(lines[:count]))
 
 
 def logged_ending(unit: str, since_s: float) -> str:
-    """Return a unit's latest failure since a Unix time, in words that follow "It", or "".
+    """Return a unit's latest failure since a Unix time, such as "exited with code 1", or "".
 
     A restart resets the unit's properties, so only systemd's own messages still have the failure.
     """
@@ -243,7 +242,8 @@ def logged_ending(unit: str, since_s: float) -> str:
         entry = json.loads(text)
         if entry.get("UNIT_RESULT") == "oom-kill":
             return "ran out of memory"
-        if status := entry.get("EXIT_STATUS"):
+        status = entry.get("EXIT_STATUS")
+        if status:
             has_exited = entry.get("EXIT_CODE") == "exited"
             return f"exited with code {status}" if has_exited else f"was killed by signal {status}"
     return ""

@@ -1,15 +1,16 @@
-"""The folders that a unit mounts over the volumes and the temporary paths of its release.
+"""The writable folders that a unit mounts over paths of its read-only release.
+
+A program's table can name two kinds of such paths. A *volume* outlives releases, and programs can
+share it. A *temporary* path belongs to one replica.
 
 Programs that share a volume run as one user, because no group can read a file with mode 600. That
 user belongs to the volume instead of a program, so no file changes its owner when a program joins
-or leaves, or in a rollback.
+or leaves, or in a rollback. If a program names several volumes, they all need the same user, and
+are called *linked*.
 
 A program controls everything inside these folders, so root never opens a path inside one. Each
 folder is directly below one that only root can enter, and is filled before any unit mounts it.
 ``cp``, ``chmod``, ``chown`` and ``rm`` follow no link with the options that this module passes.
-
-A *volume* is a writable path that outlives releases, and a *temporary* path belongs to one replica.
-Volumes are *linked* if a program names several of them, so that they need the same user.
 """
 
 import hashlib
@@ -29,9 +30,9 @@ from waypost._deploy.survey import ReleaseFolder
 from waypost._os.terminal import visible
 
 _SOURCE_CHARS: Final = 18
-"""The part of the source that fits into the 31 characters of a volume's user."""
+"""How much of the application's name fits into the 31 characters of a volume's user name."""
 _HASH_DIGITS: Final = 8
-"""Enough to prevent an accident. A user's comment reveals a collision, which ends the deploy."""
+"""The digits of a hash in that user name. A collision with another application ends the deploy."""
 _UNFINISHED: Final = "@unfinished"
 """The name of a folder while it is filled. No path and no unit has this name."""
 
@@ -84,6 +85,15 @@ class Volumes:
         known_users = {self._stored_user_of(path) for path in paths}
         known_users.discard("")  # A new volume has no stored user.
 
+        owner = self._common_owner(program, paths, known_users)
+        if owner:
+            return owner
+        if known_users:
+            return min(known_users)
+        return self._new_user(linked[0])
+
+    def _common_owner(self, program: FileProgram, paths: list[str], known_users: set[str]) -> str:
+        """Return the known user that owns some volumes, or "". Raise ``Invalid`` if several do."""
         paths_by_owner = dict[str, str]()
         for path in paths:
             owner = host.owner_of(self._folder_of(path))
@@ -101,12 +111,7 @@ class Volumes:
                 f"programs that use {other}, run 'chown -hR {user}: {self._folder_of(other)}', "
                 "and deploy again.",
             )
-
-        if paths_by_owner:
-            return min(paths_by_owner)
-        if known_users:
-            return min(known_users)
-        return self._new_user(linked[0])
+        return next(iter(paths_by_owner), "")
 
     def mounts_of(self, name: str, unit: str, release: Path) -> dict[str, str]:
         """Return the folder that a replica sees in place of each writable path."""
@@ -120,7 +125,7 @@ class Volumes:
         return mounts
 
     def hidden_files(self) -> list[str]:
-        """Return the files and folders of the release that a volume hides, and does not have."""
+        """Return the release's files and folders below a volume's path that the volume lacks."""
         hidden = list[str]()
         for path in self._local_volumes():
             shipped = self._release.path / path
@@ -224,7 +229,8 @@ def _check_mount_point(program: FileProgram, key: str, release: Path, path: str)
 
 def _refuse_env_files(program: FileProgram, key: str, release: Path, path: str) -> None:
     """Raise ``Invalid`` if the program's copy of a path would have the secrets of all programs."""
-    if links := env_files.stored_below(release, path):
+    links = env_files.stored_below(release, path)
+    if links:
         raise program.invalid(
             key,
             f"{links[0]} is a link into {path}, so the program would get all its secrets. Move "
@@ -233,7 +239,10 @@ def _refuse_env_files(program: FileProgram, key: str, release: Path, path: str) 
 
 
 def _create_mount_point(release: Path, path: str) -> None:
-    """Create the missing folders of a path. A manifest lists no folder, so it stays the same."""
+    """Create the missing folders of a path in a release, without following any link.
+
+    This does not count as a change of the release, because its manifest lists only files.
+    """
     if sys.platform == "win32":
         raise NotImplementedError
 
