@@ -54,7 +54,15 @@ class Connections(set["Connection"]):
 
 
 class Connection(asyncio.Protocol, ABC):
-    """A connection that reads only while its input can be forwarded."""
+    """The base class of a connection whose input is forwarded to another one.
+
+    ``is_full`` tells the other connection to pause with ``set_reading``, and ``on_writable`` tells
+    it to resume. A connection ends in one of these ways:
+
+    - ``close`` sends the remaining output, and then ends normally.
+    - ``reset`` lets the peer see an error, and ``reset_now`` also discards the remaining output.
+    - ``time_out`` gives up on a peer that has vanished.
+    """
 
     transport: asyncio.Transport
     label: Any = None
@@ -103,9 +111,11 @@ class Connection(asyncio.Protocol, ABC):
         # A server that rejects an upload responds and resets the connection. If a write notices
         # the reset first, the transport does not read that response, so read it here. This works
         # only on POSIX and without TLS, because it uses ``os.read``.
-        if sock := self._plain_socket():
+        sock = self._plain_socket()
+        if sock:
             with suppress(OSError):
-                if data := os.read(sock.fileno(), BUFFER_BYTES):
+                data = os.read(sock.fileno(), BUFFER_BYTES)
+                if data:
                     self.data_received(data)
 
     def _plain_socket(self) -> socket.socket | None:
@@ -137,6 +147,7 @@ class Connection(asyncio.Protocol, ABC):
             self.transport.pause_reading()
 
     def write(self, data: bytes = b"") -> None:
+        """Send the postponed output, and then ``data``. Without ``data``, this only flushes."""
         if self._postponed:
             data = self._postponed + data
             self._postponed = b""
@@ -178,7 +189,11 @@ class Connection(asyncio.Protocol, ABC):
         """
         if self.transport.get_write_buffer_size():
             return True
-        if sys.platform == "linux" and (sock := self.transport.get_extra_info("socket")):
+        if sys.platform != "linux":
+            return False
+
+        sock = self.transport.get_extra_info("socket")
+        if sock:
             import fcntl
             import termios
 
@@ -250,7 +265,8 @@ class BatchedConnection(Connection):
 
     def deliver_soon(self, size: int) -> None:
         """Deliver now or in the next batch, after a read of this many bytes."""
-        # More reads may follow a large one at once, and only a delivery can pause them.
+        # A request that is alone gains nothing from a batch. A large read must not wait either:
+        # more reads may follow it at once, and only a delivery can pause them.
         if self.open_connections.requests < 2 or size >= BUFFER_BYTES:
             self.deliver()
         else:
@@ -258,18 +274,19 @@ class BatchedConnection(Connection):
 
     def deliver_in_batch(self) -> None:
         """Deliver after the other events of this iteration of the event loop."""
-        others = self.open_connections
-        if not (others.with_input or others.with_output):  # No batch is scheduled yet.
-            self.loop.call_soon(others.run_batch)
-        others.with_input.append(self)
+        connections = self.open_connections
+        if not (connections.with_input or connections.with_output):  # No batch is scheduled yet.
+            self.loop.call_soon(connections.run_batch)
+        connections.with_input.append(self)
 
     def write_last(self, data: bytes, *, must_batch: bool = False) -> None:
         """Write the end of a message, now or in the next batch."""
-        others = self.open_connections
-        if others.requests < 2 and not must_batch:
+        connections = self.open_connections
+        if connections.requests < 2 and not must_batch:  # The request is alone.
             self.write(data)
             return
+
         self._postponed += data
-        if not (others.with_input or others.with_output):
-            self.loop.call_soon(others.run_batch)
-        others.with_output.append(self)
+        if not (connections.with_input or connections.with_output):  # No batch is scheduled yet.
+            self.loop.call_soon(connections.run_batch)
+        connections.with_output.append(self)

@@ -13,6 +13,11 @@ from typing import Final
 
 FIRST: Final = 20_000
 LAST: Final = 32_000
+_BLOCK_SIZE: Final = 1000
+"""Only every second block of ports is used: 20000-20999, 22000-22999 and so on.
+
+A node may serve Nacos gRPC on its HTTP port plus 1000, so the blocks in between must stay free.
+"""
 _RESERVED_MAX: Final = 64
 """The maximum number of port reservations to keep.
 
@@ -29,13 +34,14 @@ def free_ports(count: int) -> list[int]:
         port = rng.randrange(FIRST, LAST)
         if len(ports) == count:
             break
-        if port // 1000 % 2:
-            # Use only ports 20000-20999, 22000-22999 and so on. A node may serve Nacos gRPC on
-            # its HTTP port plus 1000, so the ranges in between must stay free.
+        block = port // _BLOCK_SIZE
+        if block % 2 == 1:
             continue
 
         try:
-            _reserve(port)  # Otherwise, the trial could block a port just as its owner binds it.
+            # Reserve first. Otherwise, the test below could occupy another process's port just
+            # when that process binds it.
+            _reserve(port)
             socket.create_server(("127.0.0.1", port)).close()
         except OSError:
             continue
@@ -46,13 +52,13 @@ def free_ports(count: int) -> list[int]:
 def _reserve(port: int) -> None:
     """Reserve a port, so that other processes that use this module do not pick the same port.
 
-    The reservation is a UDP socket in the range above the port, where nodes use only TCP. It stays
+    The reservation is a UDP socket in the block above the port, where nodes use only TCP. It stays
     in place while a server on the port restarts, and is released when this process exits. Raise
     ``OSError`` if the port is already reserved.
     """
     reservation = socket.socket(type=socket.SOCK_DGRAM)
     try:
-        reservation.bind(("127.0.0.1", port + 1000))
+        reservation.bind(("127.0.0.1", port + _BLOCK_SIZE))
     except OSError:
         reservation.close()
         raise

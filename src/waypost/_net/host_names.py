@@ -17,7 +17,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Container, Sequence
 from functools import partial
 from ipaddress import ip_address
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 from weakref import WeakKeyDictionary
 
 from waypost._net.name_caches import name_cache
@@ -43,6 +43,7 @@ NAMES_MAX: Final = 4_096
 
 _T = TypeVar("_T")
 _Result = tuple[str, ...] | OSError | UnicodeError
+"""The addresses of a name, or the error of its lookup."""
 
 
 class _Name:
@@ -53,10 +54,8 @@ class _Name:
         """The addresses or the error, or None until the first lookup has ended or timed out."""
         self.until_s = 0.0
         """The time at which the result must be refreshed."""
-        self.is_pending = False
-        """Whether a lookup is queued or running."""
-        self.has_thread = False
-        """Whether the pending lookup has left the queue and is running."""
+        self.lookup: Literal["idle", "queued", "running"] = "idle"
+        """The state of the next lookup, which is "queued" until it gets a thread."""
         self.waiting: set[asyncio.Future[None]] = set()
 
 
@@ -96,7 +95,11 @@ class LookupPolicy:
 
 
 class HostNames:
-    """A caching resolver that shares one lookup among concurrent requests for the same name."""
+    """A caching resolver that shares one lookup among concurrent requests for the same name.
+
+    ``_refresh`` queues a lookup, ``_start_threads`` gives it a thread that runs ``_look_up``, and
+    ``_completed`` stores the result and wakes the tasks that wait in ``_result``.
+    """
 
     def __init__(
         self,
@@ -160,11 +163,11 @@ class HostNames:
         """
         loop = asyncio.get_running_loop()
         name = self._refresh(host)
-        if name.is_pending:
+        if name.lookup != "idle":
             completed = loop.create_future()
             name.waiting.add(completed)
             self._start_threads(loop)
-            has_started = name.has_thread
+            has_started = name.lookup == "running"
             try:
                 wait_s = LOOKUP_TIMEOUT_S if name.result is None else REFRESH_WAIT_S
                 await asyncio.wait([completed], timeout=wait_s)
@@ -184,11 +187,12 @@ class HostNames:
         if name is None:
             if len(self._names) >= NAMES_MAX:
                 self._clear()
-            name = self._names[host] = _Name()
+            name = _Name()
+            self._names[host] = name
 
-        if not name.is_pending and name.until_s <= asyncio.get_running_loop().time():
-            name.is_pending = True
-        if name.is_pending and not name.has_thread:
+        if name.lookup == "idle" and name.until_s <= asyncio.get_running_loop().time():
+            name.lookup = "queued"
+        if name.lookup == "queued":
             self._policy.push(host, is_new=name.result is None)
         return name
 
@@ -196,7 +200,9 @@ class HostNames:
         """Forget all names that are neither pending nor retained by the policy."""
         retained = self._policy.retained()
         self._names = {
-            host: name for host, name in self._names.items() if name.is_pending or host in retained
+            host: name
+            for host, name in self._names.items()
+            if name.lookup != "idle" or host in retained
         }
 
     def _start_threads(
@@ -218,7 +224,7 @@ class HostNames:
                 self._policy.done(host)
                 continue
 
-            name.has_thread = True
+            name.lookup = "running"
             self._threads += 1
             try:
                 start_thread(partial(self._look_up, loop, host), "look-up")
@@ -260,8 +266,7 @@ class HostNames:
             if not has_addresses or (self._forgets_deleted and is_deleted):
                 name.result = result.with_traceback(None)
 
-        name.is_pending = False
-        name.has_thread = False
+        name.lookup = "idle"
         name.until_s = loop.time() + self._ttl_s
 
         for waiter in name.waiting:
