@@ -1,10 +1,14 @@
-"""The sockets between the owner of an instance and the observers in its workers.
+"""The sockets between the process that registers an instance and the workers of its server.
 
-A connection begins with a secret. On Linux, the socket is a Unix socket in the abstract namespace,
-which needs no writable directory, and each end also checks the other's user. Other systems use a
-TCP port on the loopback address. An inherited pipe would not work, because launchers close it.
+That process is the *owner*, and listens. Each worker has an *observer*, which connects, and sends a
+secret as its first line.
 
-Gevent does not patch the module ``_socket``, so any thread may use these sockets.
+On Linux, the socket is a Unix socket in the abstract namespace, which needs no writable directory,
+and each end also checks the other's user. Other systems use a TCP port on the loopback address. An
+inherited pipe would not work, because launchers close it.
+
+Observers use the C module ``_socket``, which gevent does not patch, so any thread may use their
+sockets.
 """
 
 import _socket
@@ -17,7 +21,10 @@ from typing import Any, Final, NamedTuple
 from waypost._os.concealed import conceal, reveal
 
 CHANNEL_VARIABLE: Final = "_WAYPOST_RUN_SECRET"
-"""The "ADDRESS SECRET SERVICE" of ``waypost run``. Debug pages hide variables with such a name."""
+"""The variable in which ``waypost run`` passes "ADDRESS SECRET SERVICE" to its program.
+
+The name contains SECRET, because the debug pages of web frameworks hide such variables.
+"""
 _CREDENTIALS: Final = struct.Struct("iII")
 """The layout of ``struct ucred`` in unix(7)."""
 _CONNECT_S: Final = 1.0
@@ -81,6 +88,7 @@ def variable_for(service: str, owner: ChannelAddress) -> dict[str, str]:
 
 
 def _inherited() -> dict[str, ChannelAddress]:
+    """Parse the variable that ``variable_for`` has set in an ancestor, if there is one."""
     match os.environ.get(CHANNEL_VARIABLE, "").split(" ", 2):
         case [address, secret, service]:
             return {service: ChannelAddress(address, conceal(secret))}

@@ -15,11 +15,14 @@ from waypost.errors import WaypostError
 log = SafeLogger("waypost.integrations")
 
 _OUTPUT_CHARS_MAX: Final = 500
-"""The length of a logged reason, which fits a check's advice. Its output can be a whole page."""
+"""How much of a check's output to log. The output can be a whole page."""
 
 
 async def log_checks(core: ClientCore, registration: Registration, interval_s: float) -> None:
-    """Poll as often as the checks run. A watch would send all of the service's changes."""
+    """Log each time that the instance's checks begin to fail or pass again, until canceled.
+
+    This polls as often as the checks run, because a watch would send all of the service's changes.
+    """
     is_failing = False
     while True:
         await asyncio.sleep(interval_s)
@@ -34,9 +37,11 @@ async def log_checks(core: ClientCore, registration: Registration, interval_s: f
                 is_failing = False
                 log.announce(f"The health checks of {name} pass again.")
             elif state == "unhealthy" and not is_failing:
-                # A check that has not run yet is critical too, but has no output.
-                for result in (await Registry(core).checks(service)).checks:
-                    if result.id == instance.id and result.status == "critical" and result.output:
+                results = (await Registry(core).checks(service)).checks
+                for result in results:
+                    # A check that has not run yet is critical too, but has no output.
+                    has_failed = result.status == "critical" and bool(result.output)
+                    if result.id == instance.id and has_failed:
                         is_failing = True
                         why = result.output[:_OUTPUT_CHARS_MAX]
                         log.warning(

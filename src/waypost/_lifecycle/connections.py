@@ -39,6 +39,10 @@ _DUMP_REQUEST = 0x301
 _INET_DIAG_INFO = 2
 _ESTABLISHED = 1
 _LISTEN = 10
+# A request selects TCP states and attributes with one bit for each.
+_WANT_ESTABLISHED: Final = 1 << _ESTABLISHED
+_WANT_LISTEN: Final = 1 << _LISTEN
+_WANT_TCP_INFO: Final = 1 << (_INET_DIAG_INFO - 1)
 _HEADER: Final = struct.Struct("=IH10x")
 """The length and the type in ``nlmsghdr``. An "x" skips the bytes of unused fields."""
 _REQUEST: Final = struct.Struct(
@@ -89,7 +93,8 @@ class SocketStatistics(NamedTuple):
     def may_be_streaming(self) -> bool:
         """Whether the program has sent data so recently that its response may only be pausing."""
         is_prompt = self.since_received_ms - self.since_sent_ms < _PROMPT_MS
-        return self.since_sent_ms < (FIRST_PAUSE_S if is_prompt else PAUSE_S) * 1000
+        longest_pause_s = FIRST_PAUSE_S if is_prompt else PAUSE_S
+        return self.since_sent_ms < longest_pause_s * 1000
 
     @property
     def is_waiting(self) -> bool:
@@ -99,16 +104,16 @@ class SocketStatistics(NamedTuple):
         if not self.data_segments_received or not self.data_segments_sent:
             return self.data_segments_received > 0  # At most one side has sent data.
         if self.since_sent_ms != self.since_received_ms:
-            return (
-                self.since_received_ms < self.since_sent_ms
-            )  # The client has sent the latest data.
+            return self.since_received_ms < self.since_sent_ms  # The client has sent last.
+
         # Both sides sent data in one tick of the kernel's clock (up to 10 ms), so the times do not
-        # show the order. The client counts as waiting if two signs agree. First, it has
-        # acknowledged nothing since, as it would after a response. Second, the kernel has sent more
-        # than one acknowledgment without data. It sends one for the first request, and another for
-        # any request that has to wait.
+        # show the order. The client counts as waiting if two signs agree:
+        # 1. It has acknowledged nothing since then, although it would after a response.
+        # 2. The kernel has sent more than one acknowledgment without data. It sends one for the
+        #    first request, and another for any request that has to wait.
         bare_acknowledgments = self.segments_sent - self.data_segments_sent
-        return self.since_acknowledged_ms >= self.since_sent_ms and bare_acknowledgments > 1
+        is_unacknowledged = self.since_acknowledged_ms >= self.since_sent_ms
+        return is_unacknowledged and bare_acknowledgments > 1
 
 
 class Connections:
@@ -116,7 +121,7 @@ class Connections:
 
     def __init__(self) -> None:
         self._waited_s: dict[int, float] = {}
-        """The last time at which each socket was seen waiting, when its response had not begun."""
+        """When each socket, by inode, was last seen waiting. Its response began after that."""
 
     def requests(
         self, listening: Listening, *, quiet_s: float = inf, pauses: bool = True
@@ -128,7 +133,7 @@ class Connections:
             quiet_s: The time without data from the client after which a request is left out.
             pauses: Whether to include the responses that may be pausing.
         """
-        sockets = _sockets_at(listening, states=(1 << _ESTABLISHED) | (1 << _LISTEN))
+        sockets = _sockets_at(listening, states=_WANT_ESTABLISHED | _WANT_LISTEN)
         if sockets is None:
             return None
 
@@ -157,7 +162,7 @@ class Connections:
 
 def is_closed(listening: Listening) -> bool:
     """Return True if it is known that no TCP socket listens on a port."""
-    sockets = _sockets_at(listening, states=1 << _LISTEN)
+    sockets = _sockets_at(listening, states=_WANT_LISTEN)
     if sockets is None:
         return False
     if is_loopback(listening.host):  # An inbound proxy has the same port at another address.
@@ -188,14 +193,13 @@ def _read(family: int, port: int, states: int) -> Iterator[SocketStatistics]:
     if sys.platform != "linux":
         raise OSError("sock_diag needs Linux")
 
-    wanted_attributes = 1 << (_INET_DIAG_INFO - 1)
     request = _REQUEST.pack(
         _REQUEST.size,
         _SOCK_DIAG_BY_FAMILY,
         _DUMP_REQUEST,
         family,
         socket.IPPROTO_TCP,
-        wanted_attributes,
+        _WANT_TCP_INFO,
         states,
         port.to_bytes(2),
     )

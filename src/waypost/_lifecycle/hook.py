@@ -1,7 +1,8 @@
-"""A hook gives an application a service name, and holds the counts of its requests.
+"""A hook is Waypost's part in an application: its service name, its settings and its request meter.
 
-A hook is either *in code*, where it belongs to one application, or *automatic*. A server's patch
-adds an automatic hook for the name of ``waypost run`` or ``waypost.instrument``.
+The user adds a hook *in code* by wrapping one application. Otherwise, Waypost patches the server
+library, which adds an *automatic* hook with the name that ``waypost run`` or ``waypost.instrument``
+has given.
 """
 
 import gc
@@ -33,12 +34,13 @@ class Hook:
         refuse_eventlet()
         validate_service(name)
         self.settings = InstanceSettings(name, given(options), read_variables())
-        self.settings.ready_port()  # The owner's thread could only log the error.
+        self.settings.ready_port()  # Fail now. A background thread could only log the error.
         self.name = name
         self.is_in_code = is_in_code
         self.meter = LoadMeter()
         self.on_served: Callable[[], object] = lambda: None
-        self._target = self.new_target()  # It applies until a server starts.
+        self._target = self.new_target()
+        """The record for the check of misdirected calls, which applies until a server starts."""
         consumer_name.served.append(self._target.service)
 
     def new_target(self) -> HookedService:
@@ -68,7 +70,7 @@ def hooks_in(app: object) -> list[Hook]:
 
 def _referents(value: Any) -> Iterator[object]:
     """Yield the objects that a value refers to, and that may be a hook or lead to one."""
-    # A lazy proxy would run code for ``isinstance``.
+    # Test the types with ``issubclass``, because ``isinstance`` would run a lazy proxy's code.
     kind = cast("type[object]", type(value))
     if issubclass(kind, Hook):
         return

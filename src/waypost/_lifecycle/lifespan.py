@@ -29,16 +29,16 @@ async def _follow(
     If the application does not support lifespan events (Django, for example), acknowledge the
     events on its behalf.
     """
-    seen: list[str] = []
+    seen: list[str] = []  # The types of the messages so far, in both directions.
 
-    async def receive_noted() -> Any:
+    async def receive_and_record() -> Any:
         message = await receive()
         seen.append(message["type"])
         if message["type"] == "lifespan.shutdown":
             await stopping()
         return message
 
-    async def send_noted(message: Any) -> None:
+    async def send_and_record(message: Any) -> None:
         if not message["type"].startswith("lifespan."):
             raise NotImplementedError("The application sent an HTTP response to a lifespan event.")
         if message["type"] == "lifespan.startup.complete":
@@ -49,10 +49,11 @@ async def _follow(
         await send(message)
 
     try:
-        await app(scope, receive_noted, send_noted)
+        await app(scope, receive_and_record, send_and_record)
     except Exception as error:
-        # Starlette builds its middleware before it reads an event, so an error there would look
-        # like a lack of lifespan support.
+        # An application without lifespan support raises an error before it reads an event, and
+        # that error is ignored. All other errors are real. So is one from Starlette's middleware,
+        # which is also built before the first event is read.
         lacks_middleware = getattr(scope.get("app"), "middleware_stack", True) is None
         supports_lifespan = bool(seen) and not isinstance(error, NotImplementedError)
         if lacks_middleware or supports_lifespan:
@@ -65,6 +66,6 @@ async def _follow(
         if f"{step}.failed" in seen:
             return
         if step not in seen:
-            await receive_noted()
+            await receive_and_record()
         if f"{step}.complete" not in seen:
-            await send_noted({"type": f"{step}.complete"})
+            await send_and_record({"type": f"{step}.complete"})

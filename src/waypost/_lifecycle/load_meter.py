@@ -1,15 +1,20 @@
-"""Measures the requests of one process, for its load reports and its traffic reports.
+"""Measures the requests of one process for two kinds of report to the registry.
 
-A request counts as load until its response body ends, and a body that breaks is a failure. A
-streamed response is timed only until its first chunk, because the length of a stream depends on the
-request and on the client rather than on the instance.
+A *load report* tells consumers how busy the instance is, so that they can balance their calls:
 
-For the load, a rejection counts as a failure, and a client error is not counted, so that neither
-makes the instance appear fast.
+- A request counts as load until its response body ends. A body that breaks is a failure.
+- A streamed response is timed only until its first chunk, because the length of a stream depends on
+  the request and on the client rather than on the instance.
+- A rejection counts as a failure, and a client error is not counted, so that neither makes the
+  instance appear fast.
 
-Traffic reports count a request as a Python consumer counts an attempt. The latency ends with the
-response headers. A caller that leaves before them has given up, which is a failure, and a caller
-that leaves after them needs no more of the body.
+A *traffic report* counts the requests by status and latency, as a Python consumer counts its calls:
+
+- The latency ends with the response headers, and is rounded to a *bucket*.
+- A caller that leaves before the headers has given up, which is a failure. A caller that leaves
+  after them only needs no more of the body.
+
+A *status* is a label for the outcome of a request (see ``STATUSES``), in which "" is a success.
 """
 
 import os
@@ -52,16 +57,17 @@ Between two requests, the server displaces that code from the CPU's caches, so s
 at once would cost several times as much.
 """
 _FAULTS: Final = FAILURES - {CANCELED}
-"""The statuses that count against the load weight, which an impatient caller must not lower."""
+"""The failures in a load report. An impatient caller must not make the instance look faulty."""
 
-_Phase = Literal["open", "streaming", "unweighed", "ended"]
-"""A request is "open" until its first chunk, and then "streaming" if more chunks may follow.
+_Phase = Literal["open", "streaming", "weightless", "ended"]
+"""How a request counts as load.
 
-A request that adds no load is "unweighed" instead. Every request finally is "ended".
+A request is "open" until its first chunk, and then "streaming" if more chunks may follow. A request
+that adds no load is "weightless" instead of both. In the end, every request is "ended".
 """
 
 
-def _key(status: str, bucket: int) -> AttemptKey:
+def _tally_key(status: str, bucket: int) -> AttemptKey:
     """Return the key of a count, without the name, id and version that the owner adds."""
     return "", "", "", status, bucket
 
@@ -93,13 +99,14 @@ class LoadMeter:
         self.open_ns = 0
         """The time that requests have spent in the phase "open" since the previous report.
 
-        A request subtracts the clock's value when it begins, and adds it when it leaves the phase.
-        The sum therefore is a duration only after ``take`` has added it for each open request.
+        A request subtracts its start time when it begins, and adds its end time when it leaves the
+        phase, which leaves its duration. For the requests that are still open, ``take`` adds the
+        current time.
         """
         self._reported_completed = 0
         self._reported_failed = 0
         self.latencies_ns: list[int] = []
-        """The successful calls that are not in the tally yet."""
+        """The latencies of the successful calls that are not in the tally yet."""
 
     @never_raises
     def count_successes(self) -> None:
@@ -113,7 +120,7 @@ class LoadMeter:
     def count(self, status: str, bucket: int, count: int = 1) -> None:
         """Add requests to the next traffic report."""
         if self.tally is not None:
-            self.tally.count(_key(status, bucket), count)
+            self.tally.count(_tally_key(status, bucket), count)
 
     def take_counts(self) -> tuple[dict[AttemptKey, int], dict[RouteKey, int]]:
         """Return the requests since the previous call, for a traffic report."""
@@ -180,8 +187,9 @@ class MeasuredRequest:
     Attributes:
         responded_ns: The time at which the response began, if it has.
         has_response: Whether ``respond`` has been called.
-        phase: How the request counts as load. "unweighed" is an open request that adds no load.
-        long_poll_until_ns: The time until which it may be a long poll. See ``LONG_POLL_SHARE``.
+        phase: How the request counts as load.
+        long_poll_until_ns: The time until which the request may be a long poll, which is slow on
+            purpose, or 0 if it is not one. See ``LONG_POLL_SHARE``.
     """
 
     __slots__ = (
@@ -225,13 +233,14 @@ class MeasuredRequest:
         """The prefix of the status, which marks a request that belongs to a web page."""
 
         meter.running.add(self)
-        self.phase: _Phase = "open" if is_load else "unweighed"
+        self.phase: _Phase = "open" if is_load else "weightless"
         if is_load:
             with counter_lock:
                 meter.open += 1
                 meter.open_ns -= self.began_ns
 
-        if (notify := meter.on_request) is not None:
+        notify = meter.on_request
+        if notify is not None:
             meter.on_request = None
             notify()
 
@@ -247,7 +256,7 @@ class MeasuredRequest:
             self.responded_ns = self.began_ns + elapsed_ns
             if is_timed:
                 self._latency_ns = elapsed_ns
-            if self.phase == "unweighed":
+            if self.phase == "weightless":
                 self._open_stream()
         return elapsed_ns
 
@@ -275,7 +284,8 @@ class MeasuredRequest:
             self._tally.open_stream(self, self._stream_key, monotonic_ns())
 
     def _key(self, status: str) -> AttemptKey:
-        return _key(self._prefix + status, bucket_for(status, self._latency_ns))
+        """Return the key under which the tally counts this request if it ends with a status."""
+        return _tally_key(self._prefix + status, bucket_for(status, self._latency_ns))
 
     def _stop_clock(self, status: str) -> None:
         """End the phase "open" in the counters of the load."""
@@ -290,9 +300,10 @@ class MeasuredRequest:
                 meter.failed += 1
 
     def end(self, failure: str = "") -> None:
-        """End the request with its response's status, or with one of ``STATUSES``.
+        """End the request, and count it for both reports. Only the first call has an effect.
 
-        Without either, the caller has given up. Only the first call has an effect.
+        ``failure`` is one of ``STATUSES``, and replaces the status of the response. A request with
+        neither a failure nor a response counts as canceled by its caller.
         """
         phase = self.phase
         self.phase = "ended"
@@ -312,18 +323,19 @@ class MeasuredRequest:
         elif phase == "ended":
             return
 
-        # Count the request for the traffic report: as a stream, as a long poll, in the batch of
-        # plain successes, or else under its own status.
+        # Count the request for the traffic report, in one of four ways.
         if self._tally is None:
             return
         try:
+            # 1. A stream, which the tally already knows as open.
             if self._stream_key is not None:
                 key = self._key(status) if status else self._stream_key
-                bucket = key[-1]
+                _, _, _, _, bucket = key
                 route = route_of(self._method, self._path) if bucket == FAILED else ""
                 self._tally.end_stream(self, key, monotonic_ns(), route)
                 return
 
+            # 2. A long poll, whose waiting and cancellation must not count against the service.
             latency_ns = self._latency_ns
             if self.long_poll_until_ns and monotonic_ns() < self.long_poll_until_ns:
                 bucket = bucket_for(status, latency_ns)
@@ -332,11 +344,14 @@ class MeasuredRequest:
                     meter.count(long_status, bucket)
                     return
 
+            # 3. A plain success. This is the usual case, so it only joins a batch.
             if not status and latency_ns is not None and not self._prefix:
                 meter.latencies_ns.append(latency_ns)
                 if len(meter.latencies_ns) >= BATCH_SIZE:
                     meter.count_successes()
                 return
+
+            # 4. Any other request. A failure also names its route.
             if status in FAILURES:
                 self._tally.count_failure(self._key(status), route_of(self._method, self._path))
             else:

@@ -1,4 +1,7 @@
-"""The messages between an observer and its owner. Each is one line of JSON.
+"""The messages between a server's workers and the process that registers the server.
+
+That process is the *owner*, and each worker talks to it through an *observer*. Each message is one
+line of JSON.
 
 An observer sends its ``State`` first, and again after each change. It responds to each ``Poll``
 with a ``Report``. The owner polls often only while there are requests, so an idle observer sends
@@ -30,6 +33,8 @@ class InFlight(NamedTuple):
 
 
 class State(msgspec.Struct, tag=True):
+    """A worker's description of itself and of its server."""
+
     pid: int
     settings: InstanceSettings
     phase: Phase
@@ -37,10 +42,14 @@ class State(msgspec.Struct, tag=True):
     addresses: tuple[Listening, ...] = ()
     """The server's addresses. While it is starting, they are those that it is configured with."""
     is_in_code: bool = False
+    """Whether the user has added Waypost's hook in the application's code."""
     why_unable: str = ""
+    """The reason why the worker cannot serve requests, or "" if it can."""
 
 
 class Report(msgspec.Struct, tag=True):
+    """A worker's measurements since its previous report."""
+
     load: LoadReport | None = None
     """The load since the previous report, or None if the worker was idle."""
     counts: list[tuple[AttemptKey, int]] = []
@@ -50,13 +59,16 @@ class Report(msgspec.Struct, tag=True):
 
 
 class Active(msgspec.Struct, tag=True):
-    pass
+    """An idle worker's notice that it has received a request."""
 
 
 class Poll(msgspec.Struct):
+    """The owner's request for a ``Report``."""
+
     instance: tuple[str, str, int] | None
     """The full name, host and port, or None unless this server is the registered one."""
     is_name_certain: bool = False
+    """Whether the owner knows the namespace in that full name for certain."""
     is_stopping: bool = False
     """Whether the report must list the requests in flight."""
 

@@ -1,10 +1,14 @@
 """Reports one server in this process to the owner of its instance.
 
-An observer has one thread, which sleeps until the owner polls it. If no ancestor process owns
-the instance, the observer also finds an owner among the workers, and delays SIGTERM for the drain.
+The *owner* is the process that registers the instance. A *hook* is the part of Waypost that a
+server or an application loads to measure its requests. An observer connects the two. It has one
+thread, which sleeps until the owner polls it, and then responds with the hook's measurements.
 
-The owner is the process that registers the instance. A hook is the part of Waypost that a server or
-an application loads to measure its requests.
+There are two kinds of owner:
+
+- An ancestor process, such as ``waypost run``. It also handles the stop signal.
+- Otherwise, one of the server's workers (see ``owner``). The observer then takes part in choosing
+  that worker, and delays SIGTERM until the instance is drained.
 """
 
 import atexit
@@ -72,6 +76,9 @@ class Link:
 class Observer:
     """Observes one server for one hook, from the beginning of its start until ``close``.
 
+    The server's integration creates the observer, calls ``serve`` once the server accepts requests,
+    and calls ``close`` when it has stopped. ``leave`` may come first, to drain the instance.
+
     Attributes:
         hold_signal: A function that intercepts the stop signal. It runs again after each poll,
             because a program may replace the handler.
@@ -116,7 +123,8 @@ class Observer:
 
         self._target.note_start()
         if self._parent is None:
-            # An import on our thread could coincide with a fork, and never finish in the child.
+            # Import the module now. On the observer's thread, the import could coincide with a
+            # fork, and would then never finish in the child.
             from waypost._lifecycle.owner import Ownership as OwnershipClass
 
             self._join = OwnershipClass.join
@@ -151,7 +159,10 @@ class Observer:
         self._state.settings = self.hook.settings._replace(own_tags=tuple(tags), own_meta=meta)
 
     def serve_when(self, condition: Callable[[], object], serve: Callable[[], object]) -> None:
-        """Call ``serve`` on another thread, if a server has no event for the end of its start."""
+        """Poll ``condition`` on another thread, and call ``serve`` once it is true.
+
+        This is for a server that has no event for the end of its start.
+        """
 
         def wait() -> None:
             while not self._started.wait(LOOK_S):
@@ -191,20 +202,26 @@ class Observer:
 
         with suppress(ValueError):  # Another thread may be closing the observer too.
             observers.remove(self)
-        if (link := self._link) is not None:
+        link = self._link
+        if link is not None:
             link.end()
 
     def _run(self) -> None:
-        """Respond to the ancestor, or else to each worker that becomes the owner in turn."""
+        """Respond to the owner's polls. This is the observer's thread."""
         if self._parent is not None:
             self._respond()
-            return
+        else:
+            self._wait_for_start()
+            self._respond_to_owning_workers()
 
+    def _wait_for_start(self) -> None:
         if not self._started.wait(WARN_S):
             why = STARTING.format(self._state.library)
             log.warning("%s is not registered yet, because %s", self.hook.name, why)
         self._started.wait()
 
+    def _respond_to_owning_workers(self) -> None:
+        """Join the server's workers, and respond to each one that becomes the owner in turn."""
         with self._lock:
             if self._is_leaving or self._target.socket is None or stop_signal.is_stopping():
                 return
@@ -226,13 +243,16 @@ class Observer:
         return True
 
     def _send(self, message: State | Report | Active) -> None:
-        if (link := self._link) is not None:
+        link = self._link
+        if link is not None:
             link.send(message)
 
     def _respond(self) -> None:
         """Respond to the polls of one owner."""
-        if (link := self._link) is None:
+        link = self._link
+        if link is None:
             return
+
         try:
             for poll in link.polls():
                 self.hold_signal()
@@ -242,6 +262,7 @@ class Observer:
             link.close()
 
     def _report_for(self, poll: Poll) -> Report:
+        """Build the response to a poll. Only the registered server reports its measurements."""
         meter = self.hook.meter
         report = Report()
         if poll.instance is not None:
@@ -275,7 +296,8 @@ class Observer:
             self._pinged_s = None
             self.set_unable("")
 
-        if (pinged_s := self._pinged_s) is not None:
+        pinged_s = self._pinged_s
+        if pinged_s is not None:
             if monotonic() > pinged_s + BLOCKED_S:
                 self.set_unable("the provider's event loop is blocked")
         elif self._call_soon is not None:

@@ -1,9 +1,12 @@
 """Runs the lifecycle inside a server that was started without ``waypost run``.
 
-The workers of a server choose one owner with file locks (see ``workers``). A stopping worker cannot
-know whether the whole server is shutting down or only that worker is being replaced. The worker
-therefore waits briefly. If other workers are still serving after the wait, one of them takes over
-the instance. Otherwise, the owner drains it.
+All workers of such a server share one instance. They choose one of them with file locks (see
+``workers``), which becomes the *owner* and keeps the instance registered. ``Ownership`` is each
+worker's part in that choice, and ``Owner`` exists only in the chosen worker.
+
+A stopping worker cannot know whether the whole server is shutting down or only that worker is being
+replaced. The worker therefore waits briefly. If other workers are still serving after the wait, one
+of them takes over the instance. Otherwise, the owner drains it.
 """
 
 import asyncio
@@ -15,8 +18,11 @@ from typing import Final
 from zlib import crc32
 
 from waypost._lifecycle.channel import ChannelAddress, listen
-from waypost._lifecycle.lifecycle import RESPONSE_TIMEOUT_S, Ending, Events, Lifecycle
+from waypost._lifecycle.drain import RESPONSE_TIMEOUT_S
+from waypost._lifecycle.lifecycle import Lifecycle
 from waypost._lifecycle.observed import ObservedServer
+from waypost._lifecycle.registrar import Predecessor
+from waypost._lifecycle.server import Ending, Events
 from waypost._lifecycle.settings import LOOK_S, InstanceSettings
 from waypost._lifecycle.sockets import Listening, own_listener
 from waypost._lifecycle.workers import SharedInstance, SoleWorker, join_workers, supervisor_id
@@ -36,7 +42,10 @@ _STOP_STEPS: Final = 5
 
 
 class Owner(Events):
-    """A lifecycle on the client thread, which records its instance for the other workers."""
+    """Runs the lifecycle on Waypost's own thread, and records the instance for the other workers.
+
+    ``workers`` is the connection to those workers, and a plain ``SoleWorker`` if there are none.
+    """
 
     def __init__(
         self, client_loop: ClientLoop, settings: InstanceSettings, workers: SoleWorker
@@ -48,6 +57,7 @@ class Owner(Events):
         listener, self.address = listen()
         self.server = ObservedServer(settings, listener, self.address.secret)
         self._lifecycle = Lifecycle(self.server, self)
+        self._registrar = self._lifecycle.registrar
         self._has_updated = Flag()
         """A flag that is set after the first attempt to register the instance."""
         self._has_ended = Flag()
@@ -56,10 +66,10 @@ class Owner(Events):
         """The record of the instance for all workers. A previous owner may have left it."""
         self._has_predecessor = bool(self._shared.id)
         if self._has_predecessor:
-            self._lifecycle.predecessor = self._shared.id, self._shared.incarnation
+            self._registrar.predecessor = Predecessor(self._shared.id, self._shared.incarnation)
             # The previous owner's readiness holds only for the same version.
             if self._shared.version_checksum == crc32(settings.get("version", "").encode()):
-                self._lifecycle.verdict = self._shared.state
+                self._registrar.verdict = self._shared.state
 
         self._shared.channel = self.address.address, reveal(self.address.secret)
         self._shared.supervisor = supervisor_id()
@@ -78,12 +88,14 @@ class Owner(Events):
             self._has_ended.set()
 
     def updated(self) -> None:
-        if (registration := self._lifecycle.registration) is not None:
+        """Record the latest state of the instance, for a worker that may take it over."""
+        registration = self._registrar.registration
+        if registration is not None:
             instance = registration.instance
             shared = self._shared
             shared.id = instance.id
             shared.incarnation = instance.incarnation
-            shared.state = self._lifecycle.verdict
+            shared.state = self._registrar.verdict
             shared.version_checksum = crc32(instance.version.encode())
             shared.registered_by = self._pid
             self._workers.note(shared)
@@ -115,7 +127,13 @@ class Owner(Events):
 
 
 class Ownership:
-    """Finds or becomes the owner of one instance, for all observers of it in this process."""
+    """Finds or becomes the owner of one instance, on behalf of this process.
+
+    Each observer of the instance in this process (see ``observer``) is a *member*. A member calls
+    ``join`` when its server begins to serve, ``find_owner`` whenever it needs a connection to the
+    owner, and ``leave`` when its server stops. The last member to leave ends the instance or hands
+    it over, and then sets ``has_ended``.
+    """
 
     def __init__(self, settings: InstanceSettings, workers: SoleWorker) -> None:
         self._settings = settings
@@ -131,7 +149,7 @@ class Ownership:
 
     @staticmethod
     def join(member: object, settings: InstanceSettings, listening: Listening) -> "Ownership":
-        """Return the object for the address that a server advertises."""
+        """Add a member to the ownership of the instance at an address, and return that object."""
         host, port = settings.advertised(listening)
         key = settings.name, settings.get("registry"), host, port, settings.get("id")
 
@@ -152,10 +170,11 @@ class Ownership:
                 else:  # The previous owner has ended the instance.
                     self._may_own = False
 
-            if self._may_own and (shared := self._workers.read()) is not None:
-                address, secret = shared.channel
-                return ChannelAddress(address, conceal(secret))
-        return None
+            shared = self._workers.read() if self._may_own else None
+            if shared is None:
+                return None
+            address, secret = shared.channel
+            return ChannelAddress(address, conceal(secret))
 
     def leave(self, member: object, *, drain: bool) -> None:
         """Remove an observer. After the last one, end the instance or hand it over."""
@@ -171,7 +190,9 @@ class Ownership:
                     self._may_own = False
                     self._workers.close()
                 self.has_ended.set()
-        elif not self._members:  # Another thread is ending the instance.
+        elif not self._members:
+            # Another thread is ending the instance. Wait for it, and cut its drain short if this
+            # caller's server no longer serves.
             if not drain and self._owner is not None:
                 self._owner.stop("leave")
             self.has_ended.wait(None if drain else RESPONSE_TIMEOUT_S)
@@ -181,6 +202,7 @@ class Ownership:
         workers = self._workers
         wait_s = SIGNALS_APART_S if drain else 0
         is_alone = _comes_true(lambda: not workers.others_serve(), wait_s)
+
         # The server may only be restarting this worker, as gunicorn does after max_requests.
         is_replaced = not drain and workers.is_shared and supervisor_id() is not None
         if not is_alone or is_replaced:
@@ -190,15 +212,16 @@ class Ownership:
                 self._owner.stop("disconnect")
             return
 
-        # Only the owner can end the instance. Wait until this process has become the owner, or
-        # until another one has ended the instance.
-        def is_decided() -> bool:
-            self.find_owner()
-            return self._owner is not None or not self._may_own
-
-        if _comes_true(is_decided, _longest_stop_s(self._settings)) and self._owner is not None:
+        # This is the last worker, but only the owner can end the instance.
+        is_decided = _comes_true(self._claim_unless_ended, _longest_stop_s(self._settings))
+        if is_decided and self._owner is not None:
             self._owner.stop("drain" if drain else "leave")
             workers.note(None)  # The empty record tells the others that the instance has ended.
+
+    def _claim_unless_ended(self) -> bool:
+        """Try to become the owner. Return True on success, or if the instance has already ended."""
+        self.find_owner()
+        return self._owner is not None or not self._may_own
 
 
 def _workers_for(settings: InstanceSettings, listening: Listening) -> SoleWorker:
@@ -207,6 +230,7 @@ def _workers_for(settings: InstanceSettings, listening: Listening) -> SoleWorker
         return SoleWorker()
 
     host, port = settings.advertised(listening)
+    # A chosen port on which this process does not listen belongs to a proxy in front of it.
     is_proxied = "port" in settings.options and own_listener(port) is None
     _, _, registry_without_token = reveal(settings.get("registry", "")).rpartition("@")
     address = crc32(registry_without_token.encode()), host, port, settings.get("id")
@@ -229,4 +253,5 @@ def _comes_true(condition: Callable[[], bool], within_s: float) -> bool:
 
 _lock: Final = OsLock()
 _ownerships: Final[dict[tuple[object, ...], Ownership]] = {}
+"""The ownerships of this process, by the name, registry, address and id of their instance."""
 after_fork(_ownerships.clear)

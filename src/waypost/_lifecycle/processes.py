@@ -21,7 +21,7 @@ def descendants() -> list[int]:
 
     parent_of = parents()
     family = [os.getpid()]
-    for member in family:
+    for member in family:  # The list grows during this breadth-first search.
         family.extend(pid for pid, parent in parent_of.items() if parent == member)
     return family[1:]
 
@@ -42,5 +42,5 @@ def cpu_time(pid: int) -> float:
             times = psutil.Process(pid).cpu_times()
             return float(times.user + times.system)
 
-    ticks = status_of(pid)[_USER_TIME : _SYSTEM_TIME + 1]
+    ticks = status_of(pid)[_USER_TIME : _SYSTEM_TIME + 1]  # Empty if the process has exited.
     return sum(map(int, ticks))

@@ -1,4 +1,8 @@
-"""The settings of an instance, from options and variables, and their defaults."""
+"""The settings of an instance, from options and variables, and their defaults.
+
+Two parties can have settings: the *owner*, which is the process that registers the instance, and a
+*hook*, which is Waypost's code inside the application.
+"""
 
 import os
 from collections.abc import Mapping
@@ -31,7 +35,7 @@ LINGER_S: Final = 0.5
 WARN_S: Final = 10.0
 """How long a server may take to start without a warning. Most need far less time."""
 LOOK_S: Final = 0.025
-"""How often to look for the end of a start or a handover, which the interval prolongs."""
+"""How often to poll for the end of a start or a handover. A longer interval would delay both."""
 BLOCKED_S: Final = 60.0
 """How long a worker or its event loop may be too busy to respond. Few requests take longer."""
 STARTING: Final = "{} has not finished starting. If that lasts, see its log."
@@ -97,7 +101,10 @@ class InstanceSettings(NamedTuple):
         return self.options.get(key, self.variables.get(key, default))
 
     def with_hook(self, hook: "InstanceSettings") -> "InstanceSettings":
-        """Add the settings of a hook, which replace all others except for the ports."""
+        """Combine these settings, which are the owner's, with those of a hook.
+
+        The hook's settings win, except for the options "port" and "ready_port", and for $WAYPOST.
+        """
         options = self.options | hook.options | _only(self.options, "port", "ready_port")
         # Keep the owner's $WAYPOST, because the program's may name a file that disappears with one
         # of its workers.
@@ -145,14 +152,14 @@ class InstanceSettings(NamedTuple):
 
     @property
     def stream_s(self) -> float:
-        """How long a stop waits for a stream. A chosen linger adds to it, and may be long."""
+        """How long a stop waits for a stream, including a linger that the user has set."""
         return float(self.get("drain", STREAM_S) + self.get("linger", 0))
 
     def advertised(self, listening: Listening) -> tuple[str | None, int]:
         """Return the address for consumers. Without a host, the client chooses one."""
         port = self.get("port", listening.port)
-        is_hidden = listening.is_private and port != listening.port  # It is behind a proxy.
-        default_host = listening.host if listening.host and not is_hidden else None
+        is_behind_proxy = listening.is_private and port != listening.port
+        default_host = listening.host if listening.host and not is_behind_proxy else None
         return self.get("host", default_host), port
 
     def arguments(self, listening: Listening, other_ports: tuple[int, ...]) -> dict[str, Any]:

@@ -56,7 +56,7 @@ class Listening(NamedTuple):
 
 
 def preferred(addresses: Iterable[Listening], port: int | None = None) -> Listening:
-    """Return the address with a port, or else the one that most consumers can reach."""
+    """Return the address with the given port, or else the one that most consumers can reach."""
 
     def rank(address: Listening) -> tuple[object, ...]:
         """Return the drawbacks of an address, beginning with the most serious one."""

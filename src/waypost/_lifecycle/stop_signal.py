@@ -24,11 +24,14 @@ from waypost._os.threads import Flag, has_greenlets, start_thread
 class StopSignal:
     """Intercepts SIGTERM, runs ``drain`` on another thread, and then forwards the signal.
 
-    A second SIGTERM is forwarded immediately.
+    ``hold`` puts this object's handler in front of the server's. Call it again whenever the server
+    may have replaced the handler. A second SIGTERM is forwarded immediately.
+
+    A server's integration may replace the two attributes.
 
     Attributes:
-        is_stopping: Returns True if the server has handled the signal before it was intercepted.
-        stop_server: Stops a server whose handler belongs to an event loop that does not reveal it.
+        is_stopping: A function that returns True if the server got the signal before ``hold``.
+        stop_server: A function that stops the server if its own handler cannot be found.
     """
 
     def __init__(self, drain: Callable[[], None]) -> None:
@@ -39,7 +42,7 @@ class StopSignal:
         self._installed: object = None
         """The handler that this object has installed, to notice when the server replaces it."""
         self._pid = 0
-        """The process that has installed it. A forked child must install its own."""
+        """The process that has installed the handler. A forked child must install its own."""
         self.is_stopping: Callable[[], bool] = lambda: False
         self.stop_server: Callable[[], None] = partial(signal_main_thread, signal.SIGINT)
 
@@ -65,7 +68,9 @@ class StopSignal:
             self.prepare()
             self._hold_now()
         elif hasattr(signal, "SIGURG") and not self._is_held:
-            if signal.getsignal(signal.SIGURG) == self._hold_now:
+            # Let the main thread install the handler. See ``prepare``.
+            is_prepared = signal.getsignal(signal.SIGURG) == self._hold_now
+            if is_prepared:
                 signal_main_thread(signal.SIGURG)
 
     @property
@@ -75,12 +80,14 @@ class StopSignal:
         return self._has_begun or (is_installed and self._pid == os.getpid())
 
     def _hold_now(self, *_: object) -> None:
+        """Install the handler. This runs on the main thread, directly or for SIGURG."""
         if self._is_held:
             return
 
         self._pid = os.getpid()
         servers_handler = signal.getsignal(signal.SIGTERM)
-        # For a signal that an event loop handles, asyncio and uvloop install such a placeholder.
+        # If an event loop handles the signal, asyncio and uvloop install a placeholder function,
+        # which can be recognized only by its name.
         name = getattr(servers_handler, "__name__", "")
         if "sighandler" in name or "noop" in name:
             self._hold_on_event_loop()
@@ -95,7 +102,7 @@ class StopSignal:
             handle = getattr(loop, "_signal_handlers", {}).get(signal.SIGTERM)
             stop = partial(_run_soon, loop, handle._run) if handle else self.stop_server
 
-            loop.add_signal_handler(signal.SIGTERM, self._begin, stop)
+            loop.add_signal_handler(signal.SIGTERM, self._begin_drain, stop)
             self._installed = signal.getsignal(signal.SIGTERM)
             loop.call_soon(self._drain_if_missed)  # The old handler may already be scheduled.
 
@@ -106,7 +113,7 @@ class StopSignal:
 
         def on_signal(number: int, frame: FrameType | None) -> None:
             if not self._has_begun and os.getpid() == pid:
-                self._begin(partial(signal_main_thread, signal.SIGTERM))
+                self._begin_drain(partial(signal_main_thread, signal.SIGTERM))
             elif callable(servers_handler):
                 servers_handler(number, frame)
             else:  # The server has no Python handler, so restore its setting and signal again.
@@ -125,28 +132,27 @@ class StopSignal:
         over to it instead of draining.
         """
         if self.is_stopping() and not self._has_begun:
-            self._begin(lambda: None)
+            self._begin_drain(lambda: None)
 
     def _drain_and_wait(self) -> None:
         if not self._has_begun:
-            self._begin(lambda: None)
+            self._begin_drain(lambda: None)
         self._drained.wait()
 
-    def _begin(self, then: Callable[[], None]) -> None:
-        """Drain on another thread, unless that has begun before, and call ``then`` afterward."""
-
-        def drain(is_first: bool) -> None:
-            if is_first:
-                never_raises(self._drain)()
-            self._drained.set()
-            then()
-
+    def _begin_drain(self, then: Callable[[], None]) -> None:
+        """Drain on another thread, and call ``then`` afterward. A later call skips the drain."""
         is_first = not self._has_begun
         self._has_begun = True
         try:
-            start_thread(lambda: drain(is_first), "waypost drain")
+            start_thread(partial(self._finish, then, must_drain=is_first), "waypost drain")
         except RuntimeError:  # The server must also stop if the process has too many threads.
-            drain(is_first=False)
+            self._finish(then, must_drain=False)
+
+    def _finish(self, then: Callable[[], None], *, must_drain: bool) -> None:
+        if must_drain:
+            never_raises(self._drain)()
+        self._drained.set()
+        then()
 
 
 def _run_soon(loop: Any, callback: Callable[[], None]) -> None:

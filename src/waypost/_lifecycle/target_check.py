@@ -1,9 +1,14 @@
 """Decides whether a call that has reached this process was meant for another service.
 
-A hook rejects a call if its target (see ``call_target``) has another service's name and this
-server's address. A process can have hooks for several names, on one application or on several
-servers, so the other name is accepted if its hook may belong to the same server. It is also
-accepted if the process itself has registered that name at the port.
+That happens if a consumer has an outdated address, which another service now uses. A call therefore
+has a header with its *target*, such as "orders@10.0.0.5:8000" (see ``call_target``). A *hook*,
+which is Waypost's code in an application, rejects a call whose target has this server's address but
+another service's name.
+
+There are two exceptions, in which the other name is accepted:
+
+- The process has another hook with that name, which may belong to the same server.
+- The process has itself registered that name at the port.
 
 A hook's name lacks the default namespace, which the process may know only once it has connected.
 Until then, the hook accepts its name in every namespace.
@@ -43,6 +48,7 @@ class HookedService:
         self._host = host
         self._port = port
         self._full_name = ""
+        """The name with its namespace, or "" until the namespace is known."""
         self._started_s = inf
         """The time at which the server began to start, or infinity if it has not."""
         self._stopped_s = inf
@@ -62,7 +68,9 @@ class HookedService:
 
     def has_name(self, service: str) -> bool:
         """Return True if a full name is this hook's, or may turn out to be."""
-        return service == (self._full_name or qualified(self.service, namespace_of(service)))
+        if self._full_name:
+            return service == self._full_name
+        return service == qualified(self.service, namespace_of(service))
 
     def note_start(self) -> None:
         """Record that the hook has begun to register its server."""
@@ -75,9 +83,12 @@ class HookedService:
         self._stopped_s = min(self._stopped_s, monotonic())
 
     @property
+    def _has_started(self) -> bool:
+        return self._started_s < inf
+
+    @property
     def is_running(self) -> bool:
-        has_started = self._started_s < inf
-        return has_started and self._stopped_s == inf
+        return self._has_started and self._stopped_s == inf
 
     @property
     def port(self) -> int | None:
@@ -101,9 +112,12 @@ class HookedService:
 
     def may_share_server(self, other: "HookedService", port: int) -> bool:
         """Return True if the other hook may serve a call for ``port`` that has reached this one."""
+        if other.port not in (None, port):
+            return False
+        if not self._has_started:  # Without a start time, nothing rules the other hook out.
+            return True
         # A hook that never ran together with this one belongs to an unused or an earlier server.
-        have_overlapped = other._started_s < inf and other._stopped_s > self._started_s
-        return other.port in (None, port) and (have_overlapped or self._started_s == inf)
+        return other._has_started and other._stopped_s > self._started_s
 
 
 _hooks: Final[WeakSet[HookedService]] = WeakSet()
@@ -118,13 +132,13 @@ def rejected_target(name: str, targets: str, local_port: object) -> str:
     """
     # A target has the form "SERVICE@HOST:PORT". If the header has several, the last one counts.
     target = targets.rpartition(",")[2].strip()
-    quoted, _, address = target.partition("@")
-    if quoted == _full_names.get(name, name):
+    quoted_service, _, address = target.partition("@")
+    if quoted_service == _full_names.get(name, name):
         return ""
 
     host, _, port_text = unquote(address).rpartition(":")
     try:
-        service = validate_service(unquote(quoted))
+        service = validate_service(unquote(quoted_service))
         own_service = validate_service(name)
         port = int(port_text)
     except (Invalid, ValueError):  # The header is not one of ours.
@@ -167,11 +181,10 @@ def _likeliest_hooks(
 ) -> list[HookedService]:
     """Return a service's hooks. Prefer those that are running, and then those with the port."""
     candidates = [hook for hook in hooks if hook.service == service]
-    if running := [hook for hook in candidates if hook.is_running]:
-        candidates = running
-    if with_port := [hook for hook in candidates if hook.port == port]:
-        candidates = with_port
-    return candidates
+    running = [hook for hook in candidates if hook.is_running]
+    candidates = running or candidates
+    with_port = [hook for hook in candidates if hook.port == port]
+    return with_port or candidates
 
 
 def _first_label(host: str) -> str:

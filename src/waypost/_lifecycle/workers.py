@@ -1,10 +1,13 @@
 """Lets the workers of a server share one instance, coordinated through file locks.
 
-Processes that are served through the same port of a proxy count as workers of one server.
+The workers open one file, which has a record of the instance and two locks:
 
-Every serving worker holds a shared lock. One worker, the owner, also holds an exclusive lock, keeps
-the instance registered, and records it in the file. If the owner dies, the kernel releases its
-locks, and another worker takes over the same instance.
+- Every serving worker holds the *serving* lock in shared mode. A worker that can take it in
+  exclusive mode therefore knows that no other worker serves.
+- One worker holds the *owner* lock. It keeps the instance registered, and writes the record. If it
+  dies, the kernel releases its locks, and another worker takes over the same instance.
+
+Processes that are served through the same port of a proxy count as workers of one server.
 """
 
 import errno
@@ -28,7 +31,7 @@ from waypost._protocol.routing.readiness import ReadyState
 
 log = SafeLogger("waypost.integrations")
 
-_NOTE_BYTES: Final = 512
+_RECORD_BYTES: Final = 512
 """The fixed size of the instance record in the lock file.
 
 The size is enough for the longest instance id, four numbers, a state and a channel.
@@ -54,7 +57,10 @@ class SharedInstance(msgspec.Struct, array_like=True):
 
 
 class SoleWorker:
-    """A process that does not share its instance with other workers."""
+    """A process that does not share its instance, and keeps the record in memory.
+
+    The class also defines the interface that ``SharingWorker`` implements with a file.
+    """
 
     is_shared = False
     instance: SharedInstance | None = None
@@ -98,8 +104,8 @@ class SharingWorker(SoleWorker):
     def _join(self) -> bool:
         """Open and lock the file. Return False if its last user has deleted it in the meantime."""
         self._file = _open_private(self._path)
-        self._serving = ByteLock(self._file, _NOTE_BYTES)
-        self._owner = ByteLock(self._file, _NOTE_BYTES + 1)
+        self._serving = ByteLock(self._file, _RECORD_BYTES)
+        self._owner = ByteLock(self._file, _RECORD_BYTES + 1)
 
         # If no other worker serves, the file may still have a record. It is kept if its writer had
         # the same supervisor, which is replacing its workers. Any other record is left over from a
@@ -118,13 +124,13 @@ class SharingWorker(SoleWorker):
     def read(self) -> SharedInstance | None:
         with suppress(msgspec.DecodeError), self._position:
             os.lseek(self._file, 0, os.SEEK_SET)
-            return msgspec.json.decode(os.read(self._file, _NOTE_BYTES), type=SharedInstance)
+            return msgspec.json.decode(os.read(self._file, _RECORD_BYTES), type=SharedInstance)
         return None
 
     def note(self, instance: SharedInstance | None) -> None:
         with self._position:
             os.lseek(self._file, 0, os.SEEK_SET)
-            os.write(self._file, msgspec.json.encode(instance).ljust(_NOTE_BYTES))
+            os.write(self._file, msgspec.json.encode(instance).ljust(_RECORD_BYTES))
 
     def become_owner(self) -> bool:
         return self._owner.try_exclusive()
@@ -138,18 +144,21 @@ class SharingWorker(SoleWorker):
         self._owner.release()
 
     def close(self) -> None:
+        """Close the file, and delete it if no other worker serves and the instance has ended."""
         is_last = self._serving.try_exclusive() and self.read() is None
         if sys.platform == "win32":  # Windows deletes a file only if no process has it open.
             self._close_file()
-            self._delete(is_last)
+            if is_last:
+                self._delete()
         else:
-            self._delete(is_last and os.fstat(self._file).st_nlink == 1)
+            # A file without a link is already deleted, and the path may now name a new one.
+            if is_last and os.fstat(self._file).st_nlink == 1:
+                self._delete()
             self._close_file()
 
-    def _delete(self, is_unused: bool) -> None:
-        if is_unused:
-            with suppress(OSError):  # The next server reuses a file that remains.
-                self._path.unlink()
+    def _delete(self) -> None:
+        with suppress(OSError):  # The next server reuses a file that remains.
+            self._path.unlink()
 
     def _close_file(self) -> None:
         for lock in (self._serving, self._owner):
@@ -158,6 +167,7 @@ class SharingWorker(SoleWorker):
 
 
 def _open_private(path: Path) -> int:
+    """Open or create the file. Raise ``OSError`` if another user could have planted it."""
     if sys.platform == "win32":  # Each user has a separate temporary directory.
         return os.open(path, os.O_RDWR | os.O_CREAT | os.O_BINARY)
     file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)

@@ -9,7 +9,8 @@ import inspect
 from typing import Any, TypeVar, Unpack, cast
 
 from waypost._lifecycle.hook import hooks_in
-from waypost._lifecycle.measured_apps import MeasuredWsgi, is_callable_with
+from waypost._lifecycle.measured_apps import is_callable_with
+from waypost._lifecycle.measured_wsgi import MeasuredWsgi
 from waypost.integrations._options import HookOptions, check_options, conceal_registry
 from waypost.integrations._servers.other import declare
 

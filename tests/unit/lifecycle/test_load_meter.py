@@ -11,7 +11,8 @@ import pytest
 
 from tests.support.hooks import hook_with
 from waypost._lifecycle.load_meter import LoadMeter, MeasuredRequest
-from waypost._lifecycle.measured_apps import MeasuredAsgi, MeasuredWsgi
+from waypost._lifecycle.measured_asgi import MeasuredAsgi
+from waypost._lifecycle.measured_wsgi import MeasuredWsgi
 
 
 def counts(meter: LoadMeter) -> tuple[int, int, bool]:

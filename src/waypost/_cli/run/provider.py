@@ -22,7 +22,9 @@ import msgspec
 from waypost._cli import exits, output
 from waypost._cli.client_log import log_events
 from waypost._cli.options import is_json_chosen
-from waypost._lifecycle.lifecycle import RESPONSE_TIMEOUT_S, Events, Lifecycle, Server, announcement
+from waypost._lifecycle.drain import RESPONSE_TIMEOUT_S
+from waypost._lifecycle.lifecycle import Lifecycle
+from waypost._lifecycle.server import Events, Server, announcement
 from waypost._lifecycle.settings import LOOK_S, WARN_S, InstanceSettings
 from waypost._lifecycle.sockets import Listening
 from waypost._net.host_port import join_host_port
@@ -127,7 +129,7 @@ class RegisterCommand(_Command):
             self._lifecycle.stop("disconnect")
 
     def refused(self, name: str, error: WaypostError) -> None:
-        registration = self._lifecycle.registration
+        registration = self._lifecycle.registrar.registration
         is_final = registration is None or registration.error is not None
         if is_final:
             self._error = error

@@ -8,7 +8,7 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from waypost._lifecycle.measured_apps import MeasuredWsgi
+from waypost._lifecycle.measured_wsgi import MeasuredWsgi
 from waypost.integrations._servers.hooking import Observed, addresses_of, wrap
 
 

@@ -8,7 +8,8 @@ from importlib import import_module
 from types import SimpleNamespace
 from typing import Any, Final
 
-from waypost._lifecycle.measured_apps import MeasuredAsgi, MeasuredWsgi
+from waypost._lifecycle.measured_asgi import MeasuredAsgi
+from waypost._lifecycle.measured_wsgi import MeasuredWsgi
 from waypost._lifecycle.sockets import Listening
 from waypost.integrations._servers.hooking import Observed, addresses_of, announced, wrap
 

@@ -3,7 +3,7 @@
 from contextlib import closing
 from typing import Any
 
-from waypost._lifecycle.measured_apps import MeasuredWsgi
+from waypost._lifecycle.measured_wsgi import MeasuredWsgi
 from waypost.integrations._servers.hooking import Observed, addresses_of, wrap
 
 

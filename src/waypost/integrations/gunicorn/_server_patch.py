@@ -15,7 +15,9 @@ from waypost._client.settings.variables import VERSION_VARIABLE
 from waypost._lifecycle.channel import parent_owners
 from waypost._lifecycle.hook import hooks_in
 from waypost._lifecycle.lifespan import follow_lifespan
-from waypost._lifecycle.measured_apps import MeasuredAsgi, MeasuredWsgi, is_callable_with
+from waypost._lifecycle.measured_apps import is_callable_with
+from waypost._lifecycle.measured_asgi import MeasuredAsgi
+from waypost._lifecycle.measured_wsgi import MeasuredWsgi
 from waypost._lifecycle.observer import stop_signal
 from waypost._lifecycle.settings import InstanceSettings, hook_key, read_variables
 from waypost._lifecycle.sockets import Listening
