@@ -11,7 +11,7 @@ Each layer imports only the layers listed before it:
 
 These layers use ``rows`` (encoded records), ``eviction`` (the table of evictions),
 ``deduplication`` (retried writes) and ``history`` (recent changes). ``snapshot_format`` encodes the
-whole catalog.
+whole catalog, with the help of ``snapshot_frames``, ``snapshot_writer`` and ``snapshot_loader``.
 
 Invariant: the same entries produce the same state, outcomes and snapshot bytes in every process.
 Code in this package must therefore never read a clock, generate random numbers, iterate over a set

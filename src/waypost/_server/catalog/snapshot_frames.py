@@ -1,0 +1,385 @@
+"""Define the frames of a catalog snapshot.
+
+A frame is a positional MessagePack array: the ``tag`` of its class, followed by its fields. For
+example, a ``Records`` frame is ``[2, service, revision, [record, ...]]``. The tags and the order of
+the fields are stored on disk, so they must not change. A large table spans several frames.
+
+``snapshot_writer`` produces the frames, ``snapshot_loader`` reads them, and ``snapshot_format``
+adds their lengths and checksums.
+"""
+
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from waypost._protocol.access.identities import Identity
+from waypost._protocol.access.trust_rules import TrustRule
+from waypost._protocol.health_checks import NodeEntry, NodeName
+from waypost._protocol.native.commands import Outcome
+from waypost._protocol.native.declarations import (
+    DeclaredJob,
+    DeclaredService,
+    DeclaredWorker,
+    EntryKey,
+    EntrySource,
+)
+from waypost._protocol.routing.rules import RoutingRule
+from waypost._server.catalog.history import Block, EntryChanges
+from waypost._server.catalog.state import Catalog, Crash, StoredApplication
+from waypost._server.catalog.tables.checks import States
+from waypost._server.catalog.tables.declarations import Run
+from waypost._server.catalog.tables.events import UserEvent
+from waypost._server.catalog.tables.identities import ConsoleSession
+from waypost._server.catalog.tables.keys import Pair
+from waypost._server.catalog.tables.lock_sessions import LockSession
+from waypost._server.catalog.tables.nodes import Arrivals as NodeArrivals
+from waypost._server.catalog.tables.overrides import DrainedHost, HostKey, Layer
+from waypost._server.catalog.tables.ownership import Resource, Share
+from waypost._server.catalog.tables.routing import RuleChange
+from waypost._server.catalog.tables.trust import Trust
+from waypost.errors import CorruptData
+from waypost.model import (
+    Attachment,
+    Health,
+    InstanceId,
+    InstanceKey,
+    Record,
+    Revision,
+    ServiceName,
+    SessionId,
+)
+
+MAGIC: Final = "waypost catalog"
+ROWS_PER_FRAME: Final = 256
+"""The maximum number of rows per frame. Small frames are quick to encode and decode."""
+CHECKED_PER_FRAME: Final = 64
+"""The maximum number of instances or nodes per frame of checks, whose rows are slower to decode."""
+_PROGRAMS_PER_FRAME: Final = 4
+"""The maximum number of workers or jobs per frame of runs. Each may have over a hundred."""
+
+
+class FormatPrefix(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
+    """The start of the first frame, which is the same in every format."""
+
+    magic: str
+    format: int
+
+
+class Head(FormatPrefix, frozen=True, array_like=True, tag=0, gc=False):
+    """The first frame, with the catalog's counters and the counts that prove completeness."""
+
+    cluster_version: int
+    revision: Revision
+    now_ms: int
+    wall_ms: int
+    serial: int
+    services: int
+    instances: int
+    sessions: int
+    clients: int
+    has_keyspace: bool
+    table_rows: int
+    """The total number of rows in all frames of the type ``TableFrame``."""
+    checks_revision: Revision
+    nodes_revision: Revision
+    expiry_revision: Revision
+    """The revision at which the windows of recent writes last expired."""
+
+
+class SessionRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A session without its list of instances, which the loader rebuilds from the records."""
+
+    id: SessionId
+    node: str
+    attachment: Attachment
+    ttl_ms: int
+    grace_ms: int
+
+
+class Sessions(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
+    """The sessions of clients."""
+
+    sessions: list[SessionRow]
+
+
+class Records(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
+    """Instance records of one service."""
+
+    service: ServiceName
+    revision: Revision
+    records: list[Record]
+
+
+class Windows(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
+    """Each client's recent writes, for detecting retries, as [seq, index, outcome or nil, ...]."""
+
+    windows: list[tuple[str, list[int | None]]]
+
+
+class Bulk(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
+    """The outcomes that do not fit in a window, as (client, seq, outcomes)."""
+
+    writes: list[tuple[str, int, list[Outcome]]]
+
+
+class Checked(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
+    """Instances with checks, as (service, id, declared health, why, checks, is evicted)."""
+
+    rows: list[tuple[ServiceName, InstanceId, Health, str, States, bool]]
+
+
+class NodeChecks(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
+    """The checks of each node."""
+
+    rows: list[tuple[NodeName, States]]
+
+
+class Nodes(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
+    """The registered nodes."""
+
+    rows: list[NodeEntry]
+
+
+class CheckRevisions(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
+    """The revision of the latest change to each service's checks."""
+
+    rows: list[tuple[ServiceName, Revision]]
+
+
+class Arrivals(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
+    """The order in which services first registered on each node."""
+
+    rows: list[tuple[NodeName, NodeArrivals]]
+
+
+class Layers(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
+    """The operator's and the provider's values of each overridden instance."""
+
+    rows: list[tuple[InstanceKey, Layer]]
+
+
+class Gone(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False):
+    """The overridden instances that are not registered, each with its time of removal."""
+
+    rows: list[tuple[InstanceKey, int]]
+
+
+class Hosts(msgspec.Struct, frozen=True, array_like=True, tag=55, gc=False):
+    """The drained hosts."""
+
+    rows: list[tuple[HostKey, DrainedHost]]
+
+
+class Rules(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
+    """The routing rule of each service."""
+
+    rows: list[tuple[ServiceName, RoutingRule]]
+
+
+class Declared(msgspec.Struct, frozen=True, array_like=True, tag=38, gc=False):
+    """The declared services."""
+
+    rows: list[tuple[ServiceName, DeclaredService]]
+
+
+class Sources(msgspec.Struct, frozen=True, array_like=True, tag=45, gc=False):
+    """The source of each declared entry."""
+
+    rows: list[tuple[EntryKey, EntrySource]]
+
+
+class Workers(msgspec.Struct, frozen=True, array_like=True, tag=49, gc=False):
+    """The declared workers."""
+
+    rows: list[tuple[ServiceName, DeclaredWorker]]
+
+
+class Jobs(msgspec.Struct, frozen=True, array_like=True, tag=50, gc=False):
+    """The declared jobs."""
+
+    rows: list[tuple[ServiceName, DeclaredJob]]
+
+
+class Runs(msgspec.Struct, frozen=True, array_like=True, tag=51, gc=False):
+    """The runs of each worker and job."""
+
+    rows: list[tuple[ServiceName, tuple[Run, ...]]]
+
+
+class Applications(msgspec.Struct, frozen=True, array_like=True, tag=52, gc=False):
+    """The deployed applications, by source."""
+
+    rows: list[tuple[str, StoredApplication]]
+
+
+class Crashes(msgspec.Struct, frozen=True, array_like=True, tag=47, gc=False):
+    """The services whose last instance has crashed."""
+
+    rows: list[tuple[ServiceName, Crash]]
+
+
+class Enforced(msgspec.Struct, frozen=True, array_like=True, tag=48, gc=False):
+    """The services that enforce mutual TLS, each with the revision of that change."""
+
+    rows: list[tuple[ServiceName, Revision]]
+
+
+class Restored(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
+    """One row with the cluster id and the cluster time of the last restore."""
+
+    rows: list[tuple[str, int]]
+
+
+class Rerouted(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False):
+    """The recent changes to routing rules. Those up to the revision ``floor`` may be missing."""
+
+    floor: Revision
+    floor_ms: int
+    changes: list[RuleChange]
+
+
+class Keyspace(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
+    """The header of the key-value section, with its revisions, row counts and events."""
+
+    revision: Revision
+    forgotten: Revision
+    lock_sessions_revision: Revision
+    events_fired: int
+    pairs: int
+    rows: int
+    events: list[UserEvent]
+
+
+class Pairs(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
+    """Key-value pairs, sorted by key."""
+
+    pairs: list[Pair]
+
+
+class KeyspaceRows(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
+    """Lock sessions, the end of each key's lock delay, and the revisions of deleted keys."""
+
+    lock_sessions: list[LockSession]
+    delays: list[tuple[str, int]]
+    tombstones: list[tuple[str, Revision]]
+
+
+class Access(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
+    """The header of the access section, with the counts of identities and owned resources."""
+
+    revision: Revision
+    is_enforced: bool
+    identities: int
+    trust: Trust
+    owned: int
+
+
+class Owned(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
+    """The owner and the quota usage of each resource."""
+
+    rows: list[tuple[Resource, Share]]
+
+
+class Identities(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
+    """Identities with their grants and token hashes."""
+
+    identities: list[Identity]
+
+
+class Logouts(msgspec.Struct, frozen=True, array_like=True, tag=40, gc=False):
+    """The console sessions that each identity has ended."""
+
+    rows: list[tuple[str, tuple[ConsoleSession, ...]]]
+
+
+class Trusted(msgspec.Struct, frozen=True, array_like=True, tag=41, gc=False):
+    """The trust rules."""
+
+    rules: list[TrustRule]
+
+
+class HistoryBlock(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
+    """One block of older changes to instances."""
+
+    block: Block
+
+
+class LatestChanges(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
+    """The last frame: the changes that are in no block yet, and the start of the history."""
+
+    floor: Revision
+    floor_ms: int
+    entries: list[EntryChanges]
+
+
+TableFrame = (
+    Checked
+    | NodeChecks
+    | Nodes
+    | CheckRevisions
+    | Arrivals
+    | Layers
+    | Gone
+    | Hosts
+    | Rules
+    | Declared
+    | Sources
+    | Workers
+    | Jobs
+    | Runs
+    | Applications
+    | Crashes
+    | Enforced
+    | Restored
+)
+"""The frames whose only field is ``rows``."""
+
+
+class PlainTable(NamedTuple):
+    """Where the catalog keeps a table, and how many of its rows go into one frame."""
+
+    table_of: Callable[[Catalog], dict[Any, Any]]
+    rows_per_frame: int
+
+
+PLAIN_TABLES: Final[dict[type[TableFrame], PlainTable]] = {
+    CheckRevisions: PlainTable(lambda catalog: catalog.checks.revisions, CHECKED_PER_FRAME),
+    Arrivals: PlainTable(lambda catalog: catalog.nodes.arrivals, ROWS_PER_FRAME),
+    Layers: PlainTable(lambda catalog: catalog.overrides.layers, CHECKED_PER_FRAME),
+    Gone: PlainTable(lambda catalog: catalog.overrides.gone, ROWS_PER_FRAME),
+    Hosts: PlainTable(lambda catalog: catalog.overrides.hosts, CHECKED_PER_FRAME),
+    Rules: PlainTable(lambda catalog: catalog.routing_rules, CHECKED_PER_FRAME),
+    Declared: PlainTable(lambda catalog: catalog.declarations.services, CHECKED_PER_FRAME),
+    Sources: PlainTable(lambda catalog: catalog.declarations.sources, ROWS_PER_FRAME),
+    Crashes: PlainTable(lambda catalog: catalog.crashes, ROWS_PER_FRAME),
+    Enforced: PlainTable(lambda catalog: catalog.enforced, ROWS_PER_FRAME),
+    Workers: PlainTable(lambda catalog: catalog.declarations.workers, ROWS_PER_FRAME),
+    Jobs: PlainTable(lambda catalog: catalog.declarations.jobs, ROWS_PER_FRAME),
+    Runs: PlainTable(lambda catalog: catalog.declarations.runs, _PROGRAMS_PER_FRAME),
+    # The record of a single application can be larger than a chunk.
+    Applications: PlainTable(lambda catalog: catalog.applications, rows_per_frame=1),
+}
+"""The tables that are plain dicts without a derived index, in the order of a snapshot."""
+
+KeyspaceFrame = Keyspace | Pairs | KeyspaceRows
+AccessFrame = Access | Identities | Logouts | Trusted | Owned
+Frame = (
+    Head
+    | Sessions
+    | Records
+    | Windows
+    | Bulk
+    | TableFrame
+    | KeyspaceFrame
+    | AccessFrame
+    | HistoryBlock
+    | LatestChanges
+    | Rerouted
+)
+
+
+def damaged(what: str) -> CorruptData:
+    return CorruptData(
+        f"The snapshot is corrupt: {what}. Load an older snapshot, or copy one from another node."
+    )
