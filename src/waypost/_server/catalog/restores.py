@@ -1,11 +1,16 @@
-"""Distrust the catalog's instances and rollouts after the log has lost writes.
+"""Mark the catalog's instances and rollouts as uncertain after a restore has lost writes.
 
-A usable instance becomes unconfirmed (see ``routing.unconfirmed``) if anything can confirm it:
+A restored catalog may list instances that have stopped since the backup. Each usable instance is
+therefore marked as *unconfirmed*, a kind of suspect (see ``routing.unconfirmed``), until it shows
+that it is still running. These events confirm an instance:
 
 - A registration confirms any instance.
 - A renewal confirms an instance with a lease. Attaching a connection's session does not, because
   its process may have deregistered the instance since the backup.
 - A check result confirms an instance without a session (see ``checks.confirmed_by``).
+
+An instance with neither a session nor a suitable check would stay unconfirmed, so it is marked only
+if it is already suspect. Running rollouts are paused, because they may have ended since the backup.
 """
 
 from typing import Final
@@ -25,7 +30,7 @@ WHY_PAUSED: Final = (
 
 def mark_restored(catalog: Catalog, command: MarkRestored) -> Outcome:
     """Mark the instances and pause the rollouts, and return the number of marked instances."""
-    if catalog.restored_as == command.cluster:
+    if catalog.restored_as == command.cluster:  # This restore has already been applied.
         return 0
 
     catalog.restored_as = command.cluster
@@ -49,5 +54,6 @@ def mark_restored(catalog: Catalog, command: MarkRestored) -> Outcome:
 
 
 def _can_be_confirmed(catalog: Catalog, record: Record) -> bool:
-    states = *catalog.checks.own(key_of(record)), *catalog.checks.of_node(record.instance.node)
+    """Return True if an instance has a session, or a check that shows whether it is running."""
+    states = catalog.checks.own(key_of(record)) + catalog.checks.of_node(record.instance.node)
     return bool(record.session) or any(state.check.kind in SIGNS_OF_LIFE for state in states)

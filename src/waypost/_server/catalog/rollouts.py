@@ -1,5 +1,10 @@
 """Decide whether a version is accepted, is a canary or is rejected.
 
+A service's routing rule remembers a *verdict* for each recent version: accepted or rejected. A new
+version first runs as a *canary*, which gets a limited share of the calls. The *rollout* raises that
+share in steps, and ends with the verdict. A version that is accepted without evidence from its
+calls is labeled "not measured".
+
 Each function takes a service's routing rule and returns the next one. The catalog calls
 ``after_registration`` in the log entry that registers an instance, so neither a consumer nor a
 readiness probe can see a new version before its rule. Operators and the rollout controller use the
@@ -20,20 +25,27 @@ from waypost._protocol.routing.rules import Rollout, RolloutLabel, RolloutState,
 from waypost.model._limits import WHY_CHARS_MAX
 
 REMEMBERED: Final = 10
-"""The number of accepted versions, and of rejected ones. A Deployment keeps ten revisions too."""
+"""The number of accepted versions that a rule remembers, and also the number of rejected ones.
+
+A Kubernetes Deployment keeps ten revisions too.
+"""
 
 Running = Mapping[str, int]
 
 
 def is_new(rule: RoutingRule, version: str) -> bool:
-    """Return True if a version has no verdict, and is not being judged yet."""
+    """Return True if a version has no verdict, and is not the canary. "" is never new."""
     return version not in ("", rule.canary, *rule.accepted, *rule.rejected)
 
 
 def after_registration(
     rule: RoutingRule, version: str, running: Running, declared: DeclaredService, now_ms: int
 ) -> list[RoutingRule]:
-    """Return the rules to store, in order, when a new version registers its first instance."""
+    """Return the rules to store, in order, when a new version registers its first instance.
+
+    If an earlier matter must be settled first, the list starts with the rule that settles it. The
+    function then calls itself to judge the new version under that rule.
+    """
     if running and all(other in rule.rejected for other in running):
         # Only rejected versions are running, so the team has chosen to keep them. Accept them
         # first, or the first instance of the new version would get all calls.
@@ -41,7 +53,7 @@ def after_registration(
         return [rule, *after_registration(rule, version, running, declared, now_ms)]
 
     rollout = rule.active_rollout
-    if rollout is not None and rollout.version == version:
+    if rollout is not None and rollout.version == version:  # The rollout awaits this version.
         return [begun(rule, running, now_ms)]
 
     # A version that is already running needs no canary. It only looks new, because it has run for
@@ -49,13 +61,14 @@ def after_registration(
     can_have_canary = declared.automatic and bool(running) and not rule.shares
     if not can_have_canary or version in running:
         rule = accepting(rule, [version])
-        has_skipped = declared.automatic and version not in running
-        return [_unmeasured(rule, version) if has_skipped else rule]
+        has_skipped_canary = declared.automatic and version not in running
+        return [_mark_unmeasured(rule, version) if has_skipped_canary else rule]
 
-    if rollout is not None:
+    if rollout is not None:  # End the rollout of the other version first.
         rule = overtaken(rule, version, running, now_ms)
         return [rule, *after_registration(rule, version, running, declared, now_ms)]
 
+    # Start an automatic rollout. ``may_skip`` lets ``after_first_health`` complete it at once.
     plan = declared.rollout or RolloutPlan()
     rule = started(rule, version, plan, declared.origin, now_ms).with_rollout(may_skip=True)
     return [begun(rule, running, now_ms)]
@@ -76,19 +89,21 @@ def after_first_health(rule: RoutingRule, now_ms: int, *, is_alone: bool) -> Rou
 
 
 def accepting(rule: RoutingRule, versions: Collection[str]) -> RoutingRule:
-    """Return the rule in which some versions are the latest accepted ones."""
-    rule = _forgetting(rule, versions)
-    accepted = (*rule.accepted, *filter(None, versions))
+    """Return the rule with ``versions`` added or moved to the end of its accepted versions."""
+    rule = _without_verdicts(rule, versions)
+    named = [version for version in versions if version]
+    accepted = (*rule.accepted, *named)
     return replace(rule, accepted=accepted[-REMEMBERED:])
 
 
-def _unmeasured(rule: RoutingRule, version: str) -> RoutingRule:
+def _mark_unmeasured(rule: RoutingRule, version: str) -> RoutingRule:
     """Return the rule in which an accepted version has the label "not measured"."""
     others = (other for other in rule.unmeasured if other != version and other in rule.accepted)
     return replace(rule, unmeasured=(*others, version))
 
 
-def _forgetting(rule: RoutingRule, versions: Collection[str]) -> RoutingRule:
+def _without_verdicts(rule: RoutingRule, versions: Collection[str]) -> RoutingRule:
+    """Return the rule in which ``versions`` are neither accepted nor rejected."""
     return replace(
         rule,
         accepted=tuple(version for version in rule.accepted if version not in versions),
@@ -105,22 +120,31 @@ def started(
     started_ms = max(now_ms, earliest_ms)
     rollout = Rollout(version, plan=plan, since_ms=now_ms, started_ms=started_ms, origin=origin)
     unmeasured = tuple(other for other in rule.unmeasured if other != version)
-    return replace(_forgetting(rule, [version]), rollout=rollout, unmeasured=unmeasured)
+    return replace(_without_verdicts(rule, [version]), rollout=rollout, unmeasured=unmeasured)
 
 
 def begun(rule: RoutingRule, running: Running, now_ms: int) -> RoutingRule:
     """Return the rule in which the first step has begun, because the canary has registered."""
     rollout = rule.rollout
     assert rollout is not None
-    old = {version: count for version, count in running.items() if rule.accepts(version)}
+    accepted_counts = {
+        version: count for version, count in running.items() if rule.accepts(version)
+    }
     rollout = replace(
-        rollout, limit=rollout.plan.steps[0], old_instances=sum(old.values()), since_ms=now_ms
+        rollout,
+        limit=rollout.plan.steps[0],
+        old_instances=sum(accepted_counts.values()),
+        since_ms=now_ms,
     )
-    return replace(accepting(rule, old), rollout=rollout)
+    return replace(accepting(rule, accepted_counts), rollout=rollout)
 
 
 def overtaken(rule: RoutingRule, version: str, running: Running, now_ms: int) -> RoutingRule:
-    """Return the rule in which no rollout is active, unless it is that of ``version``."""
+    """End the active rollout of another version, because ``version`` is taking its place.
+
+    The earlier canary is canceled if it has stopped, and is rolled back if anything speaks against
+    it. Otherwise, it is accepted as "not measured".
+    """
     rollout = rule.active_rollout
     if rollout is None or rollout.version == version:
         return rule
@@ -130,7 +154,7 @@ def overtaken(rule: RoutingRule, version: str, running: Running, now_ms: int) ->
         return in_state(rule, "rolled_back", rollout.why, now_ms, decided_by=rollout.decided_by)
     if rollout.version not in running:
         return in_state(rule, "canceled", why, now_ms)
-    if rollout.state == "paused" or not running[rollout.version]:
+    if rollout.state == "paused" or running[rollout.version] == 0:
         return in_state(rule, "rolled_back", f"{why} That canary was paused or unhealthy.", now_ms)
     if rollout.is_failing:
         return in_state(rule, "rolled_back", f"{why} That canary failed most calls.", now_ms)
@@ -145,7 +169,7 @@ def canceled(rule: RoutingRule, version: str, now_ms: int) -> RoutingRule:
     if rollout is not None and rollout.version == version:
         why = f"Version {version} was stopped before its verdict."
         return in_state(rule, "canceled", why, now_ms)
-    return _forgetting(rule, [version]) if version in rule.accepted else rule
+    return _without_verdicts(rule, [version]) if version in rule.accepted else rule
 
 
 def in_state(
@@ -169,4 +193,4 @@ def in_state(
     if state != "completed":
         return rule
     rule = accepting(rule, [version])
-    return _unmeasured(rule, version) if label == "not measured" else rule
+    return _mark_unmeasured(rule, version) if label == "not measured" else rule

@@ -1,5 +1,9 @@
 """Store and remove routing rules, and announce changes of rules and call settings.
 
+A routing rule divides a service's calls among its versions. It contains an operator's *split* (the
+fixed ``shares`` of the versions), the latest *rollout* of a canary version, and the versions that
+were accepted or rejected. ``rollouts`` computes the rules that this module stores.
+
 A rule is independent of its service's instances, so it may precede and outlive them. It also
 outlives the identity that wrote it, because a revocation must not move traffic.
 
@@ -27,12 +31,13 @@ from waypost.model._names import command_argument
 RULES_MAX: Final = 4_096
 """The maximum number of rules in an open registry, which has no quotas."""
 _AUTOMATIC_BYTES: Final = 2_048
-"""The quota that a declaration's author pays for a rule of the registry, which fits a rollout."""
+"""The quota charged to an identity that declares automatic rollouts. It covers their rule."""
 _CHANGES_PER_ENTRY_MAX: Final = 4
-"""The changes to one rule after which a log entry accepts further new versions without a canary.
+"""The number of changes to one rule after which a log entry stops judging new versions.
 
-Each new version costs a scan of the service. No deploy brings this many versions at once, and a
-provider could also avoid its canary by omitting the version.
+Further versions in that entry get no canary. The limit exists because each new version costs a
+scan of the service. No deploy brings this many versions at once. The limit opens no loophole, since
+a provider can also avoid a canary by omitting its version.
 """
 _THE_NODE: Final = ActFor("", 0)
 """The author of the changes that the registry makes by itself. It has no identity."""
@@ -46,19 +51,8 @@ def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
     before = rules.get(service)
     rule = rule_after(catalog, command)
 
-    if catalog.identities.is_enforced and author.is_anonymous_client:
-        return Refused(Denied.code, "The registry is secured, so this write requires a token.")
-    revision = 0 if before is None else before.revision
-    if command.cas not in (None, revision):
-        return Refused(
-            Rejected.code, f"The split of {service!r} has changed in the meantime. Try again."
-        )
-    if command.cas is None and before and (rollout := before.active_rollout):
-        return Refused(
-            Rejected.code,
-            f"Version {rollout.version} of {service!r} is being rolled out. Wait for the verdict, "
-            f"promote the version, or run 'waypost rollout abort {command_argument(service)}'.",
-        )
+    if refused := _refusal_of_write(catalog, command, before):
+        return refused
     if command.rule is None and rule == before:
         return 0
     if before is None and len(rules) >= RULES_MAX and not catalog.isolates_tenants:
@@ -78,6 +72,31 @@ def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
     return 1
 
 
+def _refusal_of_write(
+    catalog: Catalog, command: SetRouting, before: RoutingRule | None
+) -> Refused | None:
+    """Return a refusal if a command may not replace the stored rule ``before``."""
+    service = command.service
+    if catalog.identities.is_enforced and catalog.services.author.is_anonymous_client:
+        return Refused(Denied.code, "The registry is secured, so this write requires a token.")
+
+    revision = 0 if before is None else before.revision
+    if command.cas not in (None, revision):
+        return Refused(
+            Rejected.code, f"The split of {service!r} has changed in the meantime. Try again."
+        )
+
+    # A command without ``cas`` changes the split, which must not happen during a rollout.
+    rollout = before.active_rollout if before else None
+    if command.cas is None and rollout:
+        return Refused(
+            Rejected.code,
+            f"Version {rollout.version} of {service!r} is being rolled out. Wait for the verdict, "
+            f"promote the version, or run 'waypost rollout abort {command_argument(service)}'.",
+        )
+    return None
+
+
 def rule_after(catalog: Catalog, command: SetRouting) -> RoutingRule | None:
     """Return the rule that a command would leave, or None if the service would have no rule.
 
@@ -91,6 +110,8 @@ def rule_after(catalog: Catalog, command: SetRouting) -> RoutingRule | None:
     before = catalog.rule_of(service)
     if command.rule is not None:
         return replace(before, shares=command.rule.shares)
+
+    # The command removes the split. Keep the rest of the rule if it is still needed.
     keeps_rollout = before.rollout is not None and service in catalog.services.by_name
     if keeps_rollout or catalog.declarations.of(service).automatic:
         return replace(before, shares={})
@@ -101,9 +122,12 @@ def note_declared(catalog: Catalog, service: ServiceName) -> None:
     """Update a service's rule after the current write has changed or removed its declaration."""
     rule = catalog.routing_rules.get(service)
     if catalog.declarations.of(service).automatic:
+        # Remember the running versions as accepted, so that only later ones become canaries.
         rule = catalog.rule_of(service)
         versions = list(filter(rule.accepts, _running(catalog, service)))
         _store(catalog, service, rollouts.accepting(rule, versions), Author())
+
+        # If the rule has no owner yet, it counts toward the quota of the declaration's author.
         resource = (ROUTING, service)
         author = catalog.services.author.name
         if not catalog.owners.owner_of(resource) and author in catalog.identities.by_name:
@@ -132,10 +156,11 @@ def note_version(catalog: Catalog, instance: Instance) -> None:
 def review_canaries(catalog: Catalog) -> None:
     """Judge the automatic canaries that the current log entry has made healthy for the first time.
 
-    Call this after ``timeouts.review``, which turns the timed-out checks beside them into failures.
+    Call this after ``timeouts.review``. A healthy canary makes that function fail the timed-out
+    checks of the other instances, which then no longer count as usable here.
     """
     rules = catalog.routing_rules
-    waiting: dict[ServiceName, str] = {}
+    waiting: dict[ServiceName, str] = {}  # The canary versions that have not been healthy yet.
     for service in catalog.applied.changed:
         rollout = rules[service].active_rollout if service in rules else None
         if rollout is not None and rollout.may_skip:
@@ -171,18 +196,30 @@ def _store(catalog: Catalog, service: ServiceName, rule: RoutingRule | None, by:
     An empty ``Author()`` means that the registry has made the change by itself.
     """
     rules = catalog.routing_rules
-    applied = catalog.applied
     before = catalog.rule_of(service).for_history()
     if rule is None:
         del rules[service]
         catalog.owners.release((ROUTING, service))
     else:
-        rule = rules[service] = replace(rule, revision=catalog.revision)
+        rule = replace(rule, revision=catalog.revision)
+        rules[service] = rule
     announce(catalog, service)
+    _record_change(catalog, service, before, rule, by)
 
+
+def _record_change(
+    catalog: Catalog,
+    service: ServiceName,
+    before: RoutingRule,
+    rule: RoutingRule | None,
+    by: Author,
+) -> None:
+    """Add a change to the rule history. ``before`` is the old rule in its form for the history."""
+    applied = catalog.applied
     after = (rule or RoutingRule()).for_history()
-    if by.is_node and replace(before, revision=after.revision) == after:
-        return  # Only the bookkeeping has changed, which moves no calls.
+    looks_unchanged = by.is_node and replace(before, revision=after.revision) == after
+    if looks_unchanged:
+        return  # The registry has only changed fields that the history does not show.
     if after.rollout == before.rollout and not after.active_rollout:
         after = replace(after, rollout=None)  # The change is not about that earlier rollout.
 
@@ -199,11 +236,14 @@ def recording_call_settings(catalog: Catalog, service: ServiceName) -> Generator
     """Add any change of the call settings in the ``with`` block to the history."""
     before = catalog.call_settings(service)
     yield
-    if (calls := catalog.call_settings(service)) == before:
+    calls = catalog.call_settings(service)
+    if calls == before:
         return
     time_ms = catalog.applied.entry.wall_ms or catalog.now_ms
     author = catalog.services.author
-    catalog.rule_history.add(RuleChange(catalog.revision, time_ms, service, author, None, calls))
+    catalog.rule_history.add(
+        RuleChange(catalog.revision, time_ms, service, author, rule=None, calls=calls)
+    )
 
 
 def announce(catalog: Catalog, service: ServiceName) -> None:

@@ -21,12 +21,15 @@ from waypost.model import Instance, InstanceId, Record, ServiceName
 Row = bytes
 pack: Final = msgspec.msgpack.Encoder().encode
 unpack: Final = msgspec.msgpack.Decoder(Record).decode
-_MARK: Final = pack("restore")
-"""The bytes that the row of every unconfirmed instance contains."""
+_UNCONFIRMED_MARK: Final = pack("restore")
+"""The bytes that the row of every unconfirmed instance contains.
+
+An instance is *unconfirmed* if it comes from a backup and has not been heard from since.
+"""
 
 
 class _InstanceHead(msgspec.Struct, array_like=True, gc=False):
-    """The fields of an ``Instance`` up to its version."""
+    """The fields of an ``Instance`` up to its version. ``Raw`` fields are not decoded."""
 
     service: msgspec.Raw
     id: msgspec.Raw
@@ -53,8 +56,8 @@ def by_version(rows: Iterable[Row]) -> dict[str, list[Row]]:
 
 
 def confirmed(rows: Iterable[Row]) -> Iterator[Row]:
-    """Yield the rows of the instances that are not unconfirmed, without decoding them."""
-    return (row for row in rows if _MARK not in row or not is_unconfirmed(unpack(row)))
+    """Yield the rows of the instances that are not unconfirmed. Most need no decoding."""
+    return (row for row in rows if _UNCONFIRMED_MARK not in row or not is_unconfirmed(unpack(row)))
 
 
 def has_address_of(row: Row, instance: Instance) -> bool:
@@ -74,14 +77,15 @@ class Records:
     def __init__(self, names: list[ServiceName], tables: list[dict[InstanceId, Row]]) -> None:
         """Copy the rows of each service. ``tables`` has one item for each of ``names``.
 
-        The copy cannot be split into time slices. It is one list, because allocating a list for
-        each of 50,000 services takes five times as long.
+        The copy blocks the event loop, so it must be fast. All rows go into one list, because
+        allocating a list for each of 50,000 services takes five times as long.
         """
         self._names = names
         self._rows = [row for rows in tables for row in rows.values()]
         self._starts = [0, *accumulate(map(len, tables))]
         """The position in ``_rows`` at which each service starts, followed by the end."""
         self._included: Sequence[int] = range(len(self._names))
+        """The positions in ``_names`` of the services that ``only`` has not filtered out."""
         self._count = len(self._rows)
 
     def __len__(self) -> int:
@@ -108,7 +112,7 @@ class Records:
 
     def only(self, is_wanted: Callable[[ServiceName], bool]) -> "Records":
         """Return the records of the services for which ``is_wanted`` returns True."""
-        part = copy(self)
-        part._included = [number for number in self._included if is_wanted(self._names[number])]
-        part._count = sum(self._starts[n + 1] - self._starts[n] for n in part._included)
-        return part
+        subset = copy(self)
+        subset._included = [number for number in self._included if is_wanted(self._names[number])]
+        subset._count = sum(self._starts[n + 1] - self._starts[n] for n in subset._included)
+        return subset

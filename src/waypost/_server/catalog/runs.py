@@ -1,11 +1,14 @@
-"""Record the runs of the declared workers and jobs.
+"""Record the runs of the declared workers and jobs, which are together called *programs*.
 
-A run is no instance, so no API can resolve it. A running one names the session of its
-``waypost run``, and is lost while that session does not exist. The end of a session therefore
-needs no work here.
+A *run* is one process of a program. It is not an instance, so no API can resolve it. A run is in
+one of three states:
 
-The runs of a program are in the order in which they were recorded. They end with its declaration,
-whose author pays for them.
+- *Running*: it names the session of its ``waypost run`` command, and that session exists.
+- *Lost*: it names a session that does not exist. The state is derived when the run is read, so the
+  end of a session needs no work here.
+- *Ended*: it names no session.
+
+A program's runs are removed with its declaration, and count toward the quota of its author.
 """
 
 from collections.abc import Sequence
@@ -21,12 +24,16 @@ from waypost.errors import Rejected
 from waypost.model import ServiceName
 
 ENDED_MAX: Final = 10
-"""The number of ended runs that a program retains, which shows a job on a few machines."""
+"""The number of ended runs that are kept per program. It covers a job on a few machines."""
 CRASH_GAP_MS: Final = 10 * 60_000
-"""The time without a crash that ends a row of crashes. Kubernetes resets its backoff as late."""
+"""The time without a crash after which a worker's count of consecutive crashes starts again.
+
+Kubernetes resets its restart backoff after the same time.
+"""
 
 
 def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
+    """Store the start or the end of a run, replacing any earlier record with the same id."""
     name = command.service
     table = catalog.declarations
     if not table.program_kind(name):
@@ -35,9 +42,9 @@ def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
 
     running, ended = split_runs(catalog, name)
     if any((other.id, other.session) == (command.id, command.session) for other in running):
-        return 0
+        return 0  # This start has already been recorded.
 
-    # Without its session, a lost run keeps its place in the order.
+    # Drop the earlier record of this run. Clearing the sessions turns lost runs into ended ones.
     ended = [replace(other, session="") for other in ended if other.id != command.id]
     running = [other for other in running if other.id != command.id]
     if command.session and len(running) >= REPLICAS_MAX:
@@ -45,15 +52,15 @@ def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
         return Refused(Rejected.code, message)
 
     run = Run(
-        command.id,
-        command.host,
-        command.version,
-        command.session,
-        None if command.session else command.exit_code,
-        "" if command.session else command.failure,
-        catalog.now_ms,
-        catalog.wall_ms or catalog.now_ms,
-        command.due_in_ms,
+        id=command.id,
+        host=command.host,
+        version=command.version,
+        session=command.session,
+        exit_code=None if command.session else command.exit_code,
+        failure="" if command.session else command.failure,
+        since_ms=catalog.now_ms,
+        time_ms=catalog.wall_ms or catalog.now_ms,
+        due_in_ms=command.due_in_ms,
     )
     if name in table.workers:
         run = _with_crashes(run, table.runs.get(name, ()))
@@ -68,17 +75,18 @@ def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
 
 
 def _with_crashes(run: Run, records: Sequence[Run]) -> Run:
-    """Return a new record of a worker's run, with the row of crashes that it continues."""
-    own = next((record for record in records if record.id == run.id), None)
-    if own is not None and own.failure:  # The write was repeated.
-        return replace(run, crashes=own.crashes, first_crash_ms=own.first_crash_ms)
+    """Return a worker's run with its count of consecutive crashes, given the stored ``records``."""
+    same_run = next((record for record in records if record.id == run.id), None)
+    if same_run is not None and same_run.failure:  # The write was repeated.
+        return replace(run, crashes=same_run.crashes, first_crash_ms=same_run.first_crash_ms)
 
-    # Only the crashes before a run's start count, so replicas that crash together count once.
-    previous = own or _latest_crash(run, records)
+    # A starting run inherits the count from the latest crash. An ending run continues from its own
+    # start record instead, so that replicas that crash together count as one crash.
+    previous = same_run or _latest_crash(run, records)
     if previous is not None and run.since_ms - previous.since_ms < CRASH_GAP_MS:
         run = replace(run, crashes=previous.crashes, first_crash_ms=previous.first_crash_ms)
 
-    if run.failure in ("", KILLED_AT_STOP):
+    if run.failure in ("", KILLED_AT_STOP):  # This run has not crashed.
         return run
     first_crash_ms = run.first_crash_ms if run.crashes else run.since_ms
     return replace(run, crashes=run.crashes + 1, first_crash_ms=first_crash_ms)
@@ -102,5 +110,5 @@ def split_runs(catalog: Catalog, name: ServiceName) -> tuple[list[Run], list[Run
         else:
             ended.append(run)
 
-    # A lost run counts from its start, so that it cannot hide the success of a quick retry.
+    # A lost run is sorted by its start time, so a quick retry that has succeeded comes after it.
     return running, sorted(ended, key=lambda run: run.since_ms)

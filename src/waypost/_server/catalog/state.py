@@ -1,4 +1,9 @@
-"""The catalog's data and read methods. All modifications go through the ``apply`` module."""
+"""The catalog's data and read methods. All modifications go through the ``apply`` module.
+
+The catalog is the replicated state of the registry. Every node builds it by applying the same log
+entries, and a *revision* is the index of such an entry. *Cluster time* is the time in those
+entries, so it is the same on every node.
+"""
 
 from collections.abc import Callable, Iterator, Mapping
 
@@ -153,40 +158,52 @@ class Catalog:
         """The cluster id that the last restore assigned, or empty if there was no restore."""
         self.restored_ms = 0
         """The cluster time of that restore."""
+
+        # Instances and their health
         self.services = ServiceTable()
         self.sessions = SessionTable()
         self.checks = CheckTable()
         self.nodes = NodeTable()
         self.overrides = OverrideTable()
-        self.routing_rules: dict[ServiceName, RoutingRule] = {}
         self.crashes: dict[ServiceName, Crash] = {}
         """The services whose last instance has crashed, oldest first."""
+
+        # Routing and deployments
+        self.routing_rules: dict[ServiceName, RoutingRule] = {}
         self.rule_history = RuleHistory()
         self.declarations = DeclarationTable()
         self.applications: dict[str, StoredApplication] = {}
         """The records of the deployed applications, by their sources."""
         self.enforced: dict[ServiceName, Revision] = {}
         """The services that enforce mutual TLS, each with the revision of that change."""
+
+        # The key-value store
         self.keys = KeyTable()
         self.lock_sessions = LockSessionTable()
         self.events = EventLog()
+
+        # Access control and quotas
         self.identities = IdentityTable()
         self.trust = Trust()
         self.owners = OwnerTable()
+
+        # Recent writes and changes
         self.origins = Origins()
+        """The recent writes of each client, so that a retried write is applied only once."""
         self.history = History() if history is None else history
         self.applied = Applied()
         """The effects of the entry being applied, or of the last entry if none is in progress."""
 
     def next_serial(self) -> int:
         """Allocate a unique number for a new instance incarnation or session attachment."""
-        self.serial = serial = max(self.serial + 1, self.revision)
-        return serial
+        self.serial = max(self.serial + 1, self.revision)
+        return self.serial
 
     def stamp(self) -> str:
-        """Return a new ``Identity.stamp``, after a call of ``next_serial``.
+        """Return a new ``Identity.stamp``, the value that ties certificates to an identity.
 
-        The serial number alone could repeat after a restore.
+        Call ``next_serial`` first. The stamp includes the time, because a serial number can repeat
+        after a restore.
         """
         return f"{self.now_ms}.{self.serial}"
 
@@ -311,8 +328,12 @@ class Catalog:
             return of_node
 
         keys = self.checks.owners(node, check_id)
-        services = filter(among, {service for service, _ in keys})  # None keeps all services.
-        ranks = {service: self.nodes.rank(node, service) for service in services}
+        services = {service for service, _ in keys}
+        ranks = {
+            service: self.nodes.rank(node, service)
+            for service in services
+            if among is None or among(service)
+        }
         candidates = [(service, instance_id) for service, instance_id in keys if service in ranks]
         ranked = sorted(
             (ranks[service], service, instance_id) for service, instance_id in candidates
@@ -323,13 +344,13 @@ class Catalog:
             # the node index to confirm that the instance is still on the node.
             key = (service, instance_id)
             if key in self.nodes.with_id(node, instance_id):
-                return self.checks.find(key, "", check_id)
+                return self.checks.find(key, node="", check_id=check_id)
         return None
 
     def since(
         self, name: ServiceName, revision: Revision, until: Revision | None = None
     ) -> list[Change] | None:
-        """Return the result of ``History.since``, or [] if the service is known to be unchanged."""
+        """Return a service's changes after a revision, or None if the history lacks them."""
         service = self.services.by_name.get(name)
         if service is not None and service.revision <= revision:
             return []
@@ -357,7 +378,8 @@ class Catalog:
 
         self.services.captures.append(services)
         self.sessions.captures.append(sessions)
-        self.origins.is_read = self.keys.is_read = True
+        self.origins.is_read = True
+        self.keys.is_read = True
         return services, sessions
 
     def release(
@@ -365,9 +387,12 @@ class Catalog:
         services: Capture[ServiceName, ServiceEntry],
         sessions: Capture[int, list[Session]],
     ) -> None:
+        """End a capture that ``capture`` has started."""
         self.services.captures.remove(services)
         self.sessions.captures.remove(sessions)
-        self.origins.is_read = self.keys.is_read = bool(self.services.captures)
+        has_other_captures = bool(self.services.captures)
+        self.origins.is_read = has_other_captures
+        self.keys.is_read = has_other_captures
 
     def overlaid(self) -> "Catalog":
         """Return a copy-on-write view of the catalog for the dry run of a transaction.

@@ -3,14 +3,14 @@
 Key operations are staged in a ``Draft``. The other operations first run as a dry run on an overlay
 of the catalog, so each operation sees the effects of the previous ones and no rollback is needed.
 If all operations succeed, the draft is committed and the other operations run again on the real
-catalog, with the same results.
+catalog, with the same results. An operation that fails returns a ``Miss`` with the reason.
 
 As a consequence, a lock session that depends on a check or node in the transaction ends only after
 the last operation. Instances are looked up by node, so transactions cannot address an instance that
 has no node.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -38,7 +38,7 @@ from waypost._server.catalog.instances import deregister, register
 from waypost._server.catalog.nodes import drop_node, put_node
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.keys import Pair
-from waypost.model import InstanceId, InstanceKey, Record
+from waypost.model import InstanceId, InstanceKey, Record, ServiceName
 from waypost.model._limits import OPERATIONS_MAX
 
 IMPLIED_REVISION: Final = 1
@@ -74,6 +74,14 @@ class Transacted(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The node, service and check results in operation order."""
 
 
+class _CheckOwner(NamedTuple):
+    """The instance or the node that a check belongs to. The fields of the other are empty."""
+
+    service: ServiceName = ""
+    instance_id: InstanceId = ""
+    node: NodeName = ""
+
+
 _encoder = msgspec.msgpack.Encoder()
 _transacted_decoder = msgspec.msgpack.Decoder(Transacted)
 
@@ -91,12 +99,14 @@ def is_read(operation: Operation) -> bool:
 
 
 def transact(catalog: Catalog, command: Transact) -> Outcome:
+    """Apply all operations or none. The outcome is an encoded ``Transacted``."""
     operations = command.operations
     if len(operations) > OPERATIONS_MAX:
         return _encoder.encode(Transacted(pairs=[], missed=[(OPERATIONS_MAX, Miss("too-large"))]))
 
     draft, transacted = _attempt(catalog, operations)
     if not transacted.missed:
+        # The dry run has succeeded and has produced the results. Now change the real catalog.
         draft.commit()
         for operation in operations:
             if isinstance(operation, CatalogOperation):
@@ -117,8 +127,10 @@ def _attempt(catalog: Catalog, operations: list[Operation]) -> tuple[Draft, Tran
     Node, service and check operations run on a copy-on-write view, so the catalog is not modified.
     """
     draft = Draft(catalog)
-    others = [operation for operation in operations if isinstance(operation, CatalogOperation)]
-    target = catalog if all(map(is_read, others)) else catalog.overlaid()
+    catalog_operations = [
+        operation for operation in operations if isinstance(operation, CatalogOperation)
+    ]
+    target = catalog if all(map(is_read, catalog_operations)) else catalog.overlaid()
 
     pairs: list[Pair] = []
     entries: list[TransactionEntry] = []
@@ -166,6 +178,7 @@ def _operate(
 
 
 def _on_node(catalog: Catalog, operation: OnNode) -> NodeEntry | Miss | None:
+    """Get, set or delete a node. Deleting it also deregisters its instances."""
     entry = operation.entry
     name = entry.name
     before = catalog.nodes.entries.get(name)
@@ -178,7 +191,7 @@ def _on_node(catalog: Catalog, operation: OnNode) -> NodeEntry | Miss | None:
         return Miss("stale")
 
     if operation.verb == "set":
-        return _missed(put_node(catalog, PutNode(entry))) or catalog.nodes.entries[name]
+        return _as_miss(put_node(catalog, PutNode(entry))) or catalog.nodes.entries[name]
 
     for key in catalog.nodes.on(name):
         deregister(catalog, Deregister(*key))
@@ -189,8 +202,9 @@ def _on_node(catalog: Catalog, operation: OnNode) -> NodeEntry | Miss | None:
 
 
 def _on_service(catalog: Catalog, operation: OnService) -> Record | Miss | None:
+    """Get, set or delete an instance on a node."""
     instance = operation.instance
-    before = _held_on(catalog, operation.node, operation.ids)
+    before = _find_instance(catalog, operation.node, operation.ids)
 
     if operation.verb == "get":
         return before or Miss("missing")
@@ -204,16 +218,19 @@ def _on_service(catalog: Catalog, operation: OnService) -> Record | Miss | None:
 
     if instance is None or not _has_node(catalog, operation.node, is_server=operation.is_server):
         return Miss("no-node")
+
+    # An existing instance of the same service keeps its id. One of another service is removed.
     if before is not None and before.instance.service == instance.service:
         instance = msgspec.structs.replace(instance, id=before.instance.id)
     elif before is not None:
         deregister(catalog, Deregister(before.instance.service, before.instance.id))
 
-    miss = _missed(register(catalog, Register(instance)))
+    miss = _as_miss(register(catalog, Register(instance)))
     return miss or catalog.services.record((instance.service, instance.id))
 
 
 def _on_check(catalog: Catalog, operation: OnCheck) -> CheckState | Miss | None:
+    """Get, set or delete a check of a node or of one of its instances."""
     check = operation.check
     node = operation.node
     before = catalog.check_on(node, check.id)
@@ -225,42 +242,46 @@ def _on_check(catalog: Catalog, operation: OnCheck) -> CheckState | Miss | None:
 
     if operation.verb == "delete":
         if before is not None:
-            _drop(catalog, before)
+            _drop_check(catalog, before)
         return None
 
     if not _has_node(catalog, node, is_server=operation.is_server):
         return Miss("no-node")
 
-    # The owner is (service, instance id, node). It is the node unless the operation has ids.
-    owner = "", "", node
+    owner = _CheckOwner(node=node)
     if operation.ids:
-        record = _held_on(catalog, node, operation.ids)
+        record = _find_instance(catalog, node, operation.ids)
         if record is None:
             return Miss("no-service")
-        owner = record.instance.service, record.instance.id, ""
+        owner = _CheckOwner(record.instance.service, record.instance.id)
 
-    if before is not None and (before.service, before.id, before.node) != owner:
-        _drop(catalog, before)
+    if before is not None and _CheckOwner(before.service, before.id, before.node) != owner:
+        _drop_check(catalog, before)  # The check moves to another owner.
+
     # If the registry runs the existing check itself, keep the check's probe settings and update
     # only its name and notes.
     if before is not None and before.check.kind != "manual":
         check = msgspec.structs.replace(before.check, name=check.name, notes=check.notes)
 
     put = PutCheck(*owner, check, operation.status, operation.output)
-    return _missed(put_check(catalog, put)) or catalog.check_on(node, check.id)
+    return _as_miss(put_check(catalog, put)) or catalog.check_on(node, check.id)
 
 
-def _drop(catalog: Catalog, state: CheckState) -> None:
+def _drop_check(catalog: Catalog, state: CheckState) -> None:
     drop_check(catalog, DropCheck(state.service, state.id, state.node, state.check.id))
 
 
 def _has_node(catalog: Catalog, name: NodeName, *, is_server: bool) -> bool:
+    """Return True if a node is a registry server, or has an entry, an instance or a check."""
     nodes = catalog.nodes
     return is_server or name in nodes.entries or nodes.has_any(name) or name in catalog.checks.nodes
 
 
-def _held_on(catalog: Catalog, node: NodeName, ids: tuple[InstanceId, ...]) -> Record | None:
-    """Find the instance on a node that has one of the given ids."""
+def _find_instance(catalog: Catalog, node: NodeName, ids: tuple[InstanceId, ...]) -> Record | None:
+    """Find the instance on a node that has one of the given ids.
+
+    If there are several, the one whose service registered on the node first is chosen.
+    """
     candidates = list[tuple[int, InstanceKey]]()
     for instance_id in ids:
         for key in catalog.nodes.with_id(node, instance_id):
@@ -285,6 +306,6 @@ def _is_stale(operation: CatalogOperation, before: NodeEntry | Record | CheckSta
     return operation.cas != revision or deletes_nothing
 
 
-def _missed(outcome: Outcome) -> Miss | None:
+def _as_miss(outcome: Outcome) -> Miss | None:
     """Convert a refusal to a ``Miss``. Return None if the command has succeeded."""
     return Miss("full", outcome.message) if isinstance(outcome, Refused) else None

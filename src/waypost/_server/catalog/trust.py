@@ -31,15 +31,20 @@ INVITES_MAX: Final = 256
 
 The whole invite table is copied whenever it changes, so the limit is low.
 """
+_OTHER_SECRET: Final = Refused(
+    Rejected.code, "The cluster secret changed in the meantime. Try again."
+)
 
 
 def secure(catalog: Catalog, command: Secure) -> Outcome:
+    """Record the cluster secret, and leave the "open" security mode."""
     if catalog.trust.fingerprint not in ("", command.fingerprint):
         return _OTHER_SECRET
     return _change(catalog, fingerprint=command.fingerprint, is_secured=True, is_reopened=False)
 
 
 def reopen(catalog: Catalog, _: Reopen) -> Outcome:
+    """Return to the "open" security mode."""
     if catalog.identities.is_enforced:
         return Refused(
             Rejected.code, "The registry was switched to enforced mode in the meantime. Try again."
@@ -48,6 +53,7 @@ def reopen(catalog: Catalog, _: Reopen) -> Outcome:
 
 
 def rotate_secret(catalog: Catalog, command: RotateSecret) -> Outcome:
+    """Switch to a new secret, cancel all invites, and dismiss the nodes that lack the secret."""
     trust = catalog.trust
     if trust.previous or trust.fingerprint not in ("", command.previous):
         return _OTHER_SECRET
@@ -63,6 +69,7 @@ def finish_rotation(catalog: Catalog, _: FinishRotation) -> Outcome:
 
 
 def put_invite(catalog: Catalog, command: PutInvite) -> Outcome:
+    """Add an invite, and drop the expired ones."""
     now_ms = catalog.now_ms
     invites = {
         key: invite for key, invite in catalog.trust.invites.items() if invite.until_ms > now_ms
@@ -77,6 +84,7 @@ def put_invite(catalog: Catalog, command: PutInvite) -> Outcome:
 
 
 def admit_node(catalog: Catalog, command: AdmitNode) -> Outcome:
+    """Record a joining node's key, and bind its invite to that key."""
     trust = catalog.trust
     key = command.node_key
     if key in trust.dismissed:
@@ -92,21 +100,19 @@ def admit_node(catalog: Catalog, command: AdmitNode) -> Outcome:
             return refused
         invites[command.invite] = replace(invites[command.invite], node_key=key)
 
-    node = trust.admitted.get(key, AdmittedNode(command.name, 0, bool(command.invite)))
+    # A node that is already admitted keeps its record. Only a missing node id is filled in.
+    new_node = AdmittedNode(command.name, nid=0, is_invited=bool(command.invite))
+    node = trust.admitted.get(key, new_node)
     node = replace(node, nid=node.nid or command.nid)
     return _change(catalog, invites=invites, admitted={**trust.admitted, key: node})
 
 
 def dismiss_node(catalog: Catalog, command: DismissNode) -> Outcome:
+    """Revoke a node's key permanently. A repeated dismissal keeps the epoch of the first."""
     trust = catalog.trust
     admitted = {key: node for key, node in trust.admitted.items() if key != command.node_key}
     dismissed = {command.node_key: command.epoch, **trust.dismissed}
     return _change(catalog, admitted=admitted, dismissed=dismissed)
-
-
-_OTHER_SECRET: Final = Refused(
-    Rejected.code, "The cluster secret changed in the meantime. Try again."
-)
 
 
 def _change(catalog: Catalog, **fields: object) -> Outcome:

@@ -91,8 +91,10 @@ def store_rule(catalog: Catalog, rule: TrustRule) -> None:
     rules = catalog.identities.rules
     serial = catalog.next_serial()
     before = rules.get(rule.name)
+    # If several rules match a login, the one with the lowest ``since`` gets it. A rule that may
+    # match more JWTs than before counts as new, so that it cannot take logins from other rules.
     since = serial if before is None or may_widen(before, rule) else before.since
-    precedents = before.precedents if before else ()
+    precedents = before.precedents if before else ()  # Logins record these, so keep them.
     rules[rule.name] = replace(rule, serial=serial, since=since, precedents=precedents)
     if before is not None:
         for identity in _identities_of(catalog, rule.name):
@@ -179,7 +181,7 @@ def _under_new_rule(
     If a token's claims do not suffice to decide, the token expires, so that its holder logs in
     again and keeps its instances. An identity is revoked if the rule refuses all of its tokens.
     """
-    name = identity.name.partition("@")[0]
+    name, _, _ = identity.name.partition("@")
     if rule.issuer != before.issuer or not can_have_name(rule, name):
         return _revoked(catalog, identity)
     try:
@@ -187,39 +189,52 @@ def _under_new_rule(
     except Invalid:  # The name makes a grant too long.
         return _revoked(catalog, identity)
 
-    known: dict[object, str] = {}  # The tokens of one subject have equal claims.
-
-    def verdict_for(claims: Claims) -> str:
-        key = tuple(claims.items())
-        if key not in known:
-            known[key] = _verdict(rule, name, claims)
-        return known[key]
-
-    def reviewed(tokens: tuple[Credential, ...]) -> tuple[Credential, ...]:
-        remaining = list[Credential]()
-        for token in tokens:
-            verdict = verdict_for(token.claims)
-            if verdict == "accepted" and rule.audience == before.audience:
-                remaining.append(token)
-            elif verdict != "refused":
-                remaining.append(ending_by(token, catalog.now_ms))
-        return tuple(remaining)
-
     valid = identity.credentials
     expired = identity.expired
     if _conditions(before) != _conditions(rule) and (valid or expired):
-        valid = reviewed(valid)
-        expired = reviewed(expired)
+        review = _TokenReview(before, rule, name, catalog.now_ms)
+        valid = review.surviving(valid)
+        expired = review.surviving(expired)
         if not (valid or expired):
             return _revoked(catalog, identity)
 
     generation = catalog.next_serial()
-    # If the old rule may have accepted more than the new one, a new stamp ends all certificates.
-    # A subject that is no longer accepted may have a certificate even without a stored token.
-    stamp = catalog.stamp() if may_widen(rule, before) else identity.stamp
+    # A new stamp invalidates the identity's certificates. That is necessary whenever the rule has
+    # become narrower, because a subject may have a certificate even without a stored token.
+    may_have_narrowed = may_widen(before=rule, rule=before)  # The reverse change would widen.
+    stamp = catalog.stamp() if may_have_narrowed else identity.stamp
     changed = Identity(identity.name, grants, generation, valid, expired, stamp=stamp)
-    has_ended = any(token.until_ms <= catalog.now_ms for token in valid)
-    return with_expiry(catalog, changed) if has_ended else changed
+    has_overdue_token = any(token.until_ms <= catalog.now_ms for token in valid)
+    return with_expiry(catalog, changed) if has_overdue_token else changed
+
+
+class _TokenReview:
+    """Checks the tokens of the subject ``name`` against a trust rule that has changed."""
+
+    def __init__(self, before: TrustRule, rule: TrustRule, name: str, now_ms: int) -> None:
+        self._rule = rule
+        self._name = name
+        self._now_ms = now_ms
+        self._has_same_audience = rule.audience == before.audience
+        self._verdicts: dict[object, str] = {}
+        """A cache by claims, because the tokens of one subject usually have equal claims."""
+
+    def surviving(self, tokens: tuple[Credential, ...]) -> tuple[Credential, ...]:
+        """Keep the accepted tokens, drop the refused ones, and make all others expire now."""
+        remaining = list[Credential]()
+        for token in tokens:
+            verdict = self._verdict_for(token.claims)
+            if verdict == "accepted" and self._has_same_audience:
+                remaining.append(token)
+            elif verdict != "refused":
+                remaining.append(ending_by(token, self._now_ms))
+        return tuple(remaining)
+
+    def _verdict_for(self, claims: Claims) -> str:
+        key = tuple(claims.items())
+        if key not in self._verdicts:
+            self._verdicts[key] = _verdict(self._rule, self._name, claims)
+        return self._verdicts[key]
 
 
 def _verdict(

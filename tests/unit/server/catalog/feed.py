@@ -168,7 +168,7 @@ def _check_checks(catalog: Catalog) -> None:
     assert indexed == {
         (node, state.check.id, key) for node in on for key in on[node] for state in checks.own(key)
     }
-    assert {node: nodes.on(node) for node in nodes._on} == {
+    assert {node: nodes.on(node) for node in nodes._instances} == {
         node: sorted(keys) for node, keys in on.items()
     }
     owners = [held.checks for held in checks.instances.values()] + list(checks.nodes.values())

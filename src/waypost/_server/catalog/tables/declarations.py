@@ -18,7 +18,7 @@ _UNDECLARED: Final = DeclaredService()
 
 
 class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A process of a worker or a job. The first fields are those of ``RecordRun``."""
+    """A process of a worker or a job. The first six fields come from ``RecordRun``."""
 
     id: str
     host: str

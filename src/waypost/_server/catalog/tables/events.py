@@ -21,6 +21,7 @@ class UserEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     service: str
     tag: str
     number: int
+    """The sequence number of the event, starting at 1."""
     revision: Revision
 
 

@@ -1,4 +1,11 @@
-"""The table of identities and their credentials."""
+"""The table of identities and their credentials.
+
+A token is first *valid*. After it has *expired*, it is still recognized for some time, although it
+authenticates nobody. Finally, it is *forgotten*.
+
+A *trust rule* lets programs log in with a JWT. The identities that it creates for them are called
+*workloads*.
+"""
 
 import copy
 from collections import Counter
@@ -22,12 +29,12 @@ _CLOCK_SKEW_MS: Final = 3_600_000
 _RETAINED_MS: Final = 30 * 86_400_000
 """How long an expired token from ``waypost allow`` is recognized. It covers a monthly job."""
 _WORKLOAD_RETAINED_MS: Final = 3_600_000
-"""How long a workload's expired token is recognized.
+"""How long a workload's expired token is recognized, which also keeps its identity in the table.
 
-The token also keeps its identity, for as long as silent instances are kept by default.
+Silent instances are kept for the same time by default.
 """
 
-_latest_ms: Final = attrgetter("latest_ms")
+_latest_expiry_ms: Final = attrgetter("latest_ms")
 
 ConsoleSession = tuple[int, int]
 """The Unix time in milliseconds at which a console session expires, and its random nonce."""
@@ -60,8 +67,9 @@ class IdentityTable:
     def __init__(self) -> None:
         self.by_name: dict[str, Identity] = {}
         self.by_token_hash: dict[bytes, str] = {}
-        """The identity of each valid token. ``by_expired_hash`` has those of the expired tokens."""
+        """The identity name for the hash of each valid token."""
         self.by_expired_hash: dict[bytes, str] = {}
+        """The identity name for the hash of each expired token."""
         self._ends_ms: dict[str, int] = {}
         """The time at which the first token of each identity expires, if one does."""
         self._forgets_ms: dict[str, int] = {}
@@ -72,9 +80,11 @@ class IdentityTable:
         self.revoked: set[str] = set()
         """The names of the identities with ``is_revoked``."""
         self.identities_by_rule: Counter[str] = Counter()
+        """The number of identities of each trust rule."""
         self.tokens_by_rule: Counter[str] = Counter()
+        """The number of valid tokens of each trust rule."""
         self.expired_by_rule: Counter[str] = Counter()
-        """With the two counters above, each trust rule's identities, valid and expired tokens."""
+        """The number of expired tokens of each trust rule."""
         self.is_enforced = False
         self.revision: Revision = 0
         """The revision of the latest change, or 0 if no identity has ever existed."""
@@ -110,14 +120,16 @@ class IdentityTable:
     def put(self, identity: Identity) -> None:
         """Add an identity, replacing any identity with the same name."""
         before = self.by_name.get(identity.name)
-        version = self.callers_version  # ``drop`` replaces it, even if no call is affected.
+        old_version = self.callers_version
         self.drop(identity.name)
+
+        # ``drop`` has replaced ``callers_version``. Undo that if the permitted calls are the same.
         has_same_calls = (
             before is not None
             and before.stamp == identity.stamp
             and calls_of(before) == calls_of(identity)
         )
-        self.callers_version = version if has_same_calls else object()
+        self.callers_version = old_version if has_same_calls else object()
 
         self.by_name[identity.name] = identity
         if identity.is_revoked:
@@ -128,15 +140,18 @@ class IdentityTable:
         for credential in identity.expired:
             self.by_expired_hash[credential.sha256] = identity.name
 
-        if ends_ms := [token.until_ms for token in identity.credentials if token.until_ms]:
+        ends_ms = [token.until_ms for token in identity.credentials if token.until_ms]
+        if ends_ms:
             self._ends_ms[identity.name] = min(ends_ms)
         if identity.expired:
-            oldest_ms = min(map(_latest_ms, identity.expired))
+            oldest_ms = min(map(_latest_expiry_ms, identity.expired))
             self._forgets_ms[identity.name] = oldest_ms + retained_ms(identity.name)
         self._count(identity, 1)
 
     def drop(self, name: str) -> None:
-        if (before := self.by_name.pop(name, None)) is not None:
+        """Remove an identity if it exists."""
+        before = self.by_name.pop(name, None)
+        if before is not None:
             self.callers_version = object()
             self.revoked.discard(name)
             self._ends_ms.pop(name, None)
@@ -160,7 +175,8 @@ class IdentityTable:
             self.tokens_by_rule[rule] += sign * len(identity.credentials)
             self.expired_by_rule[rule] += sign * len(identity.expired)
             if not self.identities_by_rule[rule]:
-                del self.identities_by_rule[rule], self.tokens_by_rule[rule]
+                del self.identities_by_rule[rule]
+                del self.tokens_by_rule[rule]
                 del self.expired_by_rule[rule]
 
     def recount(self) -> None:
@@ -176,7 +192,7 @@ class IdentityTable:
         return list(dict.fromkeys(name for _, name in overdue))
 
     def log_out(self, name: str, session: ConsoleSession, wall_ms: int) -> None:
-        """Record a logout, and forget the identities whose ended sessions have all expired."""
+        """Record a logout, and drop the logouts of identities whose sessions have all expired."""
         oldest_ms = wall_ms - _CLOCK_SKEW_MS
         logouts: dict[str, tuple[ConsoleSession, ...]] = {}
         for identity, sessions in self.logouts.items():
@@ -191,7 +207,10 @@ class IdentityTable:
     def is_logged_out(self, name: str, session: ConsoleSession) -> bool:
         """Return True if a console session of the identity was ended by a logout."""
         ended = self.logouts.get(name, ())
-        return session in ended or (len(ended) == LOGOUTS_MAX and session < ended[0])
+        if session in ended:
+            return True
+        # A full list may have dropped older logouts, so every older session counts as ended.
+        return len(ended) == LOGOUTS_MAX and session < ended[0]
 
     def change_of(self, acts_for: ActFor) -> Refused | None:
         """Return a refusal if the writer's identity was changed or revoked after authorization."""

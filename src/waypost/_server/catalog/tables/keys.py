@@ -1,10 +1,12 @@
 """The sorted key-value table, with tombstones for deleted keys.
 
 Each key has its own revision. The revision of a prefix is that of the latest change under it,
-including deletions, which are recorded as *tombstones*. As in Consul, a prefix without keys has the
-revision of the latest change to any key. A client that polls several prefixes in turn therefore
-does not block on an empty prefix while another one changes. The revision of a prefix never
-decreases:
+including deletions. A deletion is therefore remembered as a *tombstone*: the key and its revision.
+
+As in Consul, a prefix without keys has the revision of the latest change to any key. Otherwise, a
+client that polls several prefixes in turn would block on an empty one while another one changes.
+
+The revision of a prefix must never decrease, even when tombstones are removed:
 
 - Deleting a whole prefix creates one tombstone, which replaces all tombstones under it.
 - The number of tombstones is bounded. When old tombstones are dropped, ``forgotten`` becomes a
@@ -131,8 +133,10 @@ class KeyTable:
 
     def revision_under(self, prefix: str) -> Revision:
         """Return the revision of the latest change under a prefix."""
-        latest = max(map(_revision_of, self.under(prefix)), default=0) if prefix else 0
-        if not latest:  # The prefix covers all keys or none.
+        if not prefix:
+            return self.revision
+        latest = max(map(_revision_of, self.under(prefix)), default=0)
+        if not latest:  # The prefix has no keys.
             return self.revision
         return max(latest, self._latest_tombstone_under(prefix), self.forgotten)
 
@@ -145,12 +149,12 @@ class KeyTable:
         # In sorted order, the key with the longest common prefix is directly before or after
         # ``prefix``. The one after it may be the first key of the next chunk.
         number = self._first_chunk_for(prefix)
-        beside = [chunk[0] for chunk in self._chunks[number : number + 2]]
+        neighbors = [chunk[0] for chunk in self._chunks[number : number + 2]]
         if number < len(self._chunks):
             chunk = self._chunks[number]
             at = bisect_left(chunk, prefix, key=_key_of)
-            beside += chunk[max(0, at - 1) : at + 1]
-        return max((_shared(prefix, pair.key) for pair in beside), default="")
+            neighbors += chunk[max(0, at - 1) : at + 1]
+        return max((_common_prefix(prefix, pair.key) for pair in neighbors), default="")
 
     def _first_chunk_for(self, prefix: str) -> int:
         """Return the number of the first chunk that can have keys under a prefix."""
@@ -185,7 +189,7 @@ class KeyTable:
         chunk = self._writable_chunk(number)
         at = bisect_left(chunk, key, key=_key_of)
         if at < len(chunk) and chunk[at].key == key:
-            self._forget(chunk[at])
+            self._unindex(chunk[at])
             chunk[at] = pair
         else:
             chunk.insert(at, pair)
@@ -202,17 +206,25 @@ class KeyTable:
     def drop(self, key: str, revision: Revision) -> None:
         """Delete a key if it exists."""
         if self.find(key) is not None:
-            self._take_out(key)
+            self._remove_key(key)
             self.revision = revision
             self._add_tombstone(key, revision)
 
     def drop_under(self, prefix: str, revision: Revision) -> list[str]:
         """Delete all keys that start with ``prefix``, and return them."""
-        gone = self._cut_out(prefix)
-        if not gone:
+        removed = self._remove_under(prefix)
+        if not removed:
             return []
 
         self.revision = revision
+        self._drop_tombstones_under(prefix)
+        if prefix:
+            self._add_tombstone(prefix, revision)
+        else:  # All keys were deleted, which affects every prefix.
+            self.forgotten = revision
+        return [pair.key for pair in removed]
+
+    def _drop_tombstones_under(self, prefix: str) -> None:
         low = bisect_left(self._tombstone_keys, prefix)
         high = low
         while high < len(self._tombstone_keys) and self._tombstone_keys[high].startswith(prefix):
@@ -220,44 +232,38 @@ class KeyTable:
             high += 1
         del self._tombstone_keys[low:high]
 
-        if prefix:
-            self._add_tombstone(prefix, revision)
-        else:
-            self.forgotten = revision
-        return [pair.key for pair in gone]
-
-    def _cut_out(self, prefix: str) -> list[Pair]:
+    def _remove_under(self, prefix: str) -> list[Pair]:
         """Remove and return all pairs whose keys start with ``prefix``."""
         chunks = self._chunks
         starts = self._starts
-        gone: list[Pair] = []
+        removed: list[Pair] = []
         number = self._first_chunk_for(prefix)
         while number < len(chunks):
             chunk = chunks[number]
             low, high = _range_under(chunk, prefix)
-            gone += chunk[low:high]
+            removed += chunk[low:high]
 
-            if low == high:
+            if low == high:  # Nothing in this chunk matches.
                 number += 1
             elif rest := chunk[:low] + chunk[high:]:
                 chunks[number] = rest
                 starts[number] = rest[0].key
                 number += 1
-            else:
+            else:  # The whole chunk matches. The next chunk moves up to this number.
                 del chunks[number]
                 del starts[number]
 
             if high < len(chunk):  # A key beyond the prefix follows, so no later chunk matches.
                 break
 
-        for pair in gone:
-            self._forget(pair)
-        return gone
+        for pair in removed:
+            self._unindex(pair)
+        return removed
 
-    def _take_out(self, key: str) -> None:
+    def _remove_key(self, key: str) -> None:
         number = bisect_right(self._starts, key) - 1
         chunk = self._writable_chunk(number)
-        self._forget(chunk.pop(bisect_left(chunk, key, key=_key_of)))
+        self._unindex(chunk.pop(bisect_left(chunk, key, key=_key_of)))
         if not chunk:
             del self._chunks[number], self._starts[number]
 
@@ -267,7 +273,7 @@ class KeyTable:
             self._chunks[number] = self._chunks[number].copy()
         return self._chunks[number]
 
-    def _forget(self, pair: Pair) -> None:
+    def _unindex(self, pair: Pair) -> None:
         """Remove a pair from ``size`` and the indexes. The caller updates its chunk."""
         self.size -= _size(pair)
         del self._by_key[pair.key]
@@ -275,7 +281,9 @@ class KeyTable:
             discard_from(self._held, pair.holder, pair.key)
 
     def _add_tombstone(self, key: str, revision: Revision) -> None:
-        if self._tombstones.pop(key, None) is None:
+        """Record a deletion as the newest tombstone, and enforce ``TOMBSTONES_MAX``."""
+        is_new = self._tombstones.pop(key, None) is None
+        if is_new:
             insort(self._tombstone_keys, key)
         self._tombstones[key] = revision
         if len(self._tombstones) > TOMBSTONES_MAX:
@@ -310,11 +318,12 @@ def _range_under(chunk: list[Pair], prefix: str) -> tuple[int, int]:
     """Return the start and the end of the slice of a chunk whose keys start with ``prefix``."""
     low = bisect_left(chunk, prefix, key=_key_of)
     # From ``low`` on, the matching keys come first, so a binary search finds the first other key.
+    # The key function gives False for matching keys and True for the rest.
     high = bisect_left(chunk, True, low, key=lambda pair: not pair.key.startswith(prefix))
     return low, high
 
 
-def _shared(one: str, other: str) -> str:
+def _common_prefix(one: str, other: str) -> str:
     """Return the longest common prefix of two strings."""
     size = 0
     size_max = min(len(one), len(other))

@@ -1,4 +1,8 @@
-"""The table of lock sessions and lock delays."""
+"""The table of lock sessions and lock delays.
+
+A *lock session* holds locks on keys, and ends if one of the health checks that it depends on fails.
+A *lock delay* keeps a key from being locked again for some time after its lock session has ended.
+"""
 
 from typing import Final, Literal
 
@@ -9,7 +13,8 @@ from waypost._protocol.native.commands import OpenLockSession
 from waypost._server.indexes import discard_from
 from waypost.model import Revision, ServiceName
 
-_BOUND: Final = "\0"
+_SEPARATOR: Final = "\0"
+"""The character between the service and the check id in the result of ``bound_check``."""
 _DELAYS_RETAINED_MIN: Final = 64
 """The number of stored lock delays above which expired delays are removed.
 
@@ -40,7 +45,7 @@ class LockSessionTable:
     Invariant: ``dependent`` contains exactly the lock sessions that depend on a check.
     """
 
-    __slots__ = ("_by_id", "_delays", "_delays_retained", "dependent", "revision")
+    __slots__ = ("_by_id", "_delays", "_prune_above", "dependent", "revision")
 
     def __init__(self) -> None:
         self.revision: Revision = 0
@@ -49,7 +54,9 @@ class LockSessionTable:
         self.dependent: dict[NodeName, dict[str, None]] = {}
         """The ids of the lock sessions that depend on a check, grouped by node."""
         self._delays: dict[str, int] = {}
-        self._delays_retained = _DELAYS_RETAINED_MIN
+        """The cluster time at which each key's lock delay ends. Some may have expired."""
+        self._prune_above = _DELAYS_RETAINED_MIN
+        """The size of ``_delays`` above which its expired entries are removed."""
 
     def __len__(self) -> int:
         return len(self._by_id)
@@ -76,9 +83,9 @@ class LockSessionTable:
         # would make the dict order differ between replicas.
         self._delays.pop(key, None)
         self._delays[key] = until_ms
-        if len(self._delays) > self._delays_retained:
+        if len(self._delays) > self._prune_above:
             self._delays = dict(self.delays(now_ms))
-            self._delays_retained = max(_DELAYS_RETAINED_MIN, 2 * len(self._delays))
+            self._prune_above = max(_DELAYS_RETAINED_MIN, 2 * len(self._delays))
 
     def is_held_back(self, key: str, now_ms: int) -> bool:
         """Return True if the key's lock delay is still in effect."""
@@ -99,19 +106,23 @@ def bound_check(service: ServiceName, check_id: str) -> str:
     A plain id refers to the check of any service on the node, so another service could end a lock
     session by adding a critical check with that id. Neither part can contain the separator.
     """
-    return f"{service}{_BOUND}{check_id}"
+    return f"{service}{_SEPARATOR}{check_id}"
 
 
 def split_check(reference: str) -> tuple[ServiceName | None, str]:
     """Return the service and the id of a check reference. The service is None for a plain id."""
-    service, separator, check_id = reference.rpartition(_BOUND)
-    return service if separator else None, check_id
+    service, separator, check_id = reference.rpartition(_SEPARATOR)
+    if not separator:
+        return None, check_id
+    return service, check_id
 
 
 def depends_on(lock_session: LockSession | OpenLockSession) -> list[str]:
     """Return references to the node and service checks whose failure ends a lock session.
 
-    On a machine with an agent, ``ALIVE`` is stored as a bound reference, so it counts.
+    ``ALIVE`` is the id of the check that shows whether a machine is alive. The plain id is skipped,
+    because a machine without an agent has no such check. For a machine with an agent, the session
+    stores the result of ``bound_check`` instead, which is not skipped.
     """
     checks = (*lock_session.node_checks, *lock_session.service_checks)
     return [reference for reference in checks if reference != ALIVE]

@@ -1,4 +1,8 @@
-"""The table of nodes, with an index of the instances on each node."""
+"""The table of nodes, with an index of the instances on each node.
+
+A *node* here is a machine that instances run on. It exists if it has been registered, which gives
+it an *entry*, or if an instance names it.
+"""
 
 from collections.abc import Iterator
 from typing import Final
@@ -30,27 +34,29 @@ class Arrivals(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 _UNRECORDED: Final = Arrivals()
+_REGISTERED_FIRST: Final = -1
+"""A sort key that precedes every revision."""
 
 
 class NodeTable:
     """The registered nodes, and an index of the instances on each node.
 
-    Invariant: ``_on`` contains exactly the instances that name a node, and has no empty entries.
-    Every node in ``arrivals`` is in ``_on``.
+    Invariant: ``_instances`` contains exactly the instances that name a node, and has no empty
+    entries. Every node in ``arrivals`` is in ``_instances``.
     """
 
-    __slots__ = ("_by_id", "_capitalised", "_on", "arrivals", "entries", "revision")
+    __slots__ = ("_instances", "_mixed_case", "_names_by_id", "arrivals", "entries", "revision")
 
     def __init__(self) -> None:
         self.entries: dict[NodeName, NodeEntry] = {}
         self.revision: Revision = 0
         """The revision of the latest change to any node entry, including removals."""
         self.arrivals: dict[NodeName, Arrivals] = {}
-        self._on: dict[NodeName, dict[InstanceId, tuple[ServiceName, ...]]] = {}
+        self._instances: dict[NodeName, dict[InstanceId, tuple[ServiceName, ...]]] = {}
         """For each node and instance id, the sorted services that have such an instance there."""
-        self._by_id: dict[str, dict[NodeName, None]] = {}
+        self._names_by_id: dict[str, dict[NodeName, None]] = {}
         """The names of the entries that have each node id."""
-        self._capitalised: dict[NodeName, dict[NodeName, None]] = {}
+        self._mixed_case: dict[NodeName, dict[NodeName, None]] = {}
         """An index for case-insensitive lookups, from a lowercase name to its mixed-case spellings.
         """
 
@@ -58,18 +64,18 @@ class NodeTable:
         """Store a node's entry, or remove it if ``entry`` is None."""
         before = self.entries.get(name)
         if before is not None:
-            discard_from(self._by_id, before.id, name)
+            discard_from(self._names_by_id, before.id, name)
         if entry is None:
             del self.entries[name]
         else:
             self.entries[name] = entry
             if entry.id:
-                self._by_id.setdefault(entry.id, {})[name] = None
+                self._names_by_id.setdefault(entry.id, {})[name] = None
         self.note_name(name)
 
     def with_node_id(self, node_id: str) -> list[NodeName]:
         """Return the names of the entries that have an id."""
-        return sorted(self._by_id.get(node_id, ()))
+        return sorted(self._names_by_id.get(node_id, ()))
 
     def on(self, name: NodeName) -> list[InstanceKey]:
         """Return the instances on a node, sorted by service and instance id."""
@@ -77,7 +83,7 @@ class NodeTable:
 
     def each_on(self, name: NodeName) -> Iterator[InstanceKey]:
         """Yield the instances on a node in no particular order."""
-        for instance_id, services in self._on.get(name, {}).items():
+        for instance_id, services in self._instances.get(name, {}).items():
             for service in services:
                 yield service, instance_id
 
@@ -86,12 +92,12 @@ class NodeTable:
 
         There may be several, because instances of different services can have the same id.
         """
-        services = self._on.get(name, {}).get(instance_id, ())
+        services = self._instances.get(name, {}).get(instance_id, ())
         return [(service, instance_id) for service in services]
 
     def has_any(self, name: NodeName) -> bool:
         """Return True if the node has at least one instance."""
-        return name in self._on
+        return name in self._instances
 
     def rank(self, name: NodeName, service: ServiceName) -> int:
         """Return a service's rank on a node. The owner has 0, and unknown services come last."""
@@ -102,6 +108,8 @@ class NodeTable:
         """Record that an instance of a service is about to be added to a node."""
         known = self.arrivals.get(name)
         if known is None:
+            # If the node already has instances, the time and the order of their arrival are
+            # unknown. They get the revision 0 and alphabetical order.
             present = sorted({other for other, _ in self.each_on(name)})[:ARRIVALS_MAX]
             known = Arrivals(0 if present else revision, tuple(present))
         if service not in known.services and len(known.services) < ARRIVALS_MAX:
@@ -113,29 +121,31 @@ class NodeTable:
 
         A registered node precedes one that only instances name, and an older node precedes a newer.
         """
-        names = (*self._capitalised.get(folded, ()), folded)
-        known = [name for name in names if name in self.entries or name in self._on]
-        known.sort(reverse=True)  # This decides between nodes of equal seniority.
+        names = (*self._mixed_case.get(folded, ()), folded)
+        known = [name for name in names if name in self.entries or name in self._instances]
+        known.sort(reverse=True)  # The stable sort below keeps this order for equal seniority.
         return sorted(known, key=self._seniority)
 
     def _seniority(self, name: NodeName) -> Revision:
         """Return a sort key that puts registered nodes first, and then the others by age."""
-        return -1 if name in self.entries else self.arrivals.get(name, _UNRECORDED).revision
+        if name in self.entries:
+            return _REGISTERED_FIRST
+        return self.arrivals.get(name, _UNRECORDED).revision
 
     def note_name(self, name: NodeName) -> None:
         """Update the case-insensitive index after a node was added or removed."""
         folded = name.lower()
         if folded != name:
-            self._capitalised.setdefault(folded, {})[name] = None
-            if name not in self.entries and name not in self._on:
-                discard_from(self._capitalised, folded, name)
+            self._mixed_case.setdefault(folded, {})[name] = None
+            if name not in self.entries and name not in self._instances:
+                discard_from(self._mixed_case, folded, name)
 
     def overlaid(self) -> "NodeTable":
         """Return a copy-on-write view of the table for the dry run of a transaction."""
         copy = NodeTable()
         copy.entries = overlay(self.entries)
         copy.revision = self.revision
-        copy._on = overlay(self._on, overlay)
+        copy._instances = overlay(self._instances, overlay)
         copy.arrivals = overlay(self.arrivals)
         return copy
 
@@ -146,18 +156,21 @@ class NodeTable:
         """
         service, instance_id = key
         if before:
-            left = self._on[before]
-            others = tuple(other for other in left.pop(instance_id) if other != service)
+            on_old_node = self._instances[before]
+            others = tuple(other for other in on_old_node.pop(instance_id) if other != service)
             if others:
-                left[instance_id] = others
-            elif not left:
-                del self._on[before]
+                on_old_node[instance_id] = others
+            elif not on_old_node:  # This was the last instance on the node.
+                del self._instances[before]
                 self.arrivals.pop(before, None)
                 self.note_name(before)
 
         if node:
-            there = self._on.setdefault(node, {})
-            if not there:
+            on_new_node = self._instances.setdefault(node, {})
+            if not on_new_node:  # This is the first instance on the node.
                 self.note_name(node)
-            others = there.get(instance_id, ())
-            there[instance_id] = tuple(sorted((*others, service))) if others else (service,)
+            others = on_new_node.get(instance_id, ())
+            if others:
+                on_new_node[instance_id] = tuple(sorted((*others, service)))
+            else:
+                on_new_node[instance_id] = (service,)

@@ -1,4 +1,9 @@
-"""Store the values that operators have set above those of the providers."""
+"""Store the values with which operators override those of an instance's provider.
+
+The *provider* is the program that registers an instance. An operator can override the instance's
+weight and metadata, or *drain* it (``enabled=False``) so that it gets no new calls. The override
+outlives the registration, so that it still applies after a restart.
+"""
 
 from typing import Final
 
@@ -13,7 +18,7 @@ from waypost.model import InstanceKey, ServiceName, namespace_of
 NO_VALUES: Final = OperatorValues()
 
 HostKey = tuple[str, str, ServiceName]
-"""The host, namespace and service of a ``DrainHost``."""
+"""The host, namespace and service that a drain covers. An empty namespace or service means any."""
 
 
 class DrainedHost(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -31,7 +36,7 @@ class Layer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     provided: Register | None
     """The instance and health that the provider last sent, or None if the instance is gone."""
     host: str = ""
-    """The instance's last host, by which an operator can undo a drain before it has returned."""
+    """The instance's last host, so that an operator can undo a drain while the instance is gone."""
     removed_ms: int = 0
     """The cluster time at which the instance was removed, if it is gone."""
 
@@ -62,8 +67,10 @@ class OverrideTable:
 
     def drains_of(self, host: str, service: ServiceName) -> list[HostKey]:
         """Return the drains of a host that cover a service, beginning with the narrowest."""
-        keys = (host, "", service), (host, namespace_of(service), ""), (host, "", "")
-        return [key for key in keys if key in self.hosts]
+        for_service = (host, "", service)
+        for_namespace = (host, namespace_of(service), "")
+        for_all = (host, "", "")
+        return [key for key in (for_service, for_namespace, for_all) if key in self.hosts]
 
     def values_of(self, key: InstanceKey) -> OperatorValues:
         layer = self.layers.get(key)
@@ -71,6 +78,7 @@ class OverrideTable:
 
     def values_after(self, command: Override) -> OperatorValues:
         """Return the values that an instance would have after a command."""
+        # Remove the fields in ``reset`` first, and then add the requested values.
         defaults = {field: getattr(NO_VALUES, field) for field in command.reset}
         stored = replace(self.values_of((command.service, command.id)), **defaults)
         requested = command.values
@@ -96,7 +104,7 @@ def overridden(provided: Register, values: OperatorValues) -> Register:
     why = provided.why
     cause = provided.cause
 
-    # The metadata is the only place where an operator can set a weight through the Eureka API.
+    # Use the first weight that is set. The Eureka API can set one only through the metadata.
     weights = values.weight, weight_in(values.meta), instance.weight
     weight = next((candidate for candidate in weights if candidate is not None), None)
 
@@ -105,6 +113,7 @@ def overridden(provided: Register, values: OperatorValues) -> Register:
         why = maintenance_why(values.why)
         cause = "maintenance_down" if values.is_down else "maintenance"
     elif values.enabled and cause == "nacos_disabled":
+        # An operator can enable an instance that its provider has disabled through the Nacos API.
         # Any other drain stays in effect, because its provider may be shutting down.
         health = "passing"
         why = ""

@@ -1,7 +1,8 @@
 """The table of resource owners and their quota usage.
 
 A quota applies to a *tenant*, which is a single identity or a trust rule. The identities of a trust
-rule are its *subjects*. They divide its quota among them by ``tenants.fair_room``.
+rule are its *subjects*, and share its quota. A subject may use no more than it leaves free for the
+others (see ``tenants.fair_room``), so a single subject can take about half of the quota.
 """
 
 from collections import Counter
@@ -33,7 +34,7 @@ HOST_DRAIN: Final = "\0host drain"
 ROUTING: Final = "\0routing"
 DECLARATION: Final = "\0declaration"
 _CAPPED: Final = frozenset((KEY, LOCK_SESSION, NODE))
-"""The kinds whose total is limited, so that the tenants share them."""
+"""The kinds that also have a limit for the whole registry, so their use is counted per tenant."""
 
 
 def override_resource(key: InstanceKey) -> Resource:
@@ -55,7 +56,7 @@ class Share(msgspec.Struct, array_like=True, gc=False):
     bytes: int = 0
 
     def change(self, before: "Share", after: "Share") -> None:
-        """Update a total for a resource whose usage has changed."""
+        """Update this total after one resource's usage has changed from ``before`` to ``after``."""
         self.instances += after.instances - before.instances
         self.checks += after.checks - before.checks
         self.bytes += after.bytes - before.bytes
@@ -153,11 +154,12 @@ class OwnerTable:
                 del self._rule_totals[tenant]
 
         if kind in _CAPPED:
+            # Keys are counted in bytes, and the other kinds by their number.
             if kind == KEY:
                 change = after.bytes - before.bytes
-            elif before is _NOTHING:
+            elif before is _NOTHING:  # The resource was added.
                 change = 1
-            elif after is _NOTHING:
+            elif after is _NOTHING:  # The resource was released.
                 change = -1
             else:
                 change = 0
@@ -168,15 +170,18 @@ class OwnerTable:
         tenant = tenant_of(name)
         own = self.total_of(name)
         total = self.total_of_tenant(tenant)
-        for what in quota.__struct_fields__:
-            has = getattr(total, what)
-            limit = getattr(quota, what)
-            if has > limit:
-                return _refusal(tenant, f"{has} {what}", what, limit)
+        for field in quota.__struct_fields__:  # "instances", "checks" and "bytes"
+            used = getattr(total, field)
+            limit = getattr(quota, field)
+            if used > limit:
+                return _refusal(tenant, f"{used} {field}", field, limit)
+
             # A subject is over its share if it would not have had room for the last unit that it
             # uses. Test this with that unit moved from its usage back to the free amount.
-            if tenant != name and not fair_room(limit - has + 1, getattr(own, what) - 1):
-                return _refusal(name, f"{getattr(own, what)} {what}", what, limit)
+            if tenant != name:
+                own_used = getattr(own, field)
+                if not fair_room(free=limit - used + 1, held=own_used - 1):
+                    return _refusal(name, f"{own_used} {field}", field, limit)
         return None
 
     def excess(self, charges: dict[Resource, Share], quota: Quota) -> Refused | None:
@@ -202,26 +207,28 @@ class OwnerTable:
 
         refused = None
         if instances > 0:
-            refused = self._beyond(owner, "instances", instances, quota.instances)
+            refused = self._refusal_of_increase(owner, "instances", instances, quota.instances)
         if refused is None and checks > 0:
-            refused = self._beyond(owner, "checks", checks, quota.checks)
+            refused = self._refusal_of_increase(owner, "checks", checks, quota.checks)
         if refused is None and size > 0:
-            refused = self._beyond(owner, "bytes", size, quota.bytes)
+            refused = self._refusal_of_increase(owner, "bytes", size, quota.bytes)
         return refused
 
-    def _beyond(self, owner: str, what: str, wants: int, limit: int) -> Refused | None:
+    def _refusal_of_increase(
+        self, owner: str, field: str, requested: int, limit: int
+    ) -> Refused | None:
         """Return a refusal unless an identity has room for more of one field of its quota."""
         tenant = tenant_of(owner)
-        own = getattr(self.totals.get(owner, _NOTHING), what)
-        has = own if tenant == owner else getattr(self.total_of_tenant(tenant), what)
-        if has + wants > limit:
-            return _refusal(tenant, f"{has} {what} and requested {wants} more", what, limit)
-        if tenant != owner and wants > fair_room(limit - has, own):
-            return _refusal(owner, f"{own} {what} and requested {wants} more", what, limit)
+        own = getattr(self.totals.get(owner, _NOTHING), field)
+        used = own if tenant == owner else getattr(self.total_of_tenant(tenant), field)
+        if used + requested > limit:
+            return _refusal(tenant, f"{used} {field} and requested {requested} more", field, limit)
+        if tenant != owner and requested > fair_room(free=limit - used, held=own):
+            return _refusal(owner, f"{own} {field} and requested {requested} more", field, limit)
         return None
 
 
-def _refusal(party: str, usage: str, what: str, limit: int) -> Refused:
+def _refusal(party: str, usage: str, field: str, limit: int) -> Refused:
     """Build the refusal for a tenant beyond its quota, or for a subject beyond its share."""
     tenant = tenant_of(party)
     reason = f"the limit is {limit}"
@@ -230,5 +237,5 @@ def _refusal(party: str, usage: str, what: str, limit: int) -> Refused:
     return Refused(
         Rejected.code,
         f"{describe(party, 'The')} has {usage}, but {reason}. Remove some, or start the nodes "
-        f"with --limit {what}=N.",
+        f"with --limit {field}=N.",
     )

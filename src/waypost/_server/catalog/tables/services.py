@@ -23,8 +23,8 @@ from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 class ServiceEntry(Mapping[InstanceId, Record]):
     """The records of one service by instance id. A record is decoded each time it is read.
 
-    The order of ``rows`` is part of the state, and snapshots preserve it. It is never empty between
-    log entries.
+    ``rows`` has the encoded records, and is never empty between log entries. Its order is part of
+    the state, and snapshots preserve it.
     """
 
     __slots__ = ("name", "revision", "rows")
@@ -90,7 +90,7 @@ class ServiceTable:
         self.captures: list[Capture[ServiceName, ServiceEntry]] = []
         """The snapshots in progress, which need a copy of a service before it changes."""
         self.changes = EntryChanges().changes
-        """The changes made so far by the log entry being applied."""
+        """The changes of the log entry being applied, each as (service, kind, author, row)."""
         self.changed: dict[ServiceName, None] = {}
         """The services affected by ``changes``."""
         self.author = Author()
@@ -136,9 +136,10 @@ class ServiceTable:
         self.changes.append((service.name, kind, self.author, row))
 
     def merge_change(self, before: Record) -> None:
-        """Merge the change that has just replaced ``before`` into the change that stored it.
+        """Hide the intermediate record ``before``, which the latest change has just replaced.
 
-        Watchers and the history then never see ``before``. Nothing is merged if the record is
+        For example, if one write has recorded "up: A" and then "changed: B", the two changes become
+        "up: B". Watchers and the history then never see A. Nothing is merged if the record is
         unchanged, or if ``before`` is not among the recent changes of the current write.
         """
         changes = self.changes
@@ -174,7 +175,8 @@ class ServiceTable:
 
     def touch(self, name: ServiceName, revision: Revision) -> None:
         """Record a change that affects a service but none of its records."""
-        if (service := self.by_name.get(name)) is not None:
+        service = self.by_name.get(name)
+        if service is not None:
             self._begin_change(service, revision)
         self.changed[name] = None
 

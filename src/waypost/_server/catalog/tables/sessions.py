@@ -107,6 +107,7 @@ class SessionTable:
         before = shard.get(session.id)
         shard[session.id] = session
 
+        # Update the count and the index by node.
         if before is None:
             self._count += 1
         elif before.node == session.node:
@@ -116,7 +117,8 @@ class SessionTable:
 
         of_node = self._by_node.get(session.node)
         if of_node is None:
-            of_node = self._by_node[session.node] = [{} for _ in range(SHARDS)]
+            of_node = [{} for _ in range(SHARDS)]
+            self._by_node[session.node] = of_node
         of_node[number][session.id] = None
 
     def remove(self, session: Session) -> None:
@@ -131,6 +133,7 @@ class SessionTable:
         """Record that an instance is registered with a session."""
         session.held.extend((name, instance_id))
         if len(session.held) > session.held_room:
+            # Rebuild the flat list from the (service, id) keys that are still current.
             held = list(chain.from_iterable(_held_rows(session, services)))
             room = max(HELD_ROOM_MIN, 2 * len(held))
             self.put(structs.replace(session, held=held, held_room=room))
@@ -179,10 +182,10 @@ def _held_rows(session: Session, services: ServiceTable) -> dict[InstanceKey, Ro
     This function searches the raw bytes for the session id, so the result may include unrelated
     records that contain the id in another field.
     """
-    names = iter(session.held)
+    items = iter(session.held)
     packed_id = pack(session.id)
     rows: dict[InstanceKey, Row] = {}
-    for name, instance_id in zip(names, names, strict=True):  # Take two items at a time.
+    for name, instance_id in zip(items, items, strict=True):  # Take two items at a time.
         service = services.by_name.get(name)
         row = None if service is None else service.rows.get(instance_id)
         if row is not None and packed_id in row:

@@ -10,6 +10,8 @@ from waypost.errors import Invalid, Rejected
 
 
 class Invite(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The permission for one machine to join the cluster before ``until_ms``."""
+
     name: str
     """The name that the joining node must have, or "" to allow any name."""
     until_ms: int
@@ -21,8 +23,11 @@ class Invite(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AdmittedNode(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A node whose key the cluster has accepted."""
+
     name: str
     nid: int
+    """The node id, or 0 if the node had not generated it yet."""
     is_invited: bool
 
 
@@ -53,8 +58,11 @@ class Trust(msgspec.Struct, frozen=True, array_like=True):
     The flag is ignored in "enforced" mode.
     """
     is_reopened: bool = False
+    """True if an operator has switched a secured registry back to "open"."""
     invites: dict[bytes, Invite] = {}
+    """The invites, by the SHA-256 hash of their token."""
     admitted: dict[bytes, AdmittedNode] = {}
+    """The admitted nodes, by key."""
     dismissed: dict[bytes, int] = {}
     """A map from each removed node's key to the configuration epoch of the removal."""
 
