@@ -106,7 +106,7 @@ def _row(survivor: "Survivor") -> list[str]:
 def _warnings(recovery: "Recovery") -> list[str]:
     """Return the lines that tell the operator which writes the recovery keeps or loses."""
     last = recovery.last
-    committed = recovery.surely
+    committed = recovery.known_committed
     failed_entry_lines = recovery.failure  # Empty unless a log entry cannot be applied.
     lines = [
         *failed_entry_lines,
@@ -145,7 +145,7 @@ def _as_json(recovery: "Recovery", written: bool) -> dict[str, object]:
         "engine": recovery.epoch.engine,
         "members": recovery.members,
         "last": recovery.last,
-        "committed": recovery.surely,
+        "committed": recovery.known_committed,
         "directories": [
             {
                 "path": str(survivor.path),

@@ -17,55 +17,38 @@ no cluster.
 """
 
 import asyncio
-import contextlib
 import logging
 import secrets
 import ssl
 from collections.abc import Callable
-from typing import Final, TypeVar, cast
+from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._client.link.connection import error_of
-from waypost._client.link.node_tls import connect_to_node
 from waypost._consensus.core.epoch import Epoch, Peer, decode_epoch, encode_epoch
-from waypost._net.host_names import connect_to_any, server_names
-from waypost._net.host_port import split_host_port
 from waypost._os.rng import random
-from waypost._protocol.access.addresses import Address
 from waypost._protocol.native import wire
-from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
+from waypost._protocol.native.frames import encode_frame
 from waypost._protocol.versions import NEWEST
+from waypost._server.cluster.bootstrap_requests import StartupConnection, send_request
 from waypost._server.pki.node_keys import NodeKeys, peer_credentials, require_secret
 from waypost._server.pki.operator_token import operator_of
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
     BOOTSTRAP,
-    BOOTSTRAP_RESPONSE,
-    INVITED,
     PEER_VERSION,
-    Admitted,
     BootstrapRequest,
     BootstrapResponse,
-    Invited,
 )
 from waypost._server.transport.port import NativePort
-from waypost.errors import ProtocolViolation, Unavailable, WaypostError, with_cause
-from waypost.model._limits import REQUEST_BYTES_MAX
+from waypost.errors import Unavailable, WaypostError, with_cause
 
 log = logging.getLogger("waypost.cluster")
 
 RETRY_S: Final = 0.2
 """The interval between bootstrap requests to a peer. A longer interval would slow the first start.
 """
-REQUEST_TIMEOUT_S: Final = 3.0
-"""The timeout for one bootstrap request, excluding the name lookup.
-
-The request takes three round trips with TLS, and the peer may be busy starting up.
-"""
-INVITE_TIMEOUT_S: Final = 20.0
-"""The timeout for redeeming an invite, which waits for a commit that slow disks may delay."""
 _LOG_EVERY_S: Final = 5.0
 """How often a node logs that it is still waiting for its peers.
 
@@ -75,11 +58,10 @@ _OTHER_SECRET: Final = (
     "That node has a different cluster secret. Create the secret only once, and give every node a "
     "copy of it with --secret-file."
 )
-_WAITING: Final = (
+_WAITING_WITHOUT_DETAILS: Final = (
     "It is waiting for other nodes. To see which ones, run 'waypost status --secret-file FILE' or "
     "read its log."
 )
-_T = TypeVar("_T")
 
 
 class NewNode(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,6 +69,7 @@ class NewNode(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     nid: int
+    """The node id."""
     address: str
     members: dict[str, str]
     """The address of each node in the initial cluster by name, or empty if ``--join`` is used."""
@@ -132,30 +115,41 @@ async def find_cluster(node: NewNode, port: NativePort, commit: Commit) -> Boots
     reporter = loop.create_task(search.keep_logging())
 
     try:
-        return await search.found
+        return await search.outcome
     finally:
         await cancel_all((*pollers, reporter))
 
 
+class _Candidate(NamedTuple):
+    """A node of the initial cluster that has no cluster yet."""
+
+    nid: int
+    key_hash: bytes
+
+
 class _ClusterSearch:
-    """The state of a new node while it polls its peers to find or bootstrap a cluster."""
+    """The state of a new node while it polls its peers to find or bootstrap a cluster.
+
+    The search ends in one of two ways: a peer reports a cluster (``_join``), or all peers report
+    none and this node creates it (``bootstrap_if_complete``). Both set the future ``outcome``.
+    """
 
     def __init__(self, node: NewNode, commit: Commit, keys: NodeKeys) -> None:
         self.node = node
         self.keys = keys
-        self.found: asyncio.Future[BootstrapResult] = asyncio.get_running_loop().create_future()
+        self.outcome: asyncio.Future[BootstrapResult] = asyncio.get_running_loop().create_future()
         self._commit = commit
-        self._without_cluster: dict[str, tuple[int, bytes]] = {}
+        self._without_cluster: dict[str, _Candidate] = {}
         """The node id and key of each peer that has reported having no cluster, by name."""
         self._problems: dict[str, str] = {}
-        """The latest error of each polled address, for the message in ``waiting``."""
+        """The latest error of each polled address, for ``waiting_message``."""
         self._common_version = NEWEST
         """The highest cluster version that all peers have reported to support."""
         self._must_be_secured = node.must_be_secured
         """Whether any initial member has reported that it requires authentication."""
 
     @property
-    def question(self) -> bytes:
+    def request_frame(self) -> bytes:
         """The encoded bootstrap request frame."""
         node = self.node
         names = sorted(node.members)
@@ -164,14 +158,15 @@ class _ClusterSearch:
 
     async def poll(self, address: str) -> None:
         """Poll one peer until a cluster is found."""
-        while not self.found.done():
+        while not self.outcome.done():
             try:
-                response, key = await send_request(address, self.question, self.keys)
+                response, key = await send_request(address, self.request_frame, self.keys)
                 self._problems.pop(address, None)
                 self._take_response(response, key, address)
             except (OSError, TimeoutError, ValueError, WaypostError) as error:
                 self._note_failure(address, error)
-            await asyncio.sleep(RETRY_S * (0.5 + random()))
+            jitter = 0.5 + random()
+            await asyncio.sleep(RETRY_S * jitter)
 
     def _note_failure(self, address: str, error: Exception) -> None:
         """Record why a request failed, and forget the earlier response from that address."""
@@ -188,24 +183,23 @@ class _ClusterSearch:
         """Periodically log which nodes this node is waiting for."""
         while True:
             await asyncio.sleep(_LOG_EVERY_S)
-            log.warning("%s", self.waiting)
+            log.warning("%s", self.waiting_message)
 
     @property
-    def waiting(self) -> str:
+    def waiting_message(self) -> str:
         """A message that lists the peers that this node still needs, and their last errors."""
         missing = [name for name in self.node.members if name not in self._known_names]
         if missing:
-            who = ", ".join(missing)
+            awaited = ", ".join(missing)
         else:
             # With --cluster, all nodes have responded, and the lowest name has to bootstrap.
-            who = ", ".join(self.node.seeds) or min(self.node.members)
+            awaited = ", ".join(self.node.seeds) or min(self.node.members)
 
         causes = (
             with_cause(f"The last request to {address} failed", problem)
             for address, problem in sorted(self._problems.items())
         )
-        # A peer that rejects the requests is already running, so do not claim that it must start.
-        return " ".join([f"Waiting for {who}.", *causes])
+        return " ".join([f"Waiting for {awaited}.", *causes])
 
     @property
     def _known_names(self) -> set[str]:
@@ -216,22 +210,29 @@ class _ClusterSearch:
 
     def _take_response(self, response: BootstrapResponse, key: bytes, address: str) -> None:
         """Join the peer's cluster, or record that the peer at ``address`` has none."""
-        if self.found.done():
+        if self.outcome.done():
             return
 
         if response.cluster:
             self._join(response)
-        elif self.node.members:
-            if response.name != self.node.name and self._address_of(response.name) == address:
-                self._without_cluster[response.name] = response.nid, key
-                self._common_version = min(self._common_version, response.max_cluster_version)
-                self._must_be_secured |= response.bootstraps_secured
-                self.bootstrap_if_complete()
-            else:
-                self._problems[address] = (
-                    f"The node at this address is named {response.name!r}. Check the names in "
-                    "--cluster."
-                )
+            return
+        if not self.node.members:  # With --join, this node only waits for an existing cluster.
+            return
+
+        is_expected_peer = (
+            response.name != self.node.name and self._address_of(response.name) == address
+        )
+        if not is_expected_peer:
+            self._problems[address] = (
+                f"The node at this address is named {response.name!r}. Check the names in "
+                "--cluster."
+            )
+            return
+
+        self._without_cluster[response.name] = _Candidate(response.nid, key)
+        self._common_version = min(self._common_version, response.max_cluster_version)
+        self._must_be_secured |= response.bootstraps_secured
+        self.bootstrap_if_complete()
 
     def _join(self, response: BootstrapResponse) -> None:
         epoch = decode_epoch(response.epoch)
@@ -241,7 +242,7 @@ class _ClusterSearch:
         if not is_initial_member:
             log.info("Found the existing cluster %s. Following it as a learner.", response.cluster)
 
-        self._settle(
+        self._store_and_finish(
             BootstrapResult(
                 cluster=response.cluster,
                 epoch=epoch,
@@ -258,9 +259,10 @@ class _ClusterSearch:
             return
 
         cluster = secrets.token_hex(8)
-        known = {**self._without_cluster, node.name: (node.nid, self.keys.key_hash)}
+        known = {**self._without_cluster, node.name: _Candidate(node.nid, self.keys.key_hash)}
         members = {
-            nid: Peer(name, node.members[name], key) for name, (nid, key) in sorted(known.items())
+            candidate.nid: Peer(name, node.members[name], candidate.key_hash)
+            for name, candidate in sorted(known.items())
         }
         if len(members) != len(known):
             self._problems["node ids"] = (
@@ -282,7 +284,7 @@ class _ClusterSearch:
             cluster,
         )
 
-        self._settle(
+        self._store_and_finish(
             BootstrapResult(
                 cluster=cluster,
                 epoch=epoch,
@@ -292,19 +294,23 @@ class _ClusterSearch:
             )
         )
 
-    def _settle(self, cluster: BootstrapResult) -> None:
+    def _store_and_finish(self, cluster: BootstrapResult) -> None:
         """Store the cluster on disk, and end the search with that cluster or with the error."""
         try:
             self._commit(cluster)
         except Exception as error:  # noqa: BLE001 - re-raised by find_cluster()
-            self.found.set_exception(error)
+            self.outcome.set_exception(error)
         else:
-            self.found.set_result(cluster)
+            self.outcome.set_result(cluster)
 
     def respond(self, transport: asyncio.BaseTransport, kind: int, body: bytes) -> bytes:
         """Return the response to a peer's bootstrap request, and reject all other requests."""
         if kind != BOOTSTRAP:
-            why = self.waiting if self._may_see_peers(kind, body) else _WAITING
+            why = (
+                self.waiting_message
+                if self._may_see_peers(kind, body)
+                else _WAITING_WITHOUT_DETAILS
+            )
             raise Unavailable(f"This node has no cluster yet. {why}")
         require_secret(peer_credentials(transport), self.keys.fingerprint)
         return peer_frames.encode(self._response_to(peer_frames.decode_bootstrap_request(body)))
@@ -321,6 +327,7 @@ class _ClusterSearch:
 
     def _response_to(self, request: BootstrapRequest) -> BootstrapResponse:
         node = self.node
+        # A request without names comes from a node that is not forming an initial cluster.
         if request.names != sorted(node.members) and request.names:
             raise Unavailable(
                 f"The initial clusters differ. Node {node.name} was started with "
@@ -328,8 +335,10 @@ class _ClusterSearch:
                 f"{', '.join(request.names)}. Start all nodes with the same --cluster."
             )
 
-        if self.found.done() and not self.found.cancelled() and self.found.exception() is None:
-            return response_for(node.nid, node.name, self.found.result())
+        outcome = self.outcome
+        has_cluster = outcome.done() and not outcome.cancelled() and outcome.exception() is None
+        if has_cluster:
+            return response_for(node.nid, node.name, outcome.result())
         return BootstrapResponse(
             PEER_VERSION,
             node.nid,
@@ -351,97 +360,3 @@ def response_for(nid: int, name: str, cluster: BootstrapResult) -> BootstrapResp
         released=cluster.released,
         bootstraps_secured=cluster.bootstraps_secured,
     )
-
-
-async def send_request(
-    address: str, question: bytes, keys: NodeKeys
-) -> tuple[BootstrapResponse, bytes]:
-    """Send a bootstrap request, and return the response and the peer's authenticated key."""
-    host, port = split_host_port(address)
-    with contextlib.closing(_OneQuestion()) as connection:
-        addresses = await server_names().resolve(host)
-        async with asyncio.timeout(REQUEST_TIMEOUT_S):
-            transport = await connect_to_any(connection, addresses, port, **keys.dials)
-            credentials = peer_credentials(transport)
-            require_secret(credentials, keys.fingerprint)
-            decode = peer_frames.decode_bootstrap_response
-            return await connection.send_request(question, decode), credentials.key
-
-
-async def redeem_invite(address: Address, fingerprint: str, invited: Invited) -> Admitted:
-    """Exchange an invite for the cluster secret, after verifying the node's fingerprint."""
-    with contextlib.closing(_OneQuestion()) as connection:
-        addresses = await server_names().resolve(address.host)
-        async with asyncio.timeout(INVITE_TIMEOUT_S):
-            await connect_to_node(connection, addresses, address.port, fingerprint)
-            question = encode_frame(INVITED, 1, peer_frames.encode(invited))
-            return await connection.send_request(question, peer_frames.decode_admitted)
-
-
-class _OneQuestion(asyncio.Protocol):
-    """A connection for a single request and its response."""
-
-    def __init__(self) -> None:
-        self._chunks: asyncio.Queue[bytes] = asyncio.Queue()
-        """The received data. An empty chunk means that the connection has closed."""
-        self._transport: asyncio.Transport | None = None
-
-    async def send_request(self, question: bytes, decode: Callable[[bytes], _T]) -> _T:
-        reader = FrameReader(REQUEST_BYTES_MAX)
-        if self._transport is not None:
-            self._transport.write(question)
-        try:
-            while chunk := await self._chunks.get():
-                for kind, _, body in reader.feed(chunk):
-                    if kind == wire.FAULT:
-                        raise error_of(wire.decode_fault(body))
-                    return decode(body)
-        except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise Unavailable(with_cause("The server is not a Waypost node", error)) from None
-        raise ConnectionResetError("The connection closed without a response.")
-
-    def close(self) -> None:
-        if self._transport is not None:
-            self._transport.abort()
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)
-
-    def data_received(self, data: bytes) -> None:
-        self._chunks.put_nowait(data)
-
-    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
-        self._transport = None
-        self._chunks.put_nowait(b"")
-
-
-class StartupConnection(asyncio.Protocol):
-    """Handles an incoming connection from a peer or client before this node has a cluster."""
-
-    def __init__(self, respond: Callable[[asyncio.BaseTransport, int, bytes], bytes]) -> None:
-        self._respond = respond
-        self._reader = FrameReader(HANDSHAKE_BYTES_MAX)
-        self._transport: asyncio.Transport
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)
-        # A peer sends only one request on this connection. Close the connection after the request
-        # deadline, so that idle connections do not accumulate.
-        asyncio.get_running_loop().call_later(wire.DEADLINE_MS / 1000, self._transport.abort)
-
-    def data_received(self, data: bytes) -> None:
-        try:
-            for kind, frame_id, body in self._reader.feed(data):
-                self._take(kind, frame_id, body)
-        except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError):
-            self._transport.abort()
-
-    def _take(self, kind: int, frame_id: int, body: bytes) -> None:
-        try:
-            response = self._respond(self._transport, kind, body)
-        except WaypostError as error:
-            fault = wire.Fault(error.code, error.message)
-            self._transport.write(encode_frame(wire.FAULT, 0, wire.encode(fault)))
-            self._transport.close()
-        else:
-            self._transport.write(encode_frame(BOOTSTRAP_RESPONSE, frame_id, response))

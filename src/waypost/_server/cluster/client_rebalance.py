@@ -91,14 +91,17 @@ class ClientRebalance:
             self._peers = frozenset(peers)
             self._quiet_since_ns = now_ns
 
-        share = (own + sum(peers.values())) / (len(peers) + 1)
+        share = (own + sum(peers.values())) / (len(peers) + 1)  # The average per node.
         surplus = int(own - share)
-        # In a large cluster, a new node leaves each of the others only slightly above its share.
+        # Also consider how far the emptiest peer is below its share. In a large cluster, a new and
+        # empty node leaves each of the others only slightly above its own.
         deviation = max(own - share, share - min(peers.values(), default=own))
         is_uneven = deviation > DEVIATION_MAX * share and deviation >= DEVIATION_MIN
+
         is_quiet = now_ns - self._quiet_since_ns >= QUIET_NS
         is_under_way = self._pace > 0
-        if not is_quiet or surplus <= 0 or not (is_under_way or is_uneven):
+        should_move = is_under_way or is_uneven
+        if not is_quiet or surplus <= 0 or not should_move:
             self._pace = 0
             return []
 
@@ -108,9 +111,11 @@ class ClientRebalance:
                 "This node has %d clients and is moving %d of them to other nodes.", own, surplus
             )
 
-        addresses: list[str] = []
-        senders = 1 + sum(count > share for count in peers.values())
+        # The nodes that are above their share divide ``MOVES_PER_S_MAX`` among themselves.
+        senders = 1 + sum(1 for count in peers.values() if count > share)
         own_limit = max(1, MOVES_PER_S_MAX // senders)
+
+        addresses: list[str] = []
         for _ in range(min(surplus, self._pace, own_limit)):
             target = self._pick_target(peers, share)
             peers[target] += 1

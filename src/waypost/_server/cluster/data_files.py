@@ -20,13 +20,24 @@ from waypost._server.pki.node_keys import KEYS
 from waypost._server.registry.audit.trail import FOLDER as AUDIT
 from waypost.errors import CorruptData, Invalid
 
-_DATA: Final = ("wal-*.log", "snap-*.snap")
-_FILES: Final = (*_DATA, "wal-*.tmp", "snap-*.tmp", "newest-wal-*", f"{IDENTITY}*", LOCK_NAME)
+_LOG_AND_SNAPSHOTS: Final = ("wal-*.log", "snap-*.snap")
+_FILES: Final = (
+    *_LOG_AND_SNAPSHOTS,
+    "wal-*.tmp",
+    "snap-*.tmp",
+    "newest-wal-*",
+    f"{IDENTITY}*",
+    LOCK_NAME,
+)
+"""The name patterns of the files at the top of a data directory."""
 _FOLDER_FILES: Final = {
     KEYS: ("*-secret", "staged-*", "node.pem"),
     AUDIT: ("*.jsonl",),
     f"{AUDIT}/access": ("*.jsonl",),
 }
+"""The name patterns of the files in each subdirectory."""
+_NO_FILE_TYPE: Final = 0
+"""A file mode that is neither a directory nor a regular file."""
 _SEARCHED_MAX: Final = 10_000
 """The number of files searched for another registry, so that a large tree cannot delay a start."""
 
@@ -54,7 +65,7 @@ def check_data_files(data_dir: str) -> None:
             for path in _matching(root / folder, patterns):
                 _check(root, path, is_folder=False)
 
-    if any(_matching(root, _DATA)) and not (root / IDENTITY).exists():
+    if any(_matching(root, _LOG_AND_SNAPSHOTS)) and not (root / IDENTITY).exists():
         raise unreadable_identity(data_dir, "it is missing")
 
 
@@ -77,7 +88,7 @@ def check_not_nested(new: Path) -> None:
 def _descendants(root: Path) -> Iterator[Path]:
     """Yield the paths below a directory, nearest first."""
     folders = [root]
-    for folder in folders:
+    for folder in folders:  # The loop also visits the folders that it appends.
         with suppress(OSError):  # A volume's lost+found is not readable.
             for path in folder.iterdir():
                 yield path
@@ -88,7 +99,7 @@ def _descendants(root: Path) -> Iterator[Path]:
 def _is_data_dir(path: Path) -> bool:
     with suppress(OSError):
         # Other programs also name a file identity.json.
-        return (path / IDENTITY).exists() and any(_matching(path, (*_DATA, LOCK_NAME)))
+        return (path / IDENTITY).exists() and any(_matching(path, (*_LOG_AND_SNAPSHOTS, LOCK_NAME)))
     return False
 
 
@@ -105,9 +116,9 @@ def _check(root: Path, path: Path, *, is_folder: bool) -> None:
     except FileNotFoundError:
         if not path.is_symlink():
             return  # A node that is still running here has deleted the file.
-        mode = 0
+        mode = _NO_FILE_TYPE  # The link is broken.
     except OSError:
-        mode = 0  # This mode has no file type, so the path is reported below.
+        mode = _NO_FILE_TYPE
 
     has_right_type = stat.S_ISDIR(mode) if is_folder else stat.S_ISREG(mode)
     if not has_right_type:
@@ -116,10 +127,15 @@ def _check(root: Path, path: Path, *, is_folder: bool) -> None:
             "restore the original from a backup if you have one."
         )
 
+    _check_permissions(root, path, is_folder=is_folder)
+
+
+def _check_permissions(root: Path, path: Path, *, is_folder: bool) -> None:
+    """Raise ``CorruptData`` unless this process may read a file, or use a directory."""
     if sys.platform == "win32":  # There, os.access ignores the permissions.
         return
 
-    needs = os.R_OK | os.X_OK if is_folder else os.R_OK
+    needs = (os.R_OK | os.X_OK) if is_folder else os.R_OK
     # A node can serve reads from a read-only file system, which no permission would make writable.
     if is_folder and not os.statvfs(path).f_flag & os.ST_RDONLY:
         needs |= os.W_OK

@@ -5,6 +5,9 @@ among the surviving data directories, comparing the epoch, the ballot of the las
 length. That log contains every entry that any survivor knows to be committed. It is cut before
 the first entry that cannot be applied.
 
+An *epoch* is a section of the log with a fixed membership, and a *ballot* identifies the term of
+the leader that wrote an entry. A *lineage* is a random id that tells unrelated logs apart.
+
 A *forced epoch* is then written to the directories of the survivors that have exactly this log, and
 they become its members. The epoch has a higher number than all earlier ones and a new lineage, so
 messages and nodes from the old cluster are never accepted by the new one.
@@ -54,7 +57,7 @@ class Recovery(msgspec.Struct, frozen=True):
     epoch: Epoch
     last: Index
     """The index of the last retained entry."""
-    surely: Index
+    known_committed: Index
     """The highest index that is known to be committed."""
     is_needed: bool
     """False if the surviving nodes form a majority and only need to be restarted.
@@ -91,38 +94,33 @@ def plan(paths: Sequence[Path]) -> Recovery:
         )
 
     last = _last_retained(best)
-    tail = _entry_at(best, last)
+    last_entry = _entry_at(best, last)
     survivors = [_survivor(inspection, best, last) for inspection in inspections]
     taken = {survivor.findings.node for survivor in survivors if survivor.is_taken}
 
     epoch = Epoch(
         lineage=secrets.randbits(63) | 1,  # A lineage is never 0.
-        number=max(_newest_number(inspection) for inspection in inspections) + 1,
+        number=max(_newest_epoch_number(inspection) for inspection in inspections) + 1,
         engine=REPLACES_ETCD if current.engine == "etcd" else current.engine,
         members={nid: peer for nid, peer in current.members.items() if nid in taken},
         first=last + 1,
-        first_leader=0,
-        seal_ballot=best.boot.snap.ballot if tail is None else tail.ballot,
+        first_leader=0,  # No leader is appointed, so the members elect one.
+        seal_ballot=best.boot.snap.ballot if last_entry is None else last_entry.ballot,
         sources={},
         settings={},
     )
 
-    alive = sum(inspection.node in current.members for inspection in inspections)
     commits = [inspection.boot.hard.commit for inspection in inspections]
-    surely = last if is_alone(current) else min(max(commits), last)
+    known_committed = last if is_alone(current) else min(max(commits), last)
 
-    failure: list[str] = []
-    if best.directory.failed_entry == last + 1:
-        lost = [entry for entry in best.boot.entries if entry.index > last]
-        payloads = (entry.payload for entry in lost if entry.kind == KIND_BATCH and entry.payload)
-        failure = best.directory.damage + describe_loss(payloads)
-
-    has_majority = 2 * alive > len(current.members)
+    failure = _describe_failed_entry(best, last)
+    surviving_members = sum(1 for inspection in inspections if inspection.node in current.members)
+    has_majority = 2 * surviving_members > len(current.members)
     return Recovery(
         survivors=survivors,
         epoch=epoch,
         last=last,
-        surely=surely,
+        known_committed=known_committed,
         is_needed=not has_majority or current.engine == "etcd" or bool(failure),
         failure=failure,
     )
@@ -163,6 +161,15 @@ def force(recovery: Recovery) -> None:
             disk.shut()
 
 
+def _describe_failed_entry(best: Inspection, last: Index) -> list[str]:
+    """Describe the damage and the lost writes, if the entry after ``last`` cannot be applied."""
+    if best.directory.failed_entry != last + 1:
+        return []
+    lost = [entry for entry in best.boot.entries if entry.index > last]
+    payloads = (entry.payload for entry in lost if entry.kind == KIND_BATCH and entry.payload)
+    return best.directory.damage + describe_loss(payloads)
+
+
 def _require_same_cluster(inspections: Sequence[Inspection]) -> None:
     clusters = {inspection.directory.cluster for inspection in inspections}
     if len(clusters) > 1:
@@ -193,14 +200,15 @@ def _log_position(inspection: Inspection) -> tuple[int, Ballot, Index]:
     """Return the epoch number and the end of the log, which sort the newest log last."""
     boot = inspection.boot
     number = 0 if boot.epoch is None else boot.epoch.number
-    return number, *end_of_log(boot)
+    ballot, last = end_of_log(boot)
+    return number, ballot, last
 
 
-def _newest_number(inspection: Inspection) -> int:
+def _newest_epoch_number(inspection: Inspection) -> int:
     """Return the highest epoch number that a node has started or heard of, or 0."""
-    known = [
-        epoch.number for epoch in (inspection.boot.epoch, inspection.boot.left) if epoch is not None
-    ]
+    started = inspection.boot.epoch
+    announced = inspection.boot.left
+    known = [epoch.number for epoch in (started, announced) if epoch is not None]
     return max(known, default=0)
 
 
@@ -220,17 +228,23 @@ def _last_retained(best: Inspection) -> Index:
 
 
 def _entry_at(inspection: Inspection, index: Index) -> Entry | None:
+    """Return an entry, or None if it is in the snapshot or beyond the end of the log."""
     offset = index - inspection.boot.snap.index - 1
     return inspection.boot.entries[offset] if 0 <= offset < len(inspection.boot.entries) else None
 
 
-def _identity_at(inspection: Inspection, index: Index) -> tuple[Ballot, int] | None:
-    """Return the ballot and cumulative checksum of the log at ``index``, or None if unknown."""
+def _fingerprint_at(inspection: Inspection, index: Index) -> tuple[Ballot, int] | None:
+    """Return the ballot and cumulative checksum of the log at ``index``, or None if unknown.
+
+    Two logs with the same result are equal up to that index.
+    """
     if index == inspection.boot.snap.index:
         snap = inspection.boot.snap
         return (snap.ballot, snap.chain) if snap.ballot != NO_BALLOT else None
     entry = _entry_at(inspection, index)
-    return None if entry is None or not entry.frame else (entry.ballot, entry.chain)
+    if entry is None or not entry.frame:
+        return None
+    return entry.ballot, entry.chain
 
 
 def _survivor(inspection: Inspection, best: Inspection, last: Index) -> Survivor:
@@ -239,14 +253,16 @@ def _survivor(inspection: Inspection, best: Inspection, last: Index) -> Survivor
     assert epoch is not None
     peer = epoch.members.get(inspection.node)
     name = f"{inspection.node:08x}" if peer is None else peer.name
-    dropped = max(inspection.directory.last - _shared(inspection, best, last), 0)
+    dropped = max(inspection.directory.last - _last_common_index(inspection, best, last), 0)
 
     why = ""
     if peer is None:
         why = "This node was not a voting member."
     elif inspection.directory.unreadable or inspection.directory.is_suspect:
         why = "Part of this directory cannot be read."
-    elif inspection is not best and _identity_at(inspection, last) != _identity_at(best, last):
+    elif inspection is not best and _fingerprint_at(inspection, last) != _fingerprint_at(
+        best, last
+    ):
         why = f"This node does not have the log up to entry {last}."
     if why:
         why += " Empty the directory and start the node with --join."
@@ -261,10 +277,10 @@ def _survivor(inspection: Inspection, best: Inspection, last: Index) -> Survivor
     )
 
 
-def _shared(inspection: Inspection, best: Inspection, last: Index) -> Index:
+def _last_common_index(inspection: Inspection, best: Inspection, last: Index) -> Index:
     """Return the index of the last entry that a log has in common with the best log."""
     for index in range(min(inspection.directory.last, last), inspection.boot.snap.index, -1):
-        mine = _identity_at(inspection, index)
-        if mine is not None and mine == _identity_at(best, index):
+        mine = _fingerprint_at(inspection, index)
+        if mine is not None and mine == _fingerprint_at(best, index):
             return index
     return min(inspection.boot.snap.index, last)

@@ -13,7 +13,7 @@ from waypost._os.rng import random
 from waypost._protocol.access.certificates import signing_request
 from waypost._protocol.access.connection_string import ConnectionString
 from waypost._protocol.access.identities import sha256_of
-from waypost._server.cluster.bootstrap import redeem_invite
+from waypost._server.cluster.bootstrap_requests import redeem_invite
 from waypost._server.cluster.data_files import check_data_files
 from waypost._server.cluster.directory_identity import DirectoryIdentity, member_identity
 from waypost._server.cluster.startup import NodeConfig
@@ -44,7 +44,8 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
     # If a member has lost its key, fail instead of creating a new one. The other members accept
     # only the key that they know.
     had_secret = identity is not None and (identity.fingerprint or secret_path(data_dir).exists())
-    if identity and identity.has_peers and had_secret and not key_path(data_dir).exists():
+    needs_known_key = identity and identity.has_peers and had_secret
+    if needs_known_key and not key_path(data_dir).exists():
         raise lost_key(key_path(data_dir), "is missing")
 
     keys = NodeKeys(data_dir, config.name)
@@ -54,6 +55,7 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
         _verify_secret(keys, identity, from_file, data_dir)
 
     if keys.present is not None:
+        # The data directory has a secret, so the options must agree with it.
         if from_file is not None:
             _require_same(keys, from_file.fingerprint, config.data_dir, "--secret-file")
         if config.invite is not None:
@@ -66,7 +68,7 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
         await keys.stage(from_file)
         keys.given = from_file
     elif config.invite is not None:
-        await _spend(config.invite, config.name, keys)
+        await _obtain_secret_by_invite(config.invite, config.name, keys)
     elif config.must_be_secured and is_new:
         keys.use(ClusterSecret(generate_cluster_secret()))
 
@@ -81,24 +83,25 @@ def _verify_secret(
     ``keys.present`` is the stored secret, and ``identity.fingerprint`` identifies the last used
     one. ``given`` is from ``--secret-file``, and replaces a missing or wrong stored secret.
     """
-
-    def is_current(fingerprint: str) -> bool:
-        if keys.was_used(identity.fingerprint):  # The secret was rotated since the last start.
-            return not keys.was_used(fingerprint)
-        return fingerprint == identity.fingerprint
-
-    was_rotated = keys.present is not None and keys.was_used(identity.fingerprint)
-    is_unchanged = keys.present is not None and is_current(keys.fingerprint)
-    if was_rotated or is_unchanged:
+    was_rotated = keys.was_used(identity.fingerprint)  # A newer secret has replaced the last one.
+    if keys.present is not None and (was_rotated or keys.fingerprint == identity.fingerprint):
         return
 
-    if given is None or not is_current(given.fingerprint):
+    if given is None or not _may_be_current(given.fingerprint, keys, identity):
         what = "is missing" if keys.present is None else "is not the secret of this cluster"
         raise lost_secret(secret_path(data_dir), what)
 
     log.warning("Restoring %s from --secret-file.", secret_path(data_dir))
     keys.present = None
     keys.use(given, keys.previous)
+
+
+def _may_be_current(fingerprint: str, keys: NodeKeys, identity: DirectoryIdentity) -> bool:
+    """Return True if a fingerprint can be that of the cluster's current secret."""
+    if keys.was_used(identity.fingerprint):
+        # The fingerprint after the rotation is unknown, so accept any that was not rotated out.
+        return not keys.was_used(fingerprint)
+    return fingerprint == identity.fingerprint
 
 
 def _require_same(keys: NodeKeys, fingerprint: str, data_dir: str, option: str) -> None:
@@ -117,7 +120,7 @@ def _require_same(keys: NodeKeys, fingerprint: str, data_dir: str, option: str) 
         )
 
 
-async def _spend(invite: ConnectionString, name: str, keys: NodeKeys) -> None:
+async def _obtain_secret_by_invite(invite: ConnectionString, name: str, keys: NodeKeys) -> None:
     """Exchange an invite for the cluster secret, trying each node until one responds.
 
     Raises:

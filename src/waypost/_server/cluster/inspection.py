@@ -11,6 +11,7 @@ A ``Boot`` is the state that a node would start with. ``boot.snap`` is the posit
 
 import fnmatch
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -120,13 +121,14 @@ class Inspection(msgspec.Struct, frozen=True):
 def inspect_snapshot(path: Path) -> tuple[SnapshotFile, Contents | None]:
     """Return a snapshot file's metadata and contents. The contents are None if it is damaged."""
     disk = ReadOnlyDisk(path.parent)
-    report, info = _examined(disk, path.name)
+    report, info = _examine_snapshot(disk, path.name)
     if info is None:
         return report, None
     return report, contents_of(load(chunks_of(disk, path.name)))
 
 
 def inspect_directory(path: Path) -> Inspection:
+    """Read the snapshots and the log of a data directory, and replay the log to report on it."""
     disk = ReadOnlyDisk(path)
     files = disk.names()
     logs = fnmatch.filter(files, "wal-*.log")
@@ -138,31 +140,21 @@ def inspect_directory(path: Path) -> Inspection:
         )
 
     head = _newest_head(disk, logs)
-    examined = [_examined(disk, name) for name in sorted(snaps, reverse=True)]
-    reports = [report for report, _ in examined]
-
-    file = ""
-    newest = None
-    for report, info in examined:
-        if info is not None:
-            file = report.file
-            newest = info
-            break
-
-    cluster, node = _whose(head, newest)
+    reports, snapshot_file, newest = _examine_snapshots(disk, snaps)
+    cluster, node = _cluster_and_node_ids(head, newest)
     damage = [report.damage for report in reports if report.damage]
-    boot, notes = _boot(disk, cluster, node, newest)
+    boot, notes = _read_log(disk, cluster, node, newest)
     log_bytes = sum(map(disk.bytes_of, logs))
 
     contents = None
     whole = None
     failed_entry = 0
     try:
-        contents, whole = _states(disk, boot, file)
+        contents, whole = _committed_and_whole_contents(disk, boot, snapshot_file)
     except FailedEntry as error:
         notes.append(error.message)
         failed_entry = error.index
-        contents = contents_of(catalog_at(disk, file, boot, failed_entry - 1))
+        contents = contents_of(catalog_at(disk, snapshot_file, boot, failed_entry - 1))
     except WaypostError as error:
         notes.append(error.message)
 
@@ -225,17 +217,19 @@ def catalog_at(disk: ReadOnlyDisk, file: str, boot: Boot, upto: Index) -> Catalo
     return catalog
 
 
-def _states(disk: ReadOnlyDisk, boot: Boot, file: str) -> tuple[Contents, Contents | None]:
-    """Return the ``contents`` and ``whole`` of a ``DirectoryContents``."""
+def _committed_and_whole_contents(
+    disk: ReadOnlyDisk, boot: Boot, file: str
+) -> tuple[Contents, Contents | None]:
+    """Summarize the state at the last committed entry, and at the end of the log if it is later."""
     _, last = end_of_log(boot)
-    known = last if is_alone(boot.epoch) else boot.hard.commit
-    contents = contents_of(catalog_at(disk, file, boot, known))
-    if known >= last:
+    committed = last if is_alone(boot.epoch) else boot.hard.commit
+    contents = contents_of(catalog_at(disk, file, boot, committed))
+    if committed >= last:
         return contents, None
     return contents, contents_of(catalog_at(disk, file, boot, last))
 
 
-def _boot(
+def _read_log(
     disk: ReadOnlyDisk, cluster: int, node: int, newest: SnapshotInfo | None
 ) -> tuple[Boot, list[str]]:
     """Read the log as a starting node would, and return the result with notes on any damage."""
@@ -266,19 +260,40 @@ def _newest_head(disk: ReadOnlyDisk, logs: list[str]) -> SegmentHead | None:
         finally:
             disk.close(file)
         require_format(name, data)
-        if (head := decode_head(data)) is not None:
+        head = decode_head(data)
+        if head is not None:
             return head
     return None
 
 
-def _whose(head: SegmentHead | None, newest: SnapshotInfo | None) -> tuple[int, int]:
+def _cluster_and_node_ids(head: SegmentHead | None, newest: SnapshotInfo | None) -> tuple[int, int]:
     """Return the ids of the cluster and the node that wrote the files, or zeros if unknown."""
     if head is not None:
         return head.cluster, head.node
     return (0, 0) if newest is None else (newest.cluster, newest.node)
 
 
-def _examined(disk: ReadOnlyDisk, name: str) -> tuple[SnapshotFile, SnapshotInfo | None]:
+class _Snapshots(NamedTuple):
+    """The snapshot files of a data directory."""
+
+    reports: list[SnapshotFile]
+    newest_file: str
+    """The name of the newest intact file, or "" if there is none."""
+    newest: SnapshotInfo | None
+    """The metadata of that file."""
+
+
+def _examine_snapshots(disk: ReadOnlyDisk, names: list[str]) -> _Snapshots:
+    """Report on the snapshot files, newest first, and select the newest intact one."""
+    examined = [_examine_snapshot(disk, name) for name in sorted(names, reverse=True)]
+    reports = [report for report, _ in examined]
+    for report, info in examined:
+        if info is not None:
+            return _Snapshots(reports, report.file, info)
+    return _Snapshots(reports, newest_file="", newest=None)
+
+
+def _examine_snapshot(disk: ReadOnlyDisk, name: str) -> tuple[SnapshotFile, SnapshotInfo | None]:
     """Return the report on a snapshot file, and its metadata unless the file is damaged."""
     size = disk.bytes_of(name)
     try:

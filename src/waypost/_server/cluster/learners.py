@@ -1,9 +1,13 @@
-"""Track the learners, which hold clients although the log does not list them.
+"""Track which learners serve clients.
+
+A *learner* is a node that copies the log and serves clients, but does not vote. The log lists only
+the voting members, so a node learns about the learners from their own reports.
 
 A learner connects to the members, and each member introduces its learners to each other. All nodes
-are therefore connected to each other, and a feature needs no branch for a learner.
+are therefore connected to each other, and other code can treat a learner like any other peer.
 
-A node offers a learner to its clients only while that learner is near and reports that it is ready.
+A node *offers* a learner by including it in the addresses that it gives to its clients. It does so
+only while that learner is near (see ``NEAR_NS``) and reports that it is ready.
 
 This module does no I/O and reads no clock.
 """
@@ -36,7 +40,7 @@ class Learners:
         """The time at which each learner last reported that it accepts clients, by name."""
 
     def ready(self, name: str, now_ns: int) -> None:
-        """Record that a learner accepts clients."""
+        """Record that a learner accepts clients, and forget those that have long been silent."""
         self._ready_ns = {
             learner: at_ns
             for learner, at_ns in self._ready_ns.items()

@@ -6,19 +6,20 @@ again. The node uses such an address only after a member has responded there, so
 line does no harm. Once a quorum is connected, the leader stores the new addresses (see
 ``Membership.keep_addresses``).
 
-A missing member may also have been replaced by a machine with an empty disk, so its stored address
-receives a claim (see ``second_registry``).
+A missing member may also have been replaced by a machine with an empty disk, which would start a
+second, empty registry. The node therefore sends a *claim* to the member's address, which tells such
+a machine to exit (see ``second_registry``).
 """
 
 import asyncio
 import logging
 import ssl
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._consensus.core.epoch import Peer
 from waypost._protocol.native.frames import encode_frame
-from waypost._server.cluster.bootstrap import send_request
+from waypost._server.cluster.bootstrap_requests import send_request
 from waypost._server.cluster.second_registry import CLAIM_EVERY_S, send_claim
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.runtime.wakeups import wakeups
@@ -36,6 +37,14 @@ A member that starts later sends its own request immediately, so the interval do
 """
 
 
+class _Move(NamedTuple):
+    """The addresses of a member that was found by the search."""
+
+    logged: str
+    """The address that the log had for the member at that time."""
+    actual: str
+
+
 class MemberSearch:
     """One node's search for its missing members."""
 
@@ -51,14 +60,14 @@ class MemberSearch:
         self._peers = peers
         self._stored = stored
         self._on_found = on_found
-        self._found: dict[int, tuple[str, str]] = {}
-        """The address in the log and the actual address of each member that has moved."""
+        self._moves: dict[int, _Move] = {}
+        """The members that have been found, by node id."""
 
     def address_of(self, nid: int, logged: str) -> str:
-        """Return the address at which to connect to a node whose log entry says ``logged``."""
-        outdated, actual = self._found.get(nid, (None, ""))
-        if outdated == logged:
-            return actual
+        """Return the address to connect to, for a node whose address in the log is ``logged``."""
+        move = self._moves.get(nid)
+        if move is not None and move.logged == logged:  # The log is still outdated.
+            return move.actual
         return logged or self._stored.get(nid, "")
 
     async def run(self, configured: Iterable[str]) -> None:
@@ -67,7 +76,7 @@ class MemberSearch:
         async with asyncio.TaskGroup() as group:
             for address in others:
                 group.create_task(self._poll(address))
-            await self._claim(group)
+            await self._send_claims(group)
 
     def _missing(self) -> dict[int, Peer]:
         members = self._engine.member_status.epoch.members
@@ -78,7 +87,7 @@ class MemberSearch:
             if nid != peers.me.nid and not peers.is_up(nid)
         }
 
-    async def _claim(self, group: asyncio.TaskGroup) -> None:
+    async def _send_claims(self, group: asyncio.TaskGroup) -> None:
         """Keep sending claims to the missing members' addresses, one at a time per member."""
         me = self._peers.me
         keys = self._peers.keys
@@ -87,19 +96,26 @@ class MemberSearch:
             await wakeups().sleep(CLAIM_EVERY_S)
             sending = {nid: task for nid, task in sending.items() if not task.done()}
             for nid, peer in self._missing().items():
-                if nid not in sending and (address := self.address_of(nid, peer.address)):
+                if nid in sending:
+                    continue
+                address = self.address_of(nid, peer.address)
+                if address:
                     claim = Claim(me.cluster, peer.name)
                     sending[nid] = group.create_task(send_claim(address, claim, keys))
 
     async def _poll(self, address: str) -> None:
-        """Check an address at startup unless the log has it, and whenever a member is missing."""
+        """Keep asking a configured address which member is there, while any member is missing.
+
+        An address that the log does not list is also asked once at startup. A node of another
+        cluster is *foreign*, and causes a warning.
+        """
         members = self._engine.member_status.epoch.members
         is_due = all(peer.address != address for peer in members.values())
         was_foreign = False
 
         while True:
             if is_due:
-                is_foreign = await self._ask(address)
+                is_foreign = await self._identify(address)
                 if is_foreign and not was_foreign:
                     log.warning(
                         "The node at %s is not part of the cluster in this node's data directory. "
@@ -113,7 +129,7 @@ class MemberSearch:
             is_connected = any(hello.address == address for hello in self._peers.present)
             is_due = bool(self._missing()) and not is_connected
 
-    async def _ask(self, address: str) -> bool:
+    async def _identify(self, address: str) -> bool:
         """Record which member is at an address. Return True if it belongs to another cluster."""
         me = self._peers.me
         request = BootstrapRequest(
@@ -124,17 +140,16 @@ class MemberSearch:
         try:
             response, key = await send_request(address, frame, self._peers.keys)
         except (OSError, ValueError, WaypostError) as error:
-            is_secret = isinstance(error, Invalid) and error.field == "secret"
-            return is_secret or isinstance(error, ssl.SSLCertVerificationError)
+            has_other_secret = isinstance(error, Invalid) and error.field == "secret"
+            return has_other_secret or isinstance(error, ssl.SSLCertVerificationError)
 
         if response.cluster != me.cluster:
-            return bool(response.cluster)
+            return bool(response.cluster)  # A node without any cluster is not foreign.
 
         member = self._missing().get(response.nid)
+        # A member without a recorded key is accepted with any key.
         if member is not None and member.key in (b"", key):
-            self._found[response.nid] = (
-                member.address,
-                response.addresses.get(response.nid, address),
-            )
+            actual = response.addresses.get(response.nid, address)
+            self._moves[response.nid] = _Move(member.address, actual)
             self._on_found()
         return False
