@@ -47,6 +47,7 @@ BODY_START = 2 * SECTOR
 BATCH_HEADER_BYTES = 56
 """The size of a batch header in bytes. ``_BATCH`` defines the header layout."""
 
+# The kinds of local records. Log entries use the kinds below ``LOCAL_KINDS``.
 KIND_HARD = LOCAL_KINDS
 KIND_TRUNCATE = LOCAL_KINDS + 1
 KIND_SNAPMARK = LOCAL_KINDS + 2
@@ -62,8 +63,13 @@ _FILLER_BYTES = bytes(FILLER)
 
 _BATCH_MAGIC = 0x48425057  # The ASCII bytes "WPBH" in little-endian order.
 _BATCH = struct.Struct("<IIQQIIQQII")
+"""The layout of a batch header. ``batch_at`` lists the fields in order."""
 _BATCH_TAIL = struct.Struct("<QQIIQQII")
 """The fields of a batch header after its magic number and its checksum."""
+_TAIL_START = _BATCH.size - _BATCH_TAIL.size
+"""The offset of these fields within the header. The checksum covers only them."""
+_FRAME_ALIGNMENT = 8
+"""Every frame starts at a multiple of this number of bytes."""
 _ACCEPTED = struct.Struct("<QQII")
 """The payload of a hard state frame: the accepted ballot and four unused bytes."""
 
@@ -74,6 +80,7 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
     offset: int
     body_bytes: int
     frames: int
+    """The number of frames in the batch."""
     durable_end: int
     """The offset up to which the segment had been synced to disk when this batch was written."""
     last: Index
@@ -202,7 +209,7 @@ def batch_at(data: bytes, offset: int, segment: int) -> BatchHeader | None:
     ) = _BATCH.unpack_from(data, offset)
     if magic != _BATCH_MAGIC or stored_segment != segment or stored_offset != offset:
         return None
-    if zlib.crc32(data[offset + 8 : offset + BATCH_HEADER_BYTES]) != crc:
+    if zlib.crc32(data[offset + _TAIL_START : offset + BATCH_HEADER_BYTES]) != crc:
         return None
     return BatchHeader(offset, body_bytes, frames, durable_end, last, frames_crc, notes)
 
@@ -210,10 +217,13 @@ def batch_at(data: bytes, offset: int, segment: int) -> BatchHeader | None:
 def next_batch(data: bytes, offset: int, segment: int) -> BatchHeader | None:
     """Return the first valid batch header at or after ``offset``, or None if there is none."""
     magic = _BATCH_MAGIC.to_bytes(4, "little")
-    while (offset := data.find(magic, offset)) >= 0:
-        if offset % SECTOR == 0 and (header := batch_at(data, offset, segment)):
-            return header
-        offset += 1
+    offset = data.find(magic, offset)
+    while offset >= 0:
+        if offset % SECTOR == 0:
+            header = batch_at(data, offset, segment)
+            if header is not None:
+                return header
+        offset = data.find(magic, offset + 1)
     return None
 
 
@@ -221,7 +231,7 @@ def frames_crc(frames: Sequence[bytes]) -> int:
     """Return a combined checksum of the frames, computed from their header checksums.
 
     The batch header stores this value, so that recovery can verify that the frames belong to the
-    batch.
+    batch. A frame's header checksum is its first four bytes.
     """
     return zlib.crc32(b"".join([frame[:4] for frame in frames]))
 
@@ -241,6 +251,7 @@ def encode_truncate(start: Index) -> bytes:
 
 def encode_snapmark(snap: SnapshotMeta) -> bytes:
     """Encode a record that marks a snapshot as durable."""
+    # The record has no payload, so the header's ``prev`` and ``flags`` fields carry the values.
     return pack(KIND_SNAPMARK, snap.index, snap.ballot, prev=snap.chain, flags=snap.kind)
 
 
@@ -278,11 +289,11 @@ def body_at(data: bytes, start: int, end: int) -> list[Frame | Gap]:
             parts.append(frame)
             at = frame.end
         elif end - at < SECTOR and data[at:end] == _FILLER_BYTES[: end - at]:
-            break
+            break  # Only the filler at the end of the batch is left.
         else:
             if lost_from is None:
                 lost_from = at
-            at += 8
+            at += _FRAME_ALIGNMENT
 
     if lost_from is not None:
         parts.append(Gap(lost_from, min(at, end)))

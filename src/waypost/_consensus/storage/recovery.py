@@ -1,25 +1,19 @@
-"""Determine which parts of the segment files are valid after a crash.
+"""Determine which parts of the log's segment files are valid after a crash.
 
-``S`` is the offset up to which a segment is known to have been durable. It is the end recorded by
-the next segment, or else the highest ``durable_end`` in the segment header and the intact batch
-headers.
+A segment is a sequence of batches, and a batch is a header followed by frames (records). Each batch
+header stores ``durable_end``, the offset up to which the segment had been synced when the batch was
+written. The meaning of damage depends on whether it lies in the part that is known to be synced:
 
-    Finding                    Below S                     Beyond S, with            Beyond S,
-                                                           unwritten sectors         otherwise
-    bad batch header           scan for frames, mark       end of the log            suspect tail
-                               missing entries faulty
-    bad payload, good header   faulty, ballot known        torn: drop the batch      suspect tail
-    bad frame header           faulty, ballot unknown      torn: drop the batch      suspect tail
-    hard state unreadable      use a newer one, or suspect torn: drop the batch      suspect tail
-    segment missing            stop, unless a snapshot covers its entries
+* Damage in the synced part hit data that was once durable. The affected entries are *faulty*. They
+  are never dropped, and must be fetched from a peer. If a batch header is damaged, the batch is
+  scanned for frames that are still readable.
+* Damage after the synced part is *torn* if it includes a sector that was never written. A crash
+  interrupted that write before it was reported as durable, so the log ends before the batch.
+* Any other damage after the synced part is *suspect*. A power loss cannot explain it (see
+  ``records``), and the bytes may have held acknowledged writes. A node cannot resolve this case
+  alone (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018).
 
-*Torn* data was never reported as durable, so it can be dropped. *Faulty* entries were durable, so
-they are never dropped and must be fetched from a peer. A *suspect* tail is damage that a torn write
-cannot explain, in a region that may have held acknowledged writes. It is the only case that a node
-cannot resolve alone (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST
-2018).
-
-A power loss alone never causes a suspect tail (see ``records``). This module performs no I/O.
+``replay`` rebuilds the log from the frames that this module accepts. Neither performs any I/O.
 """
 
 from collections.abc import Iterable, Mapping
@@ -60,7 +54,9 @@ class Segment(msgspec.Struct, frozen=True):
     @property
     def is_truncated(self) -> bool:
         """True if the file is shorter than it was allocated, and ends within its data."""
-        return 0 < self.size < self.head.size and any(self.data[self.size - SECTOR :])
+        is_too_short = 0 < self.size < self.head.size
+        # Unused space is zero, so a nonzero byte in the last sector belongs to a batch.
+        return is_too_short and any(self.data[self.size - SECTOR :])
 
 
 def chain_of(heads: Mapping[str, SegmentHead]) -> list[str]:
@@ -100,17 +96,17 @@ def _replay_segment(log: ReplayedLog, segment: Segment) -> None:
         if header is None:
             durable_end = _durable_end(segment, at)
             if at >= durable_end:
-                _judge_end(log, segment, at)
+                _classify_trailing_bytes(log, segment, at)
                 return
             at = _salvage(log, segment, at, durable_end)
             continue
 
         if header.end > len(data):  # Restore the omitted trailing zeros.
             data = data.ljust(header.end, b"\0")
-        parts = _body(data, header)
+        parts = _frames_of(data, header)
         damaged = [part for part in parts if isinstance(part, Gap) or not part.is_sound]
-        if damaged and header.end > _durable_end(segment, at):
-            _judge_tail(log, segment, header, damaged)
+        if damaged and header.end > _durable_end(segment, at):  # It is after the synced part.
+            _classify_damaged_last_batch(log, segment, header, damaged)
             return
 
         if damaged:
@@ -139,18 +135,21 @@ def _durable_end(segment: Segment, at: int) -> int:
     return durable_end
 
 
-def _body(data: bytes, header: BatchHeader) -> list[Frame | Gap]:
+def _frames_of(data: bytes, header: BatchHeader) -> list[Frame | Gap]:
     """Return the frames of a batch.
 
-    If the frames do not match the count and checksum in the batch header, return one ``Gap`` that
-    covers the whole batch.
+    If all frames are readable but do not match the count and checksum in the batch header, return
+    one ``Gap`` that covers the whole batch.
     """
     parts = body_at(data, header.body, header.body + header.body_bytes)
+    # Each frame starts with the four bytes of its header checksum.
     crcs = [data[part.offset : part.offset + 4] for part in parts if isinstance(part, Frame)]
     has_gaps = len(crcs) != len(parts)
-    if not has_gaps and (len(crcs) != header.frames or frames_crc(crcs) != header.frames_crc):
-        return [Gap(header.body, header.end)]
-    return parts
+    if has_gaps:
+        return parts  # The checksum cannot be verified without all frames.
+
+    matches_header = len(crcs) == header.frames and frames_crc(crcs) == header.frames_crc
+    return parts if matches_header else [Gap(header.body, header.end)]
 
 
 def _salvage(log: ReplayedLog, segment: Segment, at: int, durable_end: int) -> int:
@@ -166,7 +165,7 @@ def _salvage(log: ReplayedLog, segment: Segment, at: int, durable_end: int) -> i
     return end
 
 
-def _judge_end(log: ReplayedLog, segment: Segment, at: int) -> None:
+def _classify_trailing_bytes(log: ReplayedLog, segment: Segment, at: int) -> None:
     """Check the bytes after the last valid batch, and record any damage in ``log``.
 
     Unused space and an interrupted write are harmless. Any other data means that acknowledged
@@ -179,7 +178,7 @@ def _judge_end(log: ReplayedLog, segment: Segment, at: int) -> None:
         log.notes.append(Damage(segment.file, at, "A torn batch was discarded"))
 
 
-def _judge_tail(
+def _classify_damaged_last_batch(
     log: ReplayedLog, segment: Segment, header: BatchHeader, damaged: list[Frame | Gap]
 ) -> None:
     """Handle a damaged batch at the end of the log.

@@ -1,10 +1,20 @@
-"""Rebuild the log from its frames, batch by batch, tolerating damage.
+"""Rebuild the log from the records in its segment files, batch by batch, tolerating damage.
 
-A ``ReplayedLog`` is contiguous from index ``first``. A durable entry that has become unreadable is
-listed in ``faulty`` and is never silently dropped. An entry is also distrusted if a lost frame may
-have replaced it, unless one of two checks rules that out. Either the next intact batch header's
-count of notes (non-entry frames) shows that no note is missing, or the next entry's ``prev``
-matches the entry's header checksum.
+A *frame* is one stored record. It is either a log entry or a *note*, such as a truncation, the hard
+state (promised ballots and commit index) or the start of an epoch. A ``Gap`` is a run of unreadable
+bytes, which may have held any frames.
+
+An unreadable entry is never silently dropped. It is listed in ``faulty``, and a placeholder keeps
+the log contiguous if necessary. A lost note is harder to notice, so a gap raises three doubts:
+
+1. The gap may have truncated or replaced the uncommitted entries before it. The doubt is cleared if
+   the next entry repeats the checksum of its predecessor. Otherwise, those entries become faulty.
+2. The gap may have held a newer hard state. A later hard state record clears the doubt.
+3. The gap may have started a new epoch. A later epoch record clears the doubt, and so does a later
+   hard state whose promise belongs to a known epoch.
+
+Each batch header also counts the notes in its segment so far. If that many have been read, no note
+was lost, which clears all three doubts. If doubt 2 or 3 remains at the end, it sets ``suspicion``.
 
 This module performs no I/O. ``recovery`` decides which data may be dropped.
 """
@@ -59,47 +69,65 @@ class _DoubtfulEntries(msgspec.Struct, frozen=True):
     where: Damage
 
 
+class _DoubtfulRecord:
+    """The reasons why the latest record of one kind may not have been read."""
+
+    def __init__(self) -> None:
+        self.gap: Damage | None = None
+        """The location of unreadable bytes that may have contained such a record."""
+        self.corrupt: Damage | None = None
+        """The location of a record that was found but cannot be decoded."""
+
+    @property
+    def damage(self) -> Damage | None:
+        """The location of either reason, or None if there is no doubt."""
+        return self.gap or self.corrupt
+
+    def clear(self) -> None:
+        """Drop both reasons, because a later record of this kind is intact."""
+        self.gap = None
+        self.corrupt = None
+
+
 class ReplayedLog:
     """The log replayed so far, with its latest hard state and snapshot marker.
 
     The caller invokes ``begin`` for each segment, ``apply`` for each batch, and ``finish`` at the
-    end. Unreadable bytes may have held any record, so they raise three doubts: about the
-    uncommitted entries (``_replaced``), the hard state (``_promises_lost``) and the epoch
-    (``_epoch_lost``). Later intact records can clear each doubt. Otherwise, the first doubt marks
-    the entries as ``faulty``, and the other two set ``suspicion``.
+    end. A ``where`` argument is the location to report if data turns out to be missing.
     """
 
     def __init__(self) -> None:
         self.first: Index = 1
+        """The index of the first item in ``entries``."""
         self.entries: list[Entry] = []
         self.faulty: dict[Index, Damage] = {}
+        """The indexes of the entries that are unreadable or untrustworthy, with the cause."""
         self.hard = HardState()
         self.mark = NO_SNAPSHOT
         """The latest snapshot that the log has recorded."""
         self.epoch: Epoch | None = None
         self.left: Epoch | None = None
-        """The epoch of the latest ``EpochLeft`` record, or None."""
+        """The epoch for which the node last left its old epoch, or None."""
         self.suspicion: Damage | None = None
         """The damage that may have caused votes or acknowledged writes to be lost, or None."""
         self.notes: list[Damage] = []
-        """All anomalies found, including those that caused no data loss."""
+        """Warnings about all anomalies found, including those that caused no data loss."""
         self.low: Index = 1
         """The lowest log index that was written or truncated in the newest segment."""
         self.is_restarted = False
         """True if the newest segment discards all entries of the older segments."""
         self.tail: BatchHeader | None = None
         """The header of the last batch in the newest segment, or None if it has no batch."""
+
         self._chain = 0  # The checksum of entry self.first - 1, or 0 if unknown.
         self._notes_seen = 0  # The number of non-entry frames in the newest segment.
         self._lost_bytes = 0  # The number of unreadable bytes since the last intact batch header.
         self._lost_at: Damage | None = None  # The location of the latest unreadable bytes.
-        self._replaced: _DoubtfulEntries | None = None
-        # The location of unreadable bytes that may have contained a hard state record.
-        self._promises_lost: Damage | None = None
-        self._promises_damaged: Damage | None = None  # A hard state record with a corrupt payload.
-        # The location of unreadable bytes that may have contained an ``EpochStarted`` record.
-        self._epoch_lost: Damage | None = None
-        self._epoch_damaged: Damage | None = None  # An ``EpochStarted`` record that is corrupt.
+
+        # The three doubts that the module docstring describes
+        self._entries_doubt: _DoubtfulEntries | None = None
+        self._hard_state_doubt = _DoubtfulRecord()
+        self._epoch_doubt = _DoubtfulRecord()
 
     @property
     def last(self) -> Index:
@@ -122,17 +150,22 @@ class ReplayedLog:
         if is_oldest:
             self._restart(head.first, head.chain)
         else:
-            self._settle(head.first - 1, Damage(file, 0, "Entries before this segment are lost"))
+            self._end_log_at(
+                head.first - 1, Damage(file, 0, "Entries before this segment are lost")
+            )
             # A matching checksum proves that the last entry was not replaced.
             if head.chain and head.chain == self.chain_at(self.last):
-                self._replaced = None
-            self._distrust()
+                self._entries_doubt = None
+            self._mark_doubtful_entries_faulty()
 
-        self._lost_bytes = self._notes_seen = 0
+        # The header repeats the hard state, and every segment repeats the epoch records.
         self.hard = head.hard
         self.mark = head.snap
-        self._promises_lost = self._promises_damaged = None
-        self._epoch_lost = self._epoch_damaged = None
+        self._hard_state_doubt.clear()
+        self._epoch_doubt.clear()
+
+        self._lost_bytes = 0
+        self._notes_seen = 0
         self.low = self.last + 1
         self.is_restarted = False
         self.tail = None
@@ -156,49 +189,56 @@ class ReplayedLog:
         # If the counts agree, no note was lost, and any unreadable bytes held only entries.
         has_all_notes = header is not None and header.notes == self._notes_seen
         if has_all_notes:
-            self._replaced = self._promises_lost = self._epoch_lost = None
+            self._entries_doubt = None
+            self._hard_state_doubt.gap = None
+            self._epoch_doubt.gap = None
 
         for part in parts:
             if isinstance(part, Frame):
-                self._take(part, where)
-                continue
-            self._lost_bytes += part.end - part.offset
-            self._lost_at = where
-            if not has_all_notes:
-                self._promises_lost = self._epoch_lost = where
-                if self._replaced is None:
-                    self._replaced = self._doubt_above_commit(self.last, where)
+                self._apply_frame(part, where)
+            else:
+                self._lost_bytes += part.end - part.offset
+                self._lost_at = where
+                if not has_all_notes:
+                    self._raise_doubts(where)
 
         if header is not None:
-            self._settle(header.last, where)
+            self._end_log_at(header.last, where)
             self._lost_bytes = 0
 
     def finish(self) -> None:
         """Finish the replay, and record which entries or hard state may have been lost."""
-        self._distrust()
-        lost = self._promises_lost or self._promises_damaged
-        if lost is not None and self.suspicion is None:
-            self.suspicion = Damage(lost.file, lost.offset, f"{lost.what}, so promises may be lost")
+        self._mark_doubtful_entries_faulty()
+        self._suspect(self._hard_state_doubt.damage, "promises may be lost")
 
-        lost = self._epoch_lost or self._epoch_damaged
-        if lost is None and self.hard.promised.epoch > self._epoch_number:
-            lost = Damage(
-                "wal-*.log",
-                0,
-                f"The promises belong to the unknown epoch {self.hard.promised.epoch}",
-            )
-        if lost is not None and self.suspicion is None:
-            self.suspicion = Damage(lost.file, lost.offset, f"{lost.what}, so an epoch may be lost")
+        epoch_damage = self._epoch_doubt.damage
+        promised_epoch = self.hard.promised.epoch
+        if epoch_damage is None and promised_epoch > self._epoch_number:
+            what = f"The promises belong to the unknown epoch {promised_epoch}"
+            epoch_damage = Damage("wal-*.log", 0, what)
+        self._suspect(epoch_damage, "an epoch may be lost")
 
-    def _take(self, frame: Frame, where: Damage) -> None:
+    def _suspect(self, damage: Damage | None, consequence: str) -> None:
+        """Set ``suspicion`` to ``damage``, unless there is no damage or an earlier suspicion."""
+        if damage is not None and self.suspicion is None:
+            self.suspicion = Damage(damage.file, damage.offset, f"{damage.what}, so {consequence}")
+
+    def _raise_doubts(self, where: Damage) -> None:
+        """Record that the gap at ``where`` may have held any kind of note."""
+        self._hard_state_doubt.gap = where
+        self._epoch_doubt.gap = where
+        if self._entries_doubt is None:
+            self._entries_doubt = self._doubt_above_commit(self.last, where)
+
+    def _apply_frame(self, frame: Frame, where: Damage) -> None:
         """Apply one frame. Its record is None if it is a note that cannot be decoded."""
         match frame.record:
             case Entry() as entry:
-                self._put(entry, frame.header.prev, where)
+                self._append_entry(entry, frame.header.prev, where)
                 if not frame.is_whole:
                     self.faulty[entry.index] = where
             case Hole(index):
-                self._put(_hole(index), prev=0, where=where)
+                self._append_entry(_placeholder(index), prev=0, where=where)
                 self.faulty[index] = where
             case Truncate(start):
                 self._truncate(start)
@@ -211,37 +251,39 @@ class ReplayedLog:
                 if hard.promised.epoch <= self._epoch_number:
                     # The promised ballot does not belong to a newer epoch. The unreadable bytes
                     # therefore cannot have contained the record of a new epoch.
-                    self._epoch_lost = None
-                self._promises_lost = self._promises_damaged = None
+                    self._epoch_doubt.gap = None
+                self._hard_state_doubt.clear()
             case EpochStarted(epoch):
                 self.epoch = epoch
-                self._epoch_lost = self._epoch_damaged = None
+                self._epoch_doubt.clear()
             case EpochLeft(epoch):
                 self.left = epoch
             case None if frame.header.kind == KIND_EPOCH:
-                self._epoch_damaged = where
+                self._epoch_doubt.corrupt = where
             case None if frame.header.kind == KIND_LEFT:
                 pass  # Losing this record is harmless, because peers announce the epoch again.
             case None:
-                self._promises_damaged = where
+                # Any other undecodable note counts as a lost hard state.
+                self._hard_state_doubt.corrupt = where
 
-    def _put(self, entry: Entry, prev: int, where: Damage) -> None:
-        """Append ``entry`` at its index. ``prev`` is the checksum that it expects before it."""
+    def _append_entry(self, entry: Entry, prev: int, where: Damage) -> None:
+        """Append ``entry`` at its index. ``prev`` is the checksum expected of its predecessor."""
         index = entry.index
-        self._settle(index - 1, where)
-        known = self.chain_at(index - 1)  # This is 0 if the previous entry is unreadable.
-        if known and prev == known:
-            self._replaced = None  # The checksum proves that no earlier entry was replaced.
-        elif known and entry.frame and self._replaced is None:
+        self._end_log_at(index - 1, where)
+        previous_checksum = self.chain_at(index - 1)  # This is 0 if that entry is unreadable.
+        is_placeholder = not entry.frame
+        if previous_checksum and prev == previous_checksum:
+            self._entries_doubt = None  # The checksum proves that no earlier entry was replaced.
+        elif previous_checksum and not is_placeholder and self._entries_doubt is None:
             what = f"Entry {index} does not follow the previous entry"
             where = Damage(where.file, where.offset, what)
-            self._replaced = self._doubt_above_commit(index - 1, where)
+            self._entries_doubt = self._doubt_above_commit(index - 1, where)
             self.notes.append(where)
 
-        self._distrust()
+        self._mark_doubtful_entries_faulty()
         self.entries.append(entry)
 
-    def _settle(self, last: Index, where: Damage) -> None:
+    def _end_log_at(self, last: Index, where: Damage) -> None:
         """Adjust the log so that it ends at index ``last``.
 
         Extra entries are removed. Missing entries are replaced by placeholders and marked as
@@ -250,14 +292,15 @@ class ReplayedLog:
         if self.last > last:
             self._truncate(last + 1)
         missing = last - self.last
-        if missing > self._lost_bytes // HEADER_BYTES:
+        most_lost_entries = self._lost_bytes // HEADER_BYTES  # Every entry has at least a header.
+        if missing > most_lost_entries:
             # The unreadable region is too small to have held all missing entries. It must instead
             # have held a snapshot record, after which the log continued at a higher index.
             self._restart(last + 1, chain=0)
             return
 
         for index in range(self.last + 1, last + 1):
-            self.entries.append(_hole(index))
+            self.entries.append(_placeholder(index))
             self.faulty[index] = self._lost_at or where
 
     def _doubt_above_commit(self, last: Index, where: Damage) -> _DoubtfulEntries:
@@ -267,21 +310,22 @@ class ReplayedLog:
         """
         return _DoubtfulEntries(max(self.hard.commit, self.mark.index), last, where)
 
-    def _distrust(self) -> None:
+    def _mark_doubtful_entries_faulty(self) -> None:
         """Mark entries as faulty if an unreadable record may have replaced them."""
-        if self._replaced is None:
+        if self._entries_doubt is None:
             return
 
-        commit = self._replaced.commit
-        last = self._replaced.last
-        where = self._replaced.where
+        commit = self._entries_doubt.commit
+        last = self._entries_doubt.last
+        where = self._entries_doubt.where
         for index in range(max(commit + 1, self.first), min(last, self.last) + 1):
-            self.entries[index - self.first] = _hole(index)
+            self.entries[index - self.first] = _placeholder(index)
             self.faulty[index] = where
             self.low = min(self.low, index)
-        self._replaced = None
+        self._entries_doubt = None
 
     def _truncate(self, start: Index) -> None:
+        """Remove the entries from ``start`` onward."""
         if start > self.last:
             return
         if start < self.first:
@@ -290,7 +334,7 @@ class ReplayedLog:
 
         del self.entries[start - self.first :]
         self.low = min(self.low, start)
-        self._keep_faulty(0, start - 1)
+        self.faulty = {index: cause for index, cause in self.faulty.items() if index < start}
 
     def _restart(self, first: Index, chain: int) -> None:
         """Empty the log and continue at index ``first``, after an entry with checksum ``chain``."""
@@ -300,10 +344,6 @@ class ReplayedLog:
         self.low = first
         self.is_restarted = True
         self._chain = chain
-
-    def _keep_faulty(self, first: Index, last: Index) -> None:
-        if self.faulty:
-            self.faulty = {i: why for i, why in self.faulty.items() if first <= i <= last}
 
     def cut(self, start: Index) -> None:
         """Drop the entries from ``start`` onward, and clear the data loss warning."""
@@ -315,6 +355,6 @@ class ReplayedLog:
         self._restart(snap.index + 1, snap.chain)
 
 
-def _hole(index: Index) -> Entry:
+def _placeholder(index: Index) -> Entry:
     """Return a placeholder for an entry that is completely unreadable."""
-    return Entry(index, NO_BALLOT, 0, b"")
+    return Entry(index, NO_BALLOT, kind=0, frame=b"")

@@ -7,6 +7,10 @@ Segments are preallocated, so a full disk is detected while the next segment is 
 in the middle of a batch. A segment is renamed into place only after its header is durable, and no
 further batch is written until the rename is durable.
 
+In the active segment, ``end`` is the offset of the next batch, and ``durable_end`` is the offset up
+to which the file has been synced. Each batch header repeats ``durable_end``, so that recovery can
+tell damage to synced data from an interrupted write.
+
 ``durable_end <= end <= size`` always holds, and all bytes after ``end`` are zero. After
 ``StorageFailed``, all operations are rejected and the process must exit. The content of batches is
 handled by ``wal``.
@@ -19,6 +23,7 @@ from collections.abc import Callable, Iterable, Sequence
 import msgspec
 
 from waypost._consensus.core.contract import HardState, Index, Nid, SnapshotMeta
+from waypost._consensus.storage.batches import StoredBatch
 from waypost._consensus.storage.disk import NO_ROOM, Disk
 from waypost._consensus.storage.files import File
 from waypost._consensus.storage.heads import SegmentHead, encode_head
@@ -32,10 +37,11 @@ from waypost._consensus.storage.records import (
     frames_crc,
     padded,
 )
-from waypost._consensus.storage.restart import NEWEST, StoredBatch, segment_name
+from waypost._consensus.storage.segment_files import NEWEST, segment_name
 from waypost.errors import ReadOnly, StorageFailed
 
 _ZEROS = memoryview(bytes(1 << 20))
+_NO_FILE: File = -1
 _SMALL_BYTES = 64 << 10
 """The free space in a small segment, which is used if the disk is nearly full at startup.
 
@@ -65,6 +71,10 @@ class _Spare(msgspec.Struct, frozen=True, gc=False):
 class Segments:
     """Manages the segment files of a write-ahead log.
 
+    At startup, ``begin`` creates an active segment, or ``resume`` continues an existing one. After
+    that, ``append`` and ``sync`` store batches. When the segment is half full, ``prepare``
+    allocates the spare, and when a batch no longer fits, ``rotate`` makes the spare active.
+
     All methods must be called from one thread, except ``prepare``, which may run on another thread.
     """
 
@@ -84,18 +94,18 @@ class Segments:
         self._segment_bytes = padded(segment_bytes)
         self._generate_id = generate_id
 
-        self._failure: str | None = None
+        self._failure: str | None = None  # The error message, once the disk has failed.
         self._spare: _Spare | None = None
-        self._preparing = threading.Lock()
+        self._preparing = threading.Lock()  # Guards ``_spare``.
         self.sealed: list[tuple[str, SegmentHead]] = []  # Ordered from oldest to newest.
-        self.marker = ""  # The name of the NEWEST file.
+        self.marker = ""  # The empty file whose name records the newest segment, if it exists.
 
         # The active segment
         self.name = ""
-        self._head: SegmentHead
-        self._file: File = -1  # The value is -1 until there is an active segment.
-        self._size = 0
-        self._notes = 0  # The number of non-entry frames.
+        self._head: SegmentHead  # This is set once there is an active segment.
+        self._file: File = _NO_FILE
+        self._size = 0  # The number of bytes that are allocated on disk.
+        self._notes = 0  # The number of records so far that are not log entries.
         self._recorded_end = BODY_START  # The highest durable_end value written to a header so far.
         self.end = BODY_START  # The offset of the next batch.
         self.durable_end = BODY_START  # The offset up to which the segment has been synced.
@@ -116,7 +126,7 @@ class Segments:
     @property
     def is_open(self) -> bool:
         """True if there is an active segment."""
-        return self._file >= 0
+        return self._file != _NO_FILE
 
     @property
     def first(self) -> Index:
@@ -130,9 +140,13 @@ class Segments:
 
     @property
     def needs_mark(self) -> bool:
-        """True if all batches have been synced, but no header on disk records that fact yet."""
+        """True if all batches have been synced, but no header on disk records that fact yet.
+
+        The caller should then append an empty batch, whose header records it.
+        """
         is_synced = self.durable_end == self.end
-        return is_synced and self._recorded_end < self.durable_end and self.end < self._size
+        is_recorded = self._recorded_end >= self.durable_end
+        return is_synced and not is_recorded and self.end < self._size
 
     def has_room(self, need: int) -> bool:
         """Return True if ``need`` more bytes fit in the active segment."""
@@ -154,6 +168,7 @@ class Segments:
             frames_crc(frames),
             notes,
         )
+        # The filler extends the batch to the next sector boundary.
         filler_bytes = -(BATCH_HEADER_BYTES + body_bytes) % SECTOR
         filler = FILLER[:filler_bytes]
 
@@ -172,9 +187,9 @@ class Segments:
         with self._preparing:
             self.check()
             if self._spare is None:
-                self._spare = self._reserve(self._segment_bytes, is_filled=True)
+                self._spare = self._allocate(self._segment_bytes, is_filled=True)
 
-    def rotate(self, need: int, basis: LogPosition, batches: Sequence[StoredBatch]) -> None:
+    def rotate(self, need: int, position: LogPosition, batches: Sequence[StoredBatch]) -> None:
         """Close the active segment and start a new segment.
 
         The new segment starts with ``batches`` and has room for at least ``need`` more bytes. If
@@ -186,21 +201,21 @@ class Segments:
 
         if self.durable_end < self.end:
             self.sync()
-        old = (self.name, self._head)
-        head = self._head
-        self._begin(
+        old_name = self.name
+        old_head = self._head
+        self._activate(
             spare,
-            basis,
-            number=head.number + 1,
-            previous=head.number,
+            position,
+            number=old_head.number + 1,
+            previous=old_head.number,
             previous_end=self.end,
             batches=batches,
         )
-        self.sealed.append(old)
+        self.sealed.append((old_name, old_head))
 
     def begin(
         self,
-        basis: LogPosition,
+        position: LogPosition,
         *,
         number: int,
         previous: int,
@@ -216,14 +231,14 @@ class Segments:
         """
         need = BODY_START + sum(batch.padded_bytes for batch in batches)
         with self._preparing:
-            spare = self._reserve(need + _SMALL_BYTES) if is_small else self._take_spare(need)
-        self._begin(spare, basis, number, previous, previous_end, batches)
+            spare = self._allocate(need + _SMALL_BYTES) if is_small else self._take_spare(need)
+        self._activate(spare, position, number, previous, previous_end, batches)
 
     def resume(self, name: str, head: SegmentHead, tail: BatchHeader) -> None:
         """Continue an undamaged segment after its last batch ``tail``, if the file is writable.
 
         The batches that may not be durable are written again, because a failed fsync may have left
-        them only in the page cache.
+        them only in the page cache. If the file cannot be written, ``is_open`` stays False.
         """
         disk = self._disk
         file = disk.open(name)
@@ -244,12 +259,16 @@ class Segments:
         # A file that is shorter than it was allocated has no reserved space for new batches.
         last_byte = disk.read(file, max(head.size - 1, 0), 1)
         self._size = head.size if last_byte else 0
-        self.end = self.durable_end = tail.end
+        self.end = tail.end
+        self.durable_end = tail.end
         self._recorded_end = tail.durable_end
         disk.sync_names()
 
     def sync_unused(self, name: str) -> None:
-        """Make a segment that cannot be continued durable, because its entries will be served."""
+        """Sync the newest segment when no segment can be written.
+
+        The node will still serve that segment's entries, so they must be durable.
+        """
         file = self._disk.open(name)
         try:
             self._disk.sync(file)
@@ -264,40 +283,42 @@ class Segments:
         """Return an unused file of at least ``size`` bytes, or raise ``ReadOnly``."""
         spare = self._spare
         if spare is None or spare.size < size:
-            return self._reserve(max(self._segment_bytes, size))
+            return self._allocate(max(self._segment_bytes, size))
         self._spare = None
         return spare
 
-    def _begin(
+    def _activate(
         self,
         spare: _Spare,
-        basis: LogPosition,
+        position: LogPosition,
         number: int,
         previous: int,
         previous_end: int,
         batches: Sequence[StoredBatch],
     ) -> None:
         """Write ``batches`` and a header to ``spare``, and make it the active segment."""
-        old = self._file
+        old_file = self._file
         self._file = spare.file
         self._size = spare.size
         self._notes = 0
-        self.end = self.durable_end = BODY_START
+        self.end = BODY_START
+        self.durable_end = BODY_START
         self._head = SegmentHead(
             cluster=self._cluster,
             node=self._node,
             number=number,
             segment=self._generate_id(),
-            first=basis.first,
-            chain=basis.chain,
-            hard=basis.hard,
-            snap=basis.mark,
+            first=position.first,
+            chain=position.chain,
+            hard=position.hard,
+            snap=position.mark,
             previous=previous,
             previous_end=previous_end,
             durable_end=BODY_START + sum(batch.padded_bytes for batch in batches),
             size=spare.size,
         )
 
+        # The file gets its final name only after its content is durable.
         for batch in batches:
             self.append(batch)
         assert self.end == self._head.durable_end
@@ -309,12 +330,12 @@ class Segments:
         self._disk.rename(spare.name, self.name)
         self._disk.sync_names()
 
-        if old >= 0:
-            self._disk.close(old)
-        self._note_newest()
+        if old_file != _NO_FILE:
+            self._disk.close(old_file)
+        self._update_marker()
 
-    def _note_newest(self) -> None:
-        """Record the name of the active segment. An outdated record is harmless."""
+    def _update_marker(self) -> None:
+        """Name the marker file after the active segment. An outdated marker is harmless."""
         disk = self._disk
         name = NEWEST + self.name.removesuffix(".log")
         try:
@@ -327,14 +348,14 @@ class Segments:
             if error.errno not in NO_ROOM:
                 raise
 
-    def _reserve(self, size: int, *, is_filled: bool = False) -> _Spare:
+    def _allocate(self, size: int, *, is_filled: bool = False) -> _Spare:
         """Allocate a temporary file, and write zeros to it if ``is_filled`` is True.
 
         Raise ``ReadOnly`` if the disk is full.
         """
         name = f"wal-{self._generate_id():016x}.tmp"
         size = padded(size)
-        file: File = -1
+        file = _NO_FILE
         try:
             file = self._disk.create(name, size)
             self._disk.sync(file)
@@ -346,7 +367,7 @@ class Segments:
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise self.failed("preparing a segment", error) from error
-            if file >= 0:
+            if file != _NO_FILE:
                 self._disk.close(file)
                 self._disk.unlink(name)
             raise ReadOnly(

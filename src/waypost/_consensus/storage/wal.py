@@ -29,6 +29,7 @@ from waypost._consensus.core.contract import (
 )
 from waypost._consensus.core.entry import Index
 from waypost._consensus.core.epoch import Epoch
+from waypost._consensus.storage.batches import StoredBatch, batches_of, epochs_of
 from waypost._consensus.storage.disk import Disk
 from waypost._consensus.storage.records import (
     encode_hard_state,
@@ -38,13 +39,7 @@ from waypost._consensus.storage.records import (
     encode_started,
     encode_truncate,
 )
-from waypost._consensus.storage.restart import (
-    RecoveredDirectory,
-    StoredBatch,
-    batches_of,
-    epochs_of,
-    recover_directory,
-)
+from waypost._consensus.storage.restart import RecoveredDirectory, recover_directory
 from waypost._consensus.storage.segments import LogPosition, Segments
 from waypost.errors import ReadOnly
 
