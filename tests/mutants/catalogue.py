@@ -75,7 +75,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "6",
         "acks-of-other-ballots-count",
-        _C + "roles",
+        _C + "replicated",
         "if message.ballot == leader.ballot:\n            if leader.on_ack(src, message):",
         "if message.ok or message.ballot == leader.ballot:\n"
         "            if leader.on_ack(src, message):",
@@ -200,7 +200,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "20",
         "higher-ballot-is-ignored-by-the-leader",
-        _C + "roles",
+        _C + "replicated",
         "            self._state.note_ballot(message.ballot)\n"
         "            self._step_down(soon=True)",
         "            self._state.note_ballot(message.ballot)",
@@ -218,8 +218,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "23",
         "leader-stickiness-blocks-a-transfer",
         _C + "raft",
-        "(message.force or not self._is_loyal_against(src))",
-        "(not self._is_loyal_against(src))",
+        "not message.force and self._has_healthy_leader_besides(src)",
+        "self._has_healthy_leader_besides(src)",
     ),
     Mutant(
         "24",
@@ -253,8 +253,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "28",
         "candidate-counts-itself-before-the-fsync",
         _C + "roles",
-        "own = 1 if campaign.is_pre or state.journal.hard_state_is_durable else 0",
-        "own = 1",
+        "own_vote = 1 if campaign.is_pre or state.journal.hard_state_is_durable else 0",
+        "own_vote = 1",
     ),
     Mutant(
         "29",
@@ -319,8 +319,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "30",
         "pre-vote-interrupts-a-slow-election",
         _C + "replicated",
-        " and not (message.pre and self._awaits_disks):",
-        ":",
+        "if message.pre and self._election_timer.awaits_disks:",
+        "if False:",
         ("tests/unit/consensus/core/test_slow_disks.py",),
     ),
     Mutant(
@@ -351,7 +351,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "31",
         "paused-node-campaigns-immediately",
         _C + "roles",
-        "                self._election_at = max(self._election_at, now + wait)",
+        "                self._election_timer.postpone_after_pause()",
         "                pass",
     ),
     # Reads
@@ -461,8 +461,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "47",
         "suspect-disk-votes",
         _C + "replicated",
-        "if not state.journal.suspect and",
-        "if True and",
+        "if state.journal.suspect:\n            return",
+        "if False:\n            return",
     ),
     Mutant(
         "47",
@@ -608,7 +608,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "E12",
         "epoch-is-released-before-its-first-commit",
         _E + "handover",
-        "if self.handed >= epoch.first or epoch.first == 1:",
+        "if self.delivered >= epoch.first or epoch.first == 1:",
         "if True:",
         ("member",),
     ),

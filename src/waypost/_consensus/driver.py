@@ -1,5 +1,8 @@
 """The driver that executes a member's steps, in both the server and the simulator.
 
+A ``Member`` is one node's consensus logic. It performs no I/O itself, and instead describes each
+unit of work as a ``Step``: messages to send, a disk write to start, and entries to apply.
+
 After passing an input to the ``Member``, call ``run``. It executes each pending ``Step`` through
 the ``Environment``, which provides the disk, the network and the timers. Messages are sent before
 the local write is durable, because the core holds back any message that depends on the write.
@@ -185,14 +188,20 @@ class Driver:
     def _perform_all(self) -> None:
         ready = self.member.ready
         while True:
-            while not self.is_over and (step := ready()) is not None:
+            while not self.is_over:
+                step = ready()
+                if step is None:
+                    break
                 self._perform(step)
             if not self._pump():
                 return
 
     def _perform(self, step: Step) -> None:
+        """Execute one step: start its I/O, report its status and apply its entries."""
         environment = self._environment
         status = step.status
+        # If this is True, the messages wait until the entries are applied, so that clients get
+        # their responses sooner.
         responds_first = step.responds_first
 
         if step.send and not responds_first:
@@ -206,6 +215,7 @@ class Driver:
             environment.moved(status)
             self.status = status
 
+        # Entries cannot be applied while a snapshot is loading or is about to be loaded.
         if step.restore is not None or self._loading is not None:
             self._backlog.append(step)
             if self._loading is None:
@@ -223,6 +233,7 @@ class Driver:
     # Applying entries
 
     def _apply(self, step: Step) -> None:
+        """Apply the step's entries, and complete its proposals and reads."""
         for done in step.done:
             self._respond(done)
 
@@ -245,7 +256,7 @@ class Driver:
 
     def _respond(self, done: Done) -> None:
         """Report a result. The result of a committed batch waits until its entry is applied."""
-        if done.request_id < 0:
+        if done.request_id < 0:  # Epoch changes use negative request ids.
             self._environment.change_completed(done)
         elif done.what == "committed":
             assert done.index > self.applied, "A local batch was applied before its result arrived."
@@ -256,8 +267,10 @@ class Driver:
     def _apply_entry(self, entry: Entry) -> None:
         request_id = self._request_ids.pop(entry.index, 0)
         # Seals, no-ops and empty batches do not change the state.
-        if entry.kind == KIND_BATCH and (payload := entry.payload):
-            self._machine.committed(entry.index, payload, request_id)
+        if entry.kind == KIND_BATCH:
+            payload = entry.payload
+            if payload:
+                self._machine.committed(entry.index, payload, request_id)
         self.applied = entry.index
         self.applied_bytes += len(entry.frame)
 

@@ -45,7 +45,8 @@ class PaxosCore(ReplicatedCore):
         ballot = message.ballot
         # Refuse an outdated ballot. Also refuse to replace a leader that is still alive, unless the
         # election is part of a leadership transfer (``force``).
-        if not self._admits(ballot) or (not message.force and self._is_loyal_against(src)):
+        keeps_leader = not message.force and self._has_healthy_leader_besides(src)
+        if not self._admits(ballot) or keeps_leader:
             accepted, last = self._credentials()
             refusal = Promise(
                 state.journal.promised, message.pre, ok=False, accepted=accepted, last=last
@@ -69,7 +70,7 @@ class PaxosCore(ReplicatedCore):
             # Postpone this node's own election only if the promise is usable. The candidate ignores
             # a promise that omits the voter's newer entries.
             if not promise.withheld:
-                self._reset_election_timer()
+                self._election_timer.reset()
         state.journal.promise(ballot)
         state.journal.hold(src, promise)
 

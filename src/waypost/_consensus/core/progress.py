@@ -5,6 +5,9 @@ sends one append at a time until it finds the last common entry. While *streamin
 appends up to the window size. In the *snapshot* state, it waits for an out-of-band snapshot
 transfer.
 
+The peer is in the snapshot state while ``snapshot`` is nonzero. Otherwise, ``is_probing`` selects
+between the other two states.
+
 ``match < next`` always holds. ``match`` never decreases unless the peer reports data loss.
 """
 
@@ -57,13 +60,15 @@ class Progress:
         self.window: deque[tuple[Index, int]] = deque()
         self.window_bytes = 0
         self.sent_commit: Index = 0
+        """The commit index that was last sent to the peer."""
         self.acked_round = 0
+        """The number of the latest heartbeat that the peer has acknowledged."""
         self.last_contact: Ns = now
         """The time at which the peer's last ack arrived."""
         self.echo: Ns = 0
-        """The latest ``Ack.sent`` received from the peer."""
+        """The peer's timestamp in its latest ack, which the next append sends back to it."""
         self.disk: Ns = 0
-        """The latest ``Ack.disk`` received from the peer."""
+        """How long a write takes on the peer's disk, according to its latest ack."""
 
     def probe(self, next_: Index) -> None:
         """Start searching backward from ``next_`` for the last entry that both logs share."""
@@ -101,7 +106,9 @@ class Progress:
             self.window_bytes -= size
 
         if self.is_probing:
-            self.is_probing = self.is_paused = False
+            # The last common entry has been found, so start streaming.
+            self.is_probing = False
+            self.is_paused = False
             self.next = max(match, held) + 1
         elif match >= self.next:
             self.next = match + 1

@@ -23,6 +23,7 @@ class RaftCore(ReplicatedCore):
     """The consensus core that implements Raft."""
 
     def _admits(self, ballot: Ballot) -> bool:
+        """Return True if the term of ``ballot`` is at least the current term."""
         return ballot.round >= self._state.journal.promised.round
 
     # RequestVote RPC, receiver implementation
@@ -35,7 +36,8 @@ class RaftCore(ReplicatedCore):
 
         # 1. Reply false if term < currentTerm. Also deny the vote while the current leader is alive
         #    (section 6 of the Raft paper).
-        may_vote = self._admits(ballot) and (message.force or not self._is_loyal_against(src))
+        keeps_leader = not message.force and self._has_healthy_leader_besides(src)
+        may_vote = self._admits(ballot) and not keeps_leader
         # 2. If votedFor is null or candidateId, and candidate's log is at least as up-to-date as
         #    receiver's log, grant vote.
         is_free = ballot.round > current_term or voted_for in (0, src)
@@ -49,14 +51,16 @@ class RaftCore(ReplicatedCore):
         # follower" (Rules for Servers, All Servers).
         if may_vote and ballot.round > current_term:
             self._defer_to(ballot)
-            journal.promise(ballot if grants else Ballot(ballot.epoch, ballot.round, 0))
+            term_without_vote = Ballot(ballot.epoch, ballot.round, node=0)
+            journal.promise(ballot if grants else term_without_vote)
 
         if not grants:
             self._state.send(src, self._vote(ballot, pre=False, grants=False))
             return
 
         journal.promise(ballot)
-        self._reset_election_timer()
+        self._election_timer.reset()
+        # The journal sends the vote only once the promise is on disk.
         journal.hold(src, self._vote(ballot, pre=False, grants=True))
 
     def _vote(self, ballot: Ballot, *, pre: bool, grants: bool) -> Promise:
@@ -66,6 +70,7 @@ class RaftCore(ReplicatedCore):
         return Promise(ballot_sent, pre=pre, ok=grants, accepted=last_ballot, last=last)
 
     def _credentials(self) -> tuple[Ballot, Index]:
+        """Return the paper's lastLogTerm (as a ballot) and lastLogIndex."""
         return self._state.log.last_ballot, self._state.log.last
 
     def _is_up_to_date(self, candidate: Prepare) -> bool:
@@ -119,19 +124,20 @@ class RaftCore(ReplicatedCore):
         """
         first = self._state.log.last + 1
         self._lead(campaign.ballot, barrier=first, base=first - 1, counts_from=first)
-        self._put(KIND_NOOP)
+        self._append_entry(KIND_NOOP)
 
     def _lead_first(self) -> None:
+        """Lead without an election. All entries so far were committed by earlier epochs."""
         last = self._state.log.last
         self._lead(self._state.journal.promised, barrier=last, base=last, counts_from=last + 1)
 
     def _renewed_promise(self, forgotten: Ballot) -> Ballot:
         """Return the ballot to promise when the disk may have lost the record of a vote.
 
-        If this node may already have voted in the latest term, the returned ballot records a vote
-        for the node itself. This prevents a second vote in that term.
+        ``forgotten`` is the highest ballot that this node may have promised. If the node may
+        already have voted in the latest term, the returned ballot records a vote for the node
+        itself. This prevents a second vote in that term.
         """
-
         promised = self._state.journal.promised
         if forgotten.round > promised.round or promised.node == 0:
             return Ballot(forgotten.epoch, max(forgotten.round, promised.round), self._state.me)

@@ -40,7 +40,7 @@ class ReadRounds:
     """Tracks a leader's heartbeat rounds and the reads that are waiting for a round to complete."""
 
     __slots__ = (
-        "_pending",
+        "_unconfirmed_rounds",
         "_waiting",
         "confirmed",
         "confirmed_at",
@@ -57,7 +57,7 @@ class ReadRounds:
         """The start time of the latest heartbeat round that a quorum acknowledged, or 0 if none."""
         self.confirmed_commit: Index = 0
         """The value that the commit index had at the time ``confirmed_at``."""
-        self._pending: deque[_Round] = deque()  # The rounds after ``confirmed``.
+        self._unconfirmed_rounds: deque[_Round] = deque()  # The rounds after ``confirmed``.
         self._waiting: deque[_WaitingRead] = deque()
 
     @property
@@ -76,7 +76,7 @@ class ReadRounds:
     def begin(self, now: Ns, commit: Index) -> None:
         """Start the next heartbeat round, and record its start time and commit index."""
         self.newest += 1
-        self._pending.append(_Round(self.newest, now, commit))
+        self._unconfirmed_rounds.append(_Round(self.newest, now, commit))
 
     def read(self, requester: Nid, request_id: int, index: Index) -> None:
         """Queue a read until a quorum acknowledges the next heartbeat round."""
@@ -87,8 +87,8 @@ class ReadRounds:
         assert round_ <= self.newest, f"Round {round_} is beyond the latest round {self.newest}."
         self.confirmed = max(self.confirmed, round_)
 
-        while self._pending and self._pending[0].number <= round_:
-            finished = self._pending.popleft()
+        while self._unconfirmed_rounds and self._unconfirmed_rounds[0].number <= round_:
+            finished = self._unconfirmed_rounds.popleft()
             self.confirmed_at = finished.began
             self.confirmed_commit = finished.commit
 
@@ -122,32 +122,32 @@ class FollowerReads:
     responses to requests from before a restart are also ignored.
     """
 
-    __slots__ = ("_number", "_request_ids", "_requested", "until")
+    __slots__ = ("_in_flight", "_number", "_queued", "until")
 
     def __init__(self, first_number: int) -> None:
         self._number = first_number
-        self._requested: list[RequestId] = []  # Reads covered by the request in flight.
-        self._request_ids: list[RequestId] = []  # Reads waiting for the next request.
+        self._in_flight: list[RequestId] = []  # Reads covered by the request in flight.
+        self._queued: list[RequestId] = []  # Reads waiting for the next request.
         self.until: Ns = FOREVER
         """The time at which the request in flight times out."""
 
     def __len__(self) -> int:
-        return len(self._requested) + len(self._request_ids)
+        return len(self._in_flight) + len(self._queued)
 
     def read(self, request_id: RequestId) -> None:
         """Queue a read to be included in the next read index request to the leader."""
-        self._request_ids.append(request_id)
+        self._queued.append(request_id)
 
     def next(self, until: Ns) -> int:
         """Start a read index request for the queued reads, and return the request number.
 
         Return 0 if no reads are queued or another request is still in flight.
         """
-        if self._requested or not self._request_ids:
+        if self._in_flight or not self._queued:
             return 0
 
-        self._requested = self._request_ids
-        self._request_ids = []
+        self._in_flight = self._queued
+        self._queued = []
         self._number += 1
         self.until = until
         return self._number
@@ -160,16 +160,16 @@ class FollowerReads:
         if number != self._number:
             return []
 
-        requested = self._requested
-        self._requested = []
+        requested = self._in_flight
+        self._in_flight = []
         self.until = FOREVER
         return requested
 
     def give_up(self) -> list[RequestId]:
         """Remove and return all waiting reads so that the caller can fail them."""
-        waiting = self._requested + self._request_ids
-        self._requested = []
-        self._request_ids = []
+        waiting = self._in_flight + self._queued
+        self._in_flight = []
+        self._queued = []
         self.until = FOREVER
         return waiting
 
@@ -183,29 +183,29 @@ class Freshness:
     the latest sample. A snapshot counts as applied only once it is loaded, which may take seconds.
     """
 
-    __slots__ = ("_applied", "_commit", "_offered", "at")
+    __slots__ = ("_applied", "_sample_commit", "_sample_time", "at")
 
     def __init__(self) -> None:
         self.at: Ns = 0
         """The latest time at which the state machine was known to be up to date, or 0 if unknown.
         """
         self._applied: Index = 0
-        self._offered: Ns = 0
+        self._sample_time: Ns = 0
         """The time of the pending sample, or 0 if no sample is pending."""
-        self._commit: Index = 0
+        self._sample_commit: Index = 0
         """The commit index of the pending sample."""
 
     def offer(self, timestamp: Ns, commit: Index) -> None:
         """Record that the commit index was at most ``commit`` at time ``timestamp``."""
         if commit <= self._applied:
             self.at = max(self.at, timestamp)
-        elif not self._offered:
-            self._offered = timestamp
-            self._commit = commit
+        elif not self._sample_time:
+            self._sample_time = timestamp
+            self._sample_commit = commit
 
     def applied(self, index: Index) -> None:
         """Record that the state machine has applied all entries up to ``index``."""
         self._applied = index
-        if self._offered and index >= self._commit:
-            self.at = max(self.at, self._offered)
-            self._offered = 0
+        if self._sample_time and index >= self._sample_commit:
+            self.at = max(self.at, self._sample_time)
+            self._sample_time = 0

@@ -5,12 +5,13 @@ them, and verified against their own header or the ``prev`` field of the next en
 al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018). Until then, they are neither
 dropped nor acknowledged, and the member does not start elections.
 
-A *suspect* disk may have lost acknowledged entries or promises. The member is then ``recovering``
-and does not count toward a quorum. It requests the highest promised ballot from *every* other
-member. A candidate always promises its own ballot, so the maximum covers any promise that the
-suspect member has lost. The member then waits until a leader of at least that ballot has replicated
-and committed every entry that the leader had at the time of the request. At that point, no data is
-missing.
+A *suspect* disk may have lost acknowledged entries or promises (votes). The member then does not
+count toward a quorum until it has taken these steps:
+
+1. It asks *every* other member for its highest promised ballot, in a ``LogHello`` message. A
+   candidate always promises its own ballot, so the maximum covers any promise that was lost.
+2. It waits until a leader of at least that ballot has replicated and committed every entry that
+   the leader had at the time of the request. At that point, no data is missing.
 """
 
 from waypost._consensus.core.contract import FOREVER
@@ -26,15 +27,15 @@ _REPAIRS_AT_ONCE = 64
 class DiskRepair:
     """Restores lost or damaged data on a member's disk with the help of the other members."""
 
-    __slots__ = ("_nonce", "_responses", "_state", "_target", "at")
+    __slots__ = ("_leader_ack", "_nonce", "_responses", "_state", "at")
 
     def __init__(self, state: MemberState) -> None:
         self._state = state
         self._nonce = int(state.random() * (1 << 52))
-        """Tells the responses to this object's ``LogHello`` from those to earlier ones."""
+        """A random number that peers repeat, so that responses to an earlier repair are ignored."""
         self._responses: dict[Nid, Ballot] = {}
         """The highest promised ballot that each peer has reported."""
-        self._target: LogHelloAck | None = None
+        self._leader_ack: LogHelloAck | None = None
         """The response of the newest leader. This node must catch up to its ``last`` index."""
         self.at: Ns = state.now if self._is_needed else FOREVER
         """The time at which to send the next repair requests."""
@@ -44,7 +45,7 @@ class DiskRepair:
         return self._state.journal.suspect or bool(self._state.log.faulty)
 
     @property
-    def forgotten(self) -> Ballot | None:
+    def highest_promise(self) -> Ballot | None:
         """The highest ballot promised by any member, or None until all peers have responded."""
         if len(self._responses) < len(self._state.peers):
             return None
@@ -79,23 +80,23 @@ class DiskRepair:
         if message.nonce != self._nonce or not self._state.journal.suspect:
             return
         self._responses[src] = max(message.ballot, self._responses.get(src, message.ballot))
-        is_newest = self._target is None or message.ballot > self._target.ballot
+        is_newest = self._leader_ack is None or message.ballot > self._leader_ack.ballot
         if message.leads and is_newest:
-            self._target = message
+            self._leader_ack = message
 
     def has_caught_up(self, follower: Follower) -> bool:
         """Return True if this node has recovered every entry that it may have acknowledged."""
         state = self._state
-        target = self._target
-        if target is None or self.forgotten is None:
+        leader_ack = self._leader_ack
+        if leader_ack is None or self.highest_promise is None:
             return False  # No leader has responded yet, or some peer has not.
         if state.log.faulty or state.repaired_from:
             return False  # Some entries are still damaged, or are repaired only in memory.
 
         return (
-            follower.ballot == target.ballot
+            follower.ballot == leader_ack.ballot
             and follower.is_synchronised
-            and min(follower.match, state.commit) >= target.last
+            and min(follower.match, state.commit) >= leader_ack.last
         )
 
     def on_repair(self, src: Nid, message: Repair) -> None:

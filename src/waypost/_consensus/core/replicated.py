@@ -1,9 +1,12 @@
-"""The ``Core`` interface, implemented once for both Raft and Multi-Paxos.
+"""The ``Core`` interface (see ``contract``), implemented once for both Raft and Multi-Paxos.
 
-The rest of the shared code is in ``roles``, ``leader``, ``follower``, ``campaign`` and ``repair``.
-The ``raft`` and ``paxos`` modules decide when to grant a promise, how a new leader treats the
-voters' logs, and when an append synchronizes a follower (compare Howard and Mortier, "Paxos vs
-Raft: Have we reached consensus on distributed consensus?", 2020).
+The driver passes inputs such as messages, proposals and the time to the core, and then collects the
+resulting work from ``ready``. This module passes each input to the member's current role. The base
+class ``Roles`` owns the roles and runs the elections.
+
+The subclasses in ``raft`` and ``paxos`` decide when to grant a promise (a vote), how a new leader
+treats the voters' logs, and when an append synchronizes a follower (compare Howard and Mortier,
+"Paxos vs Raft: Have we reached consensus on distributed consensus?", 2020).
 """
 
 from collections.abc import Sequence
@@ -28,7 +31,11 @@ from waypost.errors import Invalid
 
 
 class ReplicatedCore(Roles):
-    """The base class of the Raft and Multi-Paxos cores."""
+    """The base class of the Raft and Multi-Paxos cores.
+
+    ``_leader`` is set while this member leads, and ``_campaign`` while it is a candidate.
+    ``_follower`` always exists. ``_state`` holds the log and the output that all roles share.
+    """
 
     # Status
 
@@ -49,18 +56,19 @@ class ReplicatedCore(Roles):
             matches=leader.matches if leader else (),
         )
 
-    # Inputs
+    # Timers and messages
 
     def tick(self, now: Ns) -> None:
         """Run the timers that have expired by ``now``."""
         self._set_time(now)
         state = self._state
         if self._leader is not None:
-            if self._leader.tick():
+            may_keep_leading = self._leader.tick()
+            if may_keep_leading:
                 self._commit_and_serve_reads()
             else:
                 self._step_down(soon=False)
-        elif now >= self._election_at:
+        elif now >= self._election_timer.at:
             self._try_election()
 
         if now >= self._follower.pending_reads.until:
@@ -84,13 +92,7 @@ class ReplicatedCore(Roles):
             case Ack():
                 self._on_ack(src, message)
             case Prepare():
-                if not message.pre:
-                    state.note_ballot(message.ballot)
-                # Do not vote if the disk may have lost data. This node may already have voted for a
-                # different candidate. A pre-vote must not interrupt an election that is still
-                # waiting for a disk.
-                if not state.journal.suspect and not (message.pre and self._awaits_disks):
-                    self._on_prepare(src, message)
+                self._screen_prepare(src, message)
             case Promise():
                 self._on_promise(src, message)
             case Read():
@@ -108,6 +110,67 @@ class ReplicatedCore(Roles):
                 self._on_repair(src, message)
             case Repaired():
                 self._repair.on_repaired(message)
+
+    def _screen_prepare(self, src: Nid, message: Prepare) -> None:
+        """Pass a request for a vote to the protocol, unless this member must not answer it."""
+        state = self._state
+        if not message.pre:
+            state.note_ballot(message.ballot)
+
+        if state.journal.suspect:
+            return  # The disk may have lost the record of a vote for a different candidate.
+        if message.pre and self._election_timer.awaits_disks:
+            return  # A pre-vote must not interrupt an election that is still waiting for a disk.
+        self._on_prepare(src, message)
+
+    def _on_ack(self, src: Nid, message: Ack) -> None:
+        """Record a follower's progress, or step down if it has promised a higher ballot."""
+        leader = self._leader
+        if leader is None:
+            return
+        if message.ballot == leader.ballot:
+            if leader.on_ack(src, message):
+                self._learn_commit(leader.committed)
+            leader.serve()
+        elif not message.ok and message.ballot > leader.ballot:
+            # The peer has promised a higher ballot, so it will reject all messages from this
+            # leader. Step down and start an election with an even higher ballot, which the peer can
+            # accept. See etcd issue 8501.
+            self._state.note_ballot(message.ballot)
+            self._step_down(soon=True)
+
+    def _commit_and_serve_reads(self) -> None:
+        """Advance the commit index and serve the confirmed reads."""
+        leader = self._leader
+        assert leader is not None
+        self._learn_commit(leader.committed)
+        leader.serve()
+
+    def _on_read(self, src: Nid, message: Read) -> None:
+        """Handle a follower's request for a read index, which only its leader can answer."""
+        leader = self._leader
+        if leader is not None and message.ballot == leader.ballot:
+            leader.read(src, message.number)
+        else:
+            self._state.send(src, ReadAt(message.ballot, message.number, ok=False, index=0))
+
+    def _on_hello(self, src: Nid, message: LogHello) -> None:
+        """Answer a peer that may have lost data and asks for the state of this member."""
+        leader = self._leader
+        state = self._state
+        if leader is not None:
+            leader.forget(src, message)
+        else:
+            promised = state.journal.promised
+            state.send(src, LogHelloAck(promised, message.nonce, leads=False, last=0))
+
+    def _on_repair(self, src: Nid, message: Repair) -> None:
+        """Send a peer copies of its damaged entries. A leader also resends its log from there."""
+        self._repair.on_repair(src, message)
+        if self._leader is not None:
+            self._leader.resend_from(src, message.indexes[0])
+
+    # Requests and notifications from the driver
 
     def propose(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
         """Append a batch to the log.
@@ -137,12 +200,12 @@ class ReplicatedCore(Roles):
         # Each refusal names the node on which the caller should retry.
         if leader is None:
             proposals.refuse(request_id, self._follower.leader)
-        elif leader.target:
+        elif leader.target:  # Leadership is being transferred to the target.
             proposals.refuse(request_id, leader.target)
         elif state.log.seal or is_disk_full or is_backlog_full:
             proposals.refuse(request_id, state.me)
         else:
-            index = self._put(kind, payload)
+            index = self._append_entry(kind, payload)
             proposals.expect(index, request_id, size)
 
     def read(self, now: Ns, request_id: RequestId) -> None:
@@ -155,6 +218,7 @@ class ReplicatedCore(Roles):
         if self._state.sealed:
             self._state.reads_failed.append(request_id)
         elif self._leader is not None:
+            # The requester 0 stands for this node itself.
             self._leader.read(requester=0, request_id=request_id)
         else:
             self._follower.read(request_id)
@@ -181,7 +245,7 @@ class ReplicatedCore(Roles):
         self._set_time(now)
         state = self._state
         if state.is_promising_slowly:
-            self._wait_for_peer_disks()
+            self._election_timer.wait_for_peer_disks()
         state.journal.persisted(now, seq)
 
         if self._leader is not None:
@@ -237,10 +301,11 @@ class ReplicatedCore(Roles):
         """Record whether the disk has free space.
 
         A leader with a full disk rejects proposals and tries to transfer leadership to another
-        member.
+        member. If ``has_reserve`` is True, proposals are still accepted, because they fit in log
+        space that is already allocated.
         """
         if self._leader is not None and ok != self._state.has_space:
-            self._leader.retry_space = 0
+            self._leader.retry_space = 0  # The next transfer attempt need not wait.
         self._state.has_space = ok
         self._state.has_reserve = has_reserve
 
@@ -255,11 +320,11 @@ class ReplicatedCore(Roles):
         state = self._state
         repair = self._repair
         follower = self._follower
-        forgotten = repair.forgotten
-        if forgotten is None:
+        highest_promise = repair.highest_promise
+        if highest_promise is None:
             return
 
-        promise = self._renewed_promise(forgotten)
+        promise = self._renewed_promise(highest_promise)
         if promise > state.journal.promised:
             state.journal.promise(promise)
 
@@ -279,13 +344,14 @@ class ReplicatedCore(Roles):
         else:
             self._follower.flush()
 
+        # The journal releases the messages whose disk writes have finished.
         state.outbox += state.journal.released()
         write = state.journal.take(state.now, state.commit)
-        visible = state.visible
+        visible = state.visible  # The part of the committed log that may be applied.
         has_work = (
             write is not None
             or state.outbox
-            or visible != self._last_visible
+            or visible != self._reported_commit
             or self._status_is_due
             or state.proposals.done
             or state.reads
@@ -309,6 +375,6 @@ class ReplicatedCore(Roles):
         )
 
         state.drained()
-        self._last_visible = visible
+        self._reported_commit = visible
         self._status_is_due = False
         return ready

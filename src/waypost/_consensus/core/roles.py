@@ -1,22 +1,21 @@
 """Elections and the transitions between follower, candidate and leader.
 
 A *ballot* identifies one attempt to lead (a term in Raft), and a *promise* is a vote for a ballot.
-A member never has both a ``_leader`` and a ``_campaign``. A candidate durably promises its own
-ballot before it requests votes for that ballot.
+An *epoch* is a part of the log with fixed members. The roles change as follows:
 
-PreVote (Ongaro's thesis, section 9.6) prevents a disconnected member from disrupting the cluster.
-Voters reject candidates while they have had contact with a leader within the election timeout T. A
-leader that has lost its quorum reports this in its appends, and a member that can reach a quorum
-may then start an election immediately (the quorum-connected criterion of OmniPaxos, EuroSys 2023).
-A leader without a quorum steps down after 1.5 T (CheckQuorum, thesis, section 6.2).
+1. When a follower's election timer expires, the follower starts a *pre-vote*. It asks whether the
+   peers would vote for it, which changes nothing on their side. Peers that still hear from a
+   healthy leader decline, so a disconnected member cannot disrupt the cluster (Ongaro's thesis,
+   section 9.6).
+2. If a quorum agrees, the member becomes a candidate. It stores its own promise on disk, and then
+   requests the promises of its peers.
+3. If a quorum promises, the candidate becomes the leader.
+4. A leader steps down when it meets a higher ballot, or after 1.5 election timeouts without a
+   quorum (CheckQuorum, thesis, section 6.2). Until then, its appends report the lost quorum, so
+   that a better connected member can take over early (as in OmniPaxos, EuroSys 2023).
 
-T adapts to the observed pauses (see ``election_timeout``). Members skip the timeout if the leader's
-process has exited.
-
-An election takes two disk writes in a row, which can take much longer than T. Instead of using a
-longer timeout, a member that is writing a promise neither starts nor answers a pre-vote, so a new
-election cannot start while a quorum depends on those writes. The member then waits equally long for
-its peers to write their promises. Meanwhile, the candidate keeps counting late promises.
+``replicated`` adds the methods that the driver calls, and ``raft`` and ``paxos`` implement the
+abstract methods.
 """
 
 from abc import ABC, abstractmethod
@@ -24,22 +23,17 @@ from collections.abc import Callable
 
 from waypost._consensus.core.campaign import Campaign
 from waypost._consensus.core.contract import Boot, Role
+from waypost._consensus.core.election_timer import ElectionTimer
 from waypost._consensus.core.entry import Ballot, Index, Nid, Ns, encode
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.core.follower import Follower
 from waypost._consensus.core.leader import Leader
 from waypost._consensus.core.member_state import MemberState
 from waypost._consensus.core.messages import (
-    Ack,
     Append,
     Handoff,
-    LogHello,
-    LogHelloAck,
     Prepare,
     Promise,
-    Read,
-    ReadAt,
-    Repair,
 )
 from waypost._consensus.core.repair import DiskRepair
 from waypost._consensus.core.settings import Settings
@@ -49,8 +43,11 @@ class Roles(ABC):
     """Manages a member's current role and the transitions between roles.
 
     The member leads while ``_leader`` is set, and is a candidate while ``_campaign`` is set.
-    Otherwise, it is a follower. ``_follower`` exists in every role, and its leader is 0 while the
-    member follows no one.
+    They are never both set. With neither, the member is a follower. ``_follower`` exists in every
+    role, and its ``leader`` is 0 while the member follows no one.
+
+    All roles share ``_state``. Its ``journal`` stores the promises on disk, and ``journal.suspect``
+    is True if the disk may have lost data, which ``_repair`` then restores from the peers.
     """
 
     def __init__(
@@ -70,21 +67,17 @@ class Roles(ABC):
         self._campaign: Campaign | None = None
         self._follower = Follower(state, state.journal.promised, leader=0)
         self._repair = DiskRepair(state)
-        self._last_visible: Index = 0  # The commit index in the last ``Ready``.
+        self._election_timer = ElectionTimer(state)
+        self._reported_commit: Index = 0
+        """The commit index in the last output (``Ready``) for the driver."""
         self._status_is_due = True
-        self._peers_write_until: Ns = 0
-        """The time until which the peers are probably still writing their promises to disk."""
+        """True if the next output for the driver must include the status."""
 
-        # If no leader has been promised in this epoch, there is no need to wait for its heartbeat.
-        election = settings.election
-        is_new = state.journal.promised.round == 0
-        wait = int(random() * election)
-        self._election_at: Ns = now + (wait if is_new else election + wait)
-
-        is_first = state.journal.promised == Ballot(epoch.number, round=1, node=me)
         # The node designated as the first leader may skip the election only if the epoch has no
         # entries yet. If there are entries, the epoch has already had a leader.
-        if may_lead_first and is_first and state.log.last < epoch.first and not self._is_damaged:
+        is_designated = state.journal.promised == Ballot(epoch.number, round=1, node=me)
+        is_epoch_empty = state.log.last < epoch.first
+        if may_lead_first and is_designated and is_epoch_empty and not self._is_damaged:
             self._lead_first()
 
     # Hooks that Raft and Multi-Paxos implement differently
@@ -120,6 +113,8 @@ class Roles(ABC):
         ``forgotten`` is the highest ballot that this node may have promised.
         """
 
+    # The current role
+
     @property
     def _role(self) -> Role:
         if self._leader is not None:
@@ -142,7 +137,7 @@ class Roles(ABC):
     def deadline(self) -> Ns:
         """The latest time at which to call ``tick``."""
         leader = self._leader
-        at = self._election_at if leader is None else leader.next_heartbeat
+        at = self._election_timer.at if leader is None else leader.next_heartbeat
         return min(
             at, self._state.proposals.deadline, self._repair.at, self._follower.pending_reads.until
         )
@@ -150,43 +145,28 @@ class Roles(ABC):
     def _set_time(self, now: Ns) -> None:
         """Advance the clock, and postpone the timeouts if the process was paused."""
         state = self._state
-        half = state.settings.election // 2
-        if now - state.now > half and now - self.deadline > half:
-            # A gap this long means that the process was paused. Postpone the timeouts, because
-            # messages from the peers may still be waiting to be read.
+        half_timeout = state.settings.election // 2
+        was_paused = now - state.now > half_timeout and now - self.deadline > half_timeout
+        if was_paused:
+            # Messages from the peers may still be waiting to be read.
             state.now = now
             if self._leader is not None:
                 self._leader.resume()
             else:
-                wait = half + int(state.random() * half)
-                self._election_at = max(self._election_at, now + wait)
+                self._election_timer.postpone_after_pause()
 
         assert now >= state.now, f"Time went backward from {state.now} to {now}."
         state.now = now
 
-    def _reset_election_timer(self) -> None:
-        """Restart the election timer with a randomized timeout."""
-        state = self._state
-        limit = state.election_timeout.limit
-        self._election_at = state.now + limit + int(state.random() * limit)
-
     def peer_ended(self, now: Ns, nid: Nid) -> None:
-        """Handle the exit of node ``nid``. If that node was the leader, schedule an early election.
-
-        To avoid split votes, each member waits for a different time, based on the order of the node
-        ids.
-        """
+        """Handle the exit of node ``nid``. If it was the leader, schedule an early election."""
         self._set_time(now)
-        state = self._state
         follower = self._follower
         if self._leader is not None or follower.leader != nid:
             return
 
         follower.leader_is_connected = False
-        earlier_candidates = [other for other in state.peers if other < state.me and other != nid]
-        turn = len(earlier_candidates) + state.random() / 2
-        soon = state.now + int(turn * state.settings.stagger)
-        self._election_at = min(self._election_at, soon)
+        self._election_timer.expire_in_turn(ended_leader=nid)
 
     # Campaigning
 
@@ -197,20 +177,8 @@ class Roles(ABC):
         return state.journal.suspect or bool(state.log.faulty) or state.repaired_from > 0
 
     @property
-    def _is_stalled(self) -> bool:
-        """True if a disk write has been in flight for at least the election timeout."""
-        state = self._state
-        return state.journal.waited(state.now) >= state.settings.election
-
-    @property
     def _may_campaign(self) -> bool:
-        return not self._is_damaged and not self._is_stalled
-
-    @property
-    def _awaits_disks(self) -> bool:
-        """True while an election must wait for this member's disk, or probably for a peer's."""
-        state = self._state
-        return self._is_stalled or state.is_promising_slowly or state.now < self._peers_write_until
+        return not self._is_damaged and not self._election_timer.is_disk_stalled
 
     @property
     def _is_storing_own_vote(self) -> bool:
@@ -221,15 +189,7 @@ class Roles(ABC):
         """
         return self._role == "candidate" and not self._state.journal.hard_state_is_durable
 
-    def _wait_for_peer_disks(self) -> None:
-        """Wait as long for the peers' disks as this member has waited for its own disk."""
-        state = self._state
-        journal = self._state.journal
-        # Take the shorter of two writes, because a single stall says nothing about other disks.
-        self._peers_write_until = state.now + min(journal.waited(state.now), journal.last_latency)
-        self._reset_election_timer()
-
-    def _is_loyal_against(self, src: Nid) -> bool:
+    def _has_healthy_leader_besides(self, src: Nid) -> bool:
         """Return True if a node other than ``src`` is the leader and appears to be healthy."""
         state = self._state
         if self._leader is not None:
@@ -243,8 +203,8 @@ class Roles(ABC):
 
     def _try_election(self) -> None:
         """Start a pre-vote after the election timer has expired."""
-        self._reset_election_timer()
-        if self._may_campaign and not self._awaits_disks:
+        self._election_timer.reset()
+        if self._may_campaign and not self._election_timer.awaits_disks:
             self._follower.lose_leader()
             self._start_campaign(is_pre=True)
 
@@ -260,25 +220,28 @@ class Roles(ABC):
         ballot = Ballot(state.epoch, highest_round + 1, state.me)
         earlier = self._campaign
         self._campaign = Campaign(ballot, state.commit, state.now, is_pre=is_pre)
-        # Keep the last real election, because its late promises can still win it.
         if is_pre and earlier is not None:
+            # The pre-vote remembers the last real election as ``overdue``, because promises that
+            # arrive late can still win that election.
             self._campaign.overdue = earlier.overdue if earlier.is_pre else earlier
         self._status_is_due = True
 
         accepted, last = self._credentials()
-        message = Prepare(ballot, is_pre, accepted, last, state.commit, force)
+        message = Prepare(
+            ballot, pre=is_pre, accepted=accepted, last=last, commit=state.commit, force=force
+        )
         if is_pre:
             for nid in state.peers:
                 state.send(nid, message)
         else:
             # Write this node's own vote to disk before requesting votes from the peers. Otherwise,
             # the node could reuse the same ballot after a crash.
-            self._reset_election_timer()
+            self._election_timer.reset()
             self._follower.lose_leader()
             journal.promise(ballot)
             state.note_ballot(ballot)
             for nid in state.peers:
-                journal.hold(nid, message)
+                journal.hold(nid, message)  # The journal sends it once the vote is durable.
 
         self._count_promises()
 
@@ -293,7 +256,7 @@ class Roles(ABC):
         overdue = campaign.overdue
         if overdue is not None and overdue.ballot != self._state.journal.promised:
             overdue = None  # This member has promised a later ballot since that election.
-        is_outdated = not message.ok and message.ballot.round > campaign.ballot.round
+        peer_has_higher_round = not message.ok and message.ballot.round > campaign.ballot.round
 
         if campaign.take(src, message):
             self._count_promises()
@@ -301,7 +264,7 @@ class Roles(ABC):
             self._campaign = overdue
             self._status_is_due = True
             self._count_promises()
-        elif is_outdated and not campaign.is_pre:
+        elif peer_has_higher_round and not campaign.is_pre:
             self._campaign = None
             self._status_is_due = True
 
@@ -310,18 +273,21 @@ class Roles(ABC):
         campaign = self._campaign
         state = self._state
         assert campaign is not None
-        own = 1 if campaign.is_pre or state.journal.hard_state_is_durable else 0
-        if len(campaign.promises) + own < state.quorum:
+        # In a real election, this member's own vote counts only once it is on disk.
+        own_vote = 1 if campaign.is_pre or state.journal.hard_state_is_durable else 0
+        if len(campaign.promises) + own_vote < state.quorum:
             return
 
-        if not campaign.is_pre:
+        if campaign.is_pre:
+            # If this member has voted for another candidate since the pre-vote began, it waits for
+            # the result of that election.
+            has_voted_meanwhile = state.journal.promised.round >= campaign.ballot.round
+            if not has_voted_meanwhile:
+                self._start_campaign(is_pre=False)
+        else:
             # On slow links, the first acks will take about as long as the promises did.
             state.election_timeout.note_pause(state.now - campaign.began, state.now)
             self._elected(campaign)
-        elif campaign.ballot.round > state.journal.promised.round:
-            # The condition is false if this member has voted for another candidate since the
-            # pre-vote began. It then waits for the result of that election.
-            self._start_campaign(is_pre=False)
 
     def _on_handoff(self, src: Nid, message: Handoff) -> None:
         """Start an election immediately, because leadership is being transferred to this node."""
@@ -334,6 +300,7 @@ class Roles(ABC):
     # Leading
 
     def _lead(self, ballot: Ballot, *, barrier: Index, base: Index, counts_from: Index) -> None:
+        """Become the leader in ``ballot``. The ``leader`` module explains the three indexes."""
         self._campaign = None
         self._follower.lose_leader()
         self._leader = Leader(
@@ -341,35 +308,13 @@ class Roles(ABC):
         )
         self._status_is_due = True
 
-    def _put(self, kind: int, payload: bytes = b"") -> Index:
+    def _append_entry(self, kind: int, payload: bytes = b"") -> Index:
         """Append a new entry in the leader's ballot and return its index."""
         assert self._leader is not None
         log = self._state.log
         entry = encode(log.last + 1, self._leader.ballot, kind, payload, log.chain)
         log.append(entry)
         return entry.index
-
-    def _on_ack(self, src: Nid, message: Ack) -> None:
-        leader = self._leader
-        if leader is None:
-            return
-        if message.ballot == leader.ballot:
-            if leader.on_ack(src, message):
-                self._learn_commit(leader.committed)
-            leader.serve()
-        elif not message.ok and message.ballot > leader.ballot:
-            # The peer has promised a higher ballot, so it will reject all messages from this
-            # leader. Step down and start an election with an even higher ballot, which the peer can
-            # accept. See etcd issue 8501.
-            self._state.note_ballot(message.ballot)
-            self._step_down(soon=True)
-
-    def _commit_and_serve_reads(self) -> None:
-        """Advance the commit index and serve the confirmed reads."""
-        leader = self._leader
-        assert leader is not None
-        self._learn_commit(leader.committed)
-        leader.serve()
 
     def _learn_commit(self, index: Index) -> None:
         """Advance the commit index to ``index``, and report the results of finished proposals."""
@@ -380,6 +325,7 @@ class Roles(ABC):
             f"Commit index {index} is beyond the last entry {state.log.last}."
         )
 
+        # ``state.sealed`` is the index of the committed Seal entry, which ends the epoch, or 0.
         was_sealed = state.sealed
         state.commit = index
         proposals = state.proposals
@@ -390,30 +336,9 @@ class Roles(ABC):
         proposals.committed(last_in_epoch)
         proposals.settle(state.log, last_in_epoch, leader)
         if sealed and not was_sealed:
+            # The proposals after the Seal will never be applied.
             proposals.lose_beyond(sealed, leader)
             self._status_is_due = True
-
-    def _on_read(self, src: Nid, message: Read) -> None:
-        leader = self._leader
-        if leader is not None and message.ballot == leader.ballot:
-            leader.read(src, message.number)
-        else:
-            self._state.send(src, ReadAt(message.ballot, message.number, ok=False, index=0))
-
-    def _on_hello(self, src: Nid, message: LogHello) -> None:
-        """Answer a peer that may have lost data and asks for the state of this member."""
-        leader = self._leader
-        state = self._state
-        if leader is not None:
-            leader.forget(src, message)
-        else:
-            promised = state.journal.promised
-            state.send(src, LogHelloAck(promised, message.nonce, leads=False, last=0))
-
-    def _on_repair(self, src: Nid, message: Repair) -> None:
-        self._repair.on_repair(src, message)
-        if self._leader is not None:
-            self._leader.resend_from(src, message.indexes[0])
 
     # Following
 
@@ -426,25 +351,25 @@ class Roles(ABC):
             self._step_down(soon=False)
 
         follower = self._follower
-        if self._campaign is not None or (follower.ballot, follower.leader) != (ballot, leader):
+        is_new_leader = follower.ballot != ballot or follower.leader != leader
+        if self._campaign is not None or is_new_leader:
             self._campaign = None
             self._status_is_due = True
             if follower.ballot == ballot:
                 follower.leader = leader
             else:
                 follower.lose_leader()
-                self._follower = follower = Follower(self._state, ballot, leader)
+                follower = Follower(self._state, ballot, leader)
+                self._follower = follower
 
-        self._reset_election_timer()
+        self._election_timer.reset()
         return follower
 
     def _note_leader_contact(self, follower: Follower, message: Append) -> None:
         """Process a heartbeat, and schedule an early election if the leader has lost its quorum."""
         follower.on_append(message)
-        state = self._state
         if not follower.leader_is_connected:
-            soon = state.now + int(state.random() * state.settings.stagger)
-            self._election_at = min(self._election_at, soon)
+            self._election_timer.expire_soon()
 
     def _reject(self, follower: Follower, message: Append) -> None:
         """Reject an append that does not match the log, and start a recovery if data was lost.
@@ -473,12 +398,13 @@ class Roles(ABC):
         leader.fail_reads()
         self._leader = None
         self._status_is_due = True
+        # A later leader may still commit the pending proposals, so wait a while for their outcome.
         state.proposals.orphan(leader.ballot, state.now + 2 * state.settings.election)
 
         self._follower = Follower(state, leader.ballot, leader=0)
-        self._reset_election_timer()
+        self._election_timer.reset()
         if soon:
-            self._election_at = state.now + int(state.random() * state.settings.stagger)
+            self._election_timer.expire_soon()
 
     def _defer_to(self, ballot: Ballot) -> None:
         """Stop leading or campaigning, because another candidate has a higher ballot."""

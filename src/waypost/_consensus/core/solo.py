@@ -1,8 +1,16 @@
-"""The single-node core, which is the smallest implementation of the contract.
+"""The consensus core of a single node, and the smallest implementation of ``contract.Core``.
 
-The node is its own quorum, so an entry is committed exactly when it is durable. Neither a ``Done``
-nor a read may reveal an entry that a power loss could still undo (etcd-io/raft#105). Several
-proposals may be in flight, and each call to ``ready`` batches the new entries into one write.
+The node is its own quorum, so an entry is committed exactly when it is durable. A proposal passes
+through these steps:
+
+1. ``propose`` appends an entry to the log in memory.
+2. ``ready`` returns all new entries to the driver, as one disk write.
+3. ``persisted`` commits the entries once that write is durable.
+4. The next ``ready`` reports the result (``Done``). Reporting it any earlier would reveal an entry
+   that a power loss could still undo (etcd-io/raft#105).
+
+A *Seal* is the log entry that ends the epoch, for example because more nodes are joining. The core
+accepts no proposals after it.
 
 ``snap.index <= applied <= commit <= durable <= last`` always holds. After a restart, every
 recovered entry is committed. The ballot's round increases on every start, so an (index, ballot)
@@ -55,28 +63,35 @@ class SoloCore:
 
         promised = boot.hard.promised
         self._me = me
-        self._ballot = Ballot(max(promised.epoch, 1), promised.round + 1, me)
+        self._ballot = Ballot(epoch=max(promised.epoch, 1), round=promised.round + 1, node=me)
 
+        # The log
         self._snap = boot.snap
         self._log = list(boot.entries)  # The contiguous entries after _snap.
+        # The checksum of the last entry, which the next entry repeats.
         self._chain = self._log[-1].chain if self._log else boot.snap.chain
-        self._seal = self._find_seal()  # This is 0 until the log contains a Seal.
+        self._seal = self._find_seal()  # The index of the Seal, or 0 if there is none.
         self._last = boot.snap.index + len(self._log)
         self._durable = self._last
         self._commit = self._seal or self._last
         self._applied = boot.snap.index
 
         self._now: Ns = 0
-        self._has_space = True
+
+        # The proposals that are not committed yet
+        self._waiting: deque[WaitingProposal] = deque()
         self._uncommitted_bytes = 0
         self._uncommitted_bytes_max = uncommitted_bytes_max
-        self._waiting: deque[WaitingProposal] = deque()
-        self._unwritten: list[Entry] = []
-        self._seq: Seq = 0
-        self._writing: deque[tuple[Seq, Index]] = deque()  # Writes in flight, as (seq, last index).
+        self._has_space = True
 
+        # The disk writes
+        self._seq: Seq = 0  # The sequence number of the last write.
+        self._writing: deque[tuple[Seq, Index]] = deque()  # Writes in flight, as (seq, last index).
+        self._unwritten: list[Entry] = []
         self._unwritten_snap: SnapshotMeta | None = None
-        self._hard_state_is_due = True
+        self._hard_state_is_due = True  # The first write also stores the new ballot.
+
+        # The output for the next call to ``ready``
         self._status_is_due = True
         self._done: list[Done] = []
         self._reads: list[tuple[RequestId, Index]] = []
@@ -141,8 +156,8 @@ class SoloCore:
     def _append(self, now: Ns, kind: int, payload: bytes, request_id: RequestId) -> None:
         self._set_time(now)
         size = len(payload)
-        waiting = self._uncommitted_bytes
-        is_backlog_full = waiting > 0 and waiting + size > self._uncommitted_bytes_max
+        backlog = self._uncommitted_bytes
+        is_backlog_full = backlog > 0 and backlog + size > self._uncommitted_bytes_max
         if self._seal or not self._has_space or is_backlog_full:
             self._done.append(Done(request_id, "refused", hint=self._me))
             return
@@ -154,7 +169,7 @@ class SoloCore:
         self._unwritten.append(entry)
 
         self._waiting.append(WaitingProposal(entry.index, request_id, size))
-        self._uncommitted_bytes = waiting + size
+        self._uncommitted_bytes = backlog + size
         if kind == KIND_SEAL:
             self._seal = entry.index
 
@@ -216,11 +231,11 @@ class SoloCore:
 
         The range must not include entries that have been removed by compaction.
         """
-        snapped = self._snap.index
-        assert snapped < first <= last + 1 <= self._last + 1, (
-            f"Entries {first} to {last} are outside {snapped + 1} to {self._last}."
+        snap_index = self._snap.index
+        assert snap_index < first <= last + 1 <= self._last + 1, (
+            f"Entries {first} to {last} are outside {snap_index + 1} to {self._last}."
         )
-        return self._log[first - snapped - 1 : last - snapped]
+        return self._log[first - snap_index - 1 : last - snap_index]
 
     def snap(self, index: Index) -> SnapshotMeta:
         """Return the metadata for a snapshot taken right after ``index`` was applied."""
@@ -281,14 +296,15 @@ class SoloCore:
         return ready
 
     def _next_write(self) -> Write | None:
+        """Return a write with the unwritten entries and snapshot, or None if there are none."""
         if not self._unwritten and self._unwritten_snap is None:
             return None
 
         self._seq += 1
         hard = None
         if self._hard_state_is_due:
-            hard = HardState(self._ballot, self._ballot, self._commit)
-        write = Write(self._seq, hard, None, tuple(self._unwritten), self._unwritten_snap)
+            hard = HardState(promised=self._ballot, accepted=self._ballot, commit=self._commit)
+        write = Write(self._seq, hard, entries=tuple(self._unwritten), snap=self._unwritten_snap)
 
         self._writing.append((self._seq, self._last))
         self._unwritten.clear()

@@ -26,15 +26,15 @@ class CatchUp:
     """Fetches entries from one peer at a time, switching if the peer times out or falls behind."""
 
     def __init__(
-        self, log: Handover, outbox: Outbox, election: Ns, random: Callable[[], float]
+        self, handover: Handover, outbox: Outbox, election: Ns, random: Callable[[], float]
     ) -> None:
-        self._log = log
+        self._handover = handover
         self._outbox = outbox
-        self._election = election
+        self._election_timeout = election
         self._random = random
-        self._targets: tuple[Nid, ...] = ()
+        self._targets: tuple[Nid, ...] = ()  # The peers from which this node may fetch.
         self._position = 0  # Selects the current peer from ``_targets``, modulo its length.
-        self._sent: Ns = -1  # The time of the latest request, or -1 if there was none.
+        self._sent_at: Ns | None = None  # The time of the latest request since ``start``.
         self.deadline: Ns = FOREVER
         """The time at which to send or retry the next ``Fetch`` request."""
         self._freshness = Freshness()
@@ -59,11 +59,12 @@ class CatchUp:
 
         If this node is already fetching from one of those peers, it keeps using that peer.
         """
-        self._freshness.applied(self._log.applied)
-        current = self._target if self._targets else 0
-        self._targets = targets = tuple(self._log.known.peers)
+        self._freshness.applied(self._handover.applied)
+        current = self._target if self._targets else None
+        targets = tuple(self._handover.known.peers)
+        self._targets = targets
         self.deadline = now if targets else FOREVER
-        self._sent = -1
+        self._sent_at = None
 
         if current in targets:
             self._position = targets.index(current)
@@ -77,65 +78,75 @@ class CatchUp:
 
     def tick(self, now: Ns) -> None:
         """Send a ``Fetch`` request, switching peers if the previous request timed out."""
-        if self._sent >= 0:
+        if self._sent_at is not None:
             self._position += 1
         self._send_request(now)
 
     def _send_request(self, now: Ns) -> None:
-        log = self._log
-        if not self._targets or log.learner_log is None:
+        handover = self._handover
+        if not self._targets or handover.learner_log is None:
             return
 
-        self._sent = now
-        self.deadline = now + self._election
-        known = log.known
-        commit = log.learner_log.commit
+        self._sent_at = now
+        self.deadline = now + self._election_timeout
+        known = handover.known
+        commit = handover.learner_log.commit
         fetch = Fetch(
             known.lineage,
             known.number,
             commit,
             sent=now,
-            has_voted=log.may_have_voted,
+            has_voted=handover.may_have_voted,
             epoch=known.coming,
         )
         self._outbox.send(self._target, fetch)
 
     def on_fetched(self, now: Ns, src: Nid, message: Fetched) -> None:
         """Add the fetched entries to the log, and send the next ``Fetch`` request."""
-        log = self._log
-        learner_log = self._log.learner_log
-        known = log.known
+        handover = self._handover
+        learner_log = self._handover.learner_log
+        known = handover.known
         if learner_log is None or known.newest is None:
             return  # Ignore the late response, because this node has stopped fetching.
 
+        # ``released`` means that the members of earlier epochs are no longer needed.
         if message.released and message.number == known.number:
-            log.release(message.number)
+            handover.release(message.number)
 
+        # The frames follow index ``message.after``. Skip those that this node already has.
         previous_commit = learner_log.commit
         if message.after <= previous_commit:
             new_frames = message.frames[previous_commit - message.after :]
-            log.take([parse(frame) for frame in new_frames])
-        if log.learner_log is None:
+            handover.append_fetched([parse(frame) for frame in new_frames])
+        if handover.learner_log is None:
             return  # The new entries started an epoch in which this node is a member.
 
         if message.number == known.number and message.leader != self.leader:
             self.leader = message.leader
             self._outbox.status_is_due = True
 
-        # A learner that reaches only followers has recent data, but it cannot forward writes, and
-        # the leader expires its sessions. It must count as cut off, as a follower would.
-        if message.age >= 0 and src == message.leader:
+        # Only the leader's responses show that this node is up to date. A learner that reaches only
+        # followers has recent data, but it cannot forward writes, and the leader expires its
+        # sessions. It must count as cut off, as a follower would.
+        is_age_known = message.age >= 0
+        if is_age_known and src == message.leader:
+            # ``echo`` is the local time of the request. The response was sent later, so the commit
+            # index was current no earlier than ``age`` before that time.
             self._freshness.offer(message.echo - message.age, message.commit)
 
-        is_awaited = bool(self._targets) and src == self._target and message.echo == self._sent
-        if is_awaited:
-            self._choose_target(message, has_advanced=log.commit != previous_commit)
+        answers_last_request = (
+            bool(self._targets) and src == self._target and message.echo == self._sent_at
+        )
+        if answers_last_request:
+            self._choose_target(message, has_advanced=handover.commit != previous_commit)
             self._send_request(now)
 
     def _choose_target(self, response: Fetched, *, has_advanced: bool) -> None:
         """Choose the peer for the next request, based on the current peer's response."""
-        is_fresh = 0 <= response.age <= STALE_AFTER_ELECTIONS * self._election
-        expects_entries = self._log.known.coming is not None
+        # A negative age means that the age of the peer's data is unknown.
+        is_fresh = 0 <= response.age <= STALE_AFTER_ELECTIONS * self._election_timeout
+        # A node that is waiting to start a newer epoch knows that more entries exist.
+        expects_entries = self._handover.known.coming is not None
         if not has_advanced and (expects_entries or not is_fresh):
             self._position += 1
         elif self.leader in self._targets:

@@ -11,7 +11,7 @@ import msgspec
 from waypost._consensus.core.contract import FOREVER, Index, Nid, Ns
 from waypost._consensus.epochs.handover import Handover
 from waypost._consensus.epochs.outbox import Outbox
-from waypost._consensus.epochs.peer_messages import Fetch, Fetched
+from waypost._consensus.epochs.peer_messages import UNKNOWN_AGE, Fetch, Fetched
 
 FETCHED_BYTES_MAX = 1 << 20
 """The maximum total size of the entries in one response to a learner.
@@ -36,6 +36,7 @@ class Learner(msgspec.Struct):
     number: int
     """The newest epoch number that the learner reported."""
     has_voted: bool
+    """True if the learner may have been a voting member before."""
     last_contact: Ns
     due: Ns
     """The time at which to send the learner an empty response if there are no new entries."""
@@ -48,8 +49,8 @@ class Learner(msgspec.Struct):
 class CatchUpSource:
     """Serves the learners that fetch entries from this node."""
 
-    def __init__(self, log: Handover, outbox: Outbox, heartbeat: Ns, election: Ns) -> None:
-        self._log = log
+    def __init__(self, handover: Handover, outbox: Outbox, heartbeat: Ns, election: Ns) -> None:
+        self._handover = handover
         self._outbox = outbox
         self._heartbeat = heartbeat
         self._forget_after = FORGOTTEN_AFTER_ELECTIONS * election
@@ -65,7 +66,7 @@ class CatchUpSource:
     @property
     def is_due(self) -> bool:
         """True if there are new entries to send to learners."""
-        return self._served != self._log.handed and bool(self.learners)
+        return self._served != self._handover.delivered and bool(self.learners)
 
     def on_fetch(self, now: Ns, nid: Nid, fetch: Fetch) -> None:
         """Record a learner's ``Fetch`` request. The response is sent later by ``send_entries``."""
@@ -93,37 +94,39 @@ class CatchUpSource:
         learner.due = due
         learner.has_response = False
         if fetch.commit >= learner.snapshot:
-            learner.snapshot = 0
+            learner.snapshot = 0  # The learner no longer needs the snapshot.
 
     def send_entries(self, now: Ns, leader: Nid, fresh: Ns) -> None:
         """Send new entries to each learner, or an empty response if a heartbeat is due.
 
         ``leader`` is the id of the current leader. ``fresh`` is the latest time at which this node
-        was known to be up to date.
+        was known to be up to date. It is ``FOREVER`` if the node always is, and 0 if it never was.
         """
-        log = self._log
-        self._served = committed = log.handed
-        compacted = log.snap.index
+        handover = self._handover
+        committed = handover.delivered
+        self._served = committed
+        compacted = handover.snap.index
         for nid, learner in list(self.learners.items()):
             if now - learner.last_contact > self._forget_after and not learner.snapshot:
                 del self.learners[nid]
                 continue
 
+            # If the entries that the learner needs have been compacted, send it the snapshot.
             if learner.commit < compacted and not learner.snapshot:
                 learner.snapshot = compacted
                 self._outbox.send_snapshot.append((nid, compacted))
 
-            can_take = compacted <= learner.commit < committed and not learner.has_response
-            if can_take or now >= learner.due:
+            has_new_entries = compacted <= learner.commit < committed
+            if (has_new_entries and not learner.has_response) or now >= learner.due:
                 learner.has_response = True
                 learner.due = FOREVER  # Wait for the learner's next request.
                 self._outbox.send(nid, self._build_response(now, learner, leader, fresh))
 
     def _build_response(self, now: Ns, learner: Learner, leader: Nid, fresh: Ns) -> Fetched:
-        log = self._log
-        known = self._log.known
+        handover = self._handover
+        known = self._handover.known
         frames: tuple[bytes, ...] = ()
-        if log.snap.index <= learner.commit < log.handed:
+        if handover.snap.index <= learner.commit < handover.delivered:
             frames = self._frames_after(learner.commit)
 
         if fresh == FOREVER:
@@ -131,14 +134,14 @@ class CatchUpSource:
         elif fresh:
             age = now - fresh
         else:
-            age = -1  # This node has never been known to be up to date.
+            age = UNKNOWN_AGE
 
         return Fetched(
             lineage=known.lineage,
             number=known.number,
             after=learner.commit,
             frames=frames,
-            commit=log.handed,
+            commit=handover.delivered,
             leader=leader,
             echo=learner.echo,
             age=age,
@@ -152,8 +155,8 @@ class CatchUpSource:
         """
         frames: list[bytes] = []
         size = 0
-        for index in range(commit + 1, self._log.handed + 1):
-            frame = self._log.slice(index, index)[0].frame
+        for index in range(commit + 1, self._handover.delivered + 1):
+            frame = self._handover.slice(index, index)[0].frame
             size += len(frame)
             if frames and size > FETCHED_BYTES_MAX:
                 break

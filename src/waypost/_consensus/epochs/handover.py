@@ -1,14 +1,19 @@
 """Move a node from one epoch to the next.
 
-A node runs at most one core. When the Seal entry of its epoch is delivered to the driver, or a peer
-announces a newer epoch, the node *leaves* its epoch. It stops the core and keeps the log as a
-learner log. Once that log contains everything up to the Seal before the newest epoch, the node
-*starts* the newest epoch. One atomic write truncates the rest of the old epoch and records the new
-epoch. If the node is a member of the new epoch, it then creates a new core.
+An *epoch* is a part of the log with fixed members and a fixed consensus protocol. It ends with a
+*Seal*, which is a log entry that describes the next epoch. Each member runs a *core*, which is the
+epoch's protocol. Any other node is a *learner*, which copies committed entries into a learner log.
 
-A *core* runs the consensus protocol of one epoch. A *Seal* is the log entry that ends an epoch and
-describes the next one. An epoch is *released* once a quorum of its members has all earlier entries,
-so that the members of earlier epochs are no longer needed.
+A handover has three steps:
+
+1. The node *leaves* its epoch when it delivers the Seal to the driver, or when a peer announces a
+   newer epoch. It stops its core and keeps the entries as a learner log (``_leave_for``).
+2. It fetches the entries that it lacks, up to the Seal before the new epoch (``append_fetched``).
+3. It *starts* the new epoch. One atomic write removes the entries after the Seal and records the
+   new epoch. If the node is a member of that epoch, it creates a new core (``_try_start``).
+
+An epoch is *released* once a quorum of its members has all earlier entries, so that the members of
+earlier epochs are no longer needed.
 
 Invariants:
 
@@ -24,7 +29,6 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from waypost._consensus.core.contract import (
-    FOREVER,
     KIND_SEAL,
     Ballot,
     Boot,
@@ -43,20 +47,14 @@ from waypost._consensus.core.entry import NO_BALLOT
 from waypost._consensus.core.epoch import Epoch, after, decode_proposed
 from waypost._consensus.core.external import ExternalCore
 from waypost._consensus.core.messages import CoreMessage
+from waypost._consensus.epochs.envelopes import Envelopes
 from waypost._consensus.epochs.known_epochs import KnownEpochs
 from waypost._consensus.epochs.learner_log import LearnerLog, count_before, unreadable
 from waypost._consensus.epochs.outbox import Outbox
-from waypost._consensus.epochs.peer_messages import InEpoch
 from waypost._consensus.epochs.pending_requests import OPENING_ENTRY, PendingRequests
+from waypost._consensus.epochs.seal_wait import SealWait
 from waypost._consensus.epochs.step import Step
 from waypost.errors import ProtocolViolation
-
-SEAL_TIMEOUT: Ns = 300_000_000
-"""How long to wait for an external log to deliver the last entry of the current epoch.
-
-The wait starts when a peer announces the next epoch. This node cannot join the next epoch while it
-is waiting, so the timeout is short.
-"""
 
 MakeCore = Callable[[Epoch, Boot, bool], Core]
 """A function that creates the consensus core for an epoch.
@@ -75,8 +73,8 @@ class Handover:
     * It has left its epoch for ``known.coming``, and fetches the entries that precede that epoch
       into ``learner_log``.
 
-    In each state, an entry is first committed (``commit``), then handed to the driver in a ``Step``
-    (``handed``), and finally applied to the state machine (``applied``).
+    In each state, an entry is first committed (``commit``), then passed to the driver in a ``Step``
+    (``delivered``), and finally applied to the state machine (``applied``).
     """
 
     def __init__(
@@ -103,7 +101,7 @@ class Handover:
         """The hard state (ballots and commit index) as of the latest write."""
         self.commit: Index = boot.snap.index
         """The last index that may be applied."""
-        self.handed: Index = applied
+        self.delivered: Index = applied
         """The last index that was passed to the driver, as an entry or within a snapshot."""
         self.applied: Index = applied
         """The last index that the driver has reported as applied."""
@@ -114,20 +112,14 @@ class Handover:
         self.learner_log: LearnerLog | None = None
         self._seq_offset: Seq = 0  # The number of writes before the core's first write.
 
-        # The next two attributes are only used while this node is a learner (a non-voting node).
+        # A core tracks how much of its log is on disk. For a learner log, these two attributes do.
         self._durable: Index = boot.snap.index + len(boot.entries)
         self._writing: deque[tuple[Seq, Index]] = deque()  # Writes in flight, as (seq, last index).
 
-        self._active_members: set[Nid] = set()  # Members that have sent a message in this epoch.
-        # The next epoch, or None until this node receives the Seal entry that ends the current
-        # epoch.
-        self._sealed_by: Epoch | None = None
-        # The next epoch, if a peer has announced it while this node is still waiting for the
-        # external log to deliver the last entry of the current epoch.
-        self._awaited: Epoch | None = None
-        self.deadline: Ns = FOREVER
-        """The time at which to stop waiting for the external log to deliver the epoch's last entry.
-        """
+        self._envelopes = Envelopes(self.known)
+        self.seal_wait = SealWait()
+        self._epoch_after_seal: Epoch | None = None
+        """The next epoch, from the delivery of the Seal until ``_leave_if_sealed`` moves to it."""
 
     def boot(self, now: Ns, boot: Boot) -> None:
         """Resume from the state recovered from disk.
@@ -150,18 +142,21 @@ class Handover:
 
         if known.coming is None and epoch is not None and known.is_member(epoch):
             self._run_core(epoch, boot, may_lead_first=False)
+        elif is_epoch_lost:
+            self._boot_as_learner(boot, commit=boot.snap.index)
         else:
-            if is_epoch_lost:
-                commit = boot.snap.index
-            else:
-                # If the record that started the next epoch is damaged, the stored commit index can
-                # lie in that epoch. Starting the epoch again discards its entries, so only the
-                # entries before it may count as committed.
-                commit = min(boot.hard.commit, self._last_before_next_epoch(boot))
-            self.learner_log = LearnerLog(boot.snap, boot.entries, commit, boot.faulty)
-            self.commit = self.learner_log.commit
-            if known.coming is not None:
-                self._try_start()
+            # If the record that started the next epoch is damaged, the stored commit index can lie
+            # in that epoch. Starting the epoch again discards its entries, so only the entries
+            # before it may count as committed.
+            commit = min(boot.hard.commit, self._last_before_next_epoch(boot))
+            self._boot_as_learner(boot, commit)
+
+    def _boot_as_learner(self, boot: Boot, commit: Index) -> None:
+        """Create the learner log, and finish a handover that the restart has interrupted."""
+        self.learner_log = LearnerLog(boot.snap, boot.entries, commit, boot.faulty)
+        self.commit = self.learner_log.commit
+        if self.known.coming is not None:
+            self._try_start()
 
     def _last_before_next_epoch(self, boot: Boot) -> Index:
         """Return the index at which the current epoch ends, or the log's last index if unknown."""
@@ -221,8 +216,8 @@ class Handover:
         ready = core.ready() if core is not None else None
         if core is not None and ready is not None:
             self._outbox.step(self._process_ready(core, ready))
-        elif self.handed < self.commit:
-            self._outbox.step(self._take_new_entries())
+        elif self.delivered < self.commit:
+            self._outbox.step(self._delivery_step())
         self._leave_if_sealed()
 
     def _process_ready(self, core: Core, ready: Ready) -> Step:
@@ -242,7 +237,7 @@ class Handover:
 
         if ready.restore is not None:
             self.snap = ready.restore
-            self.handed = max(self.handed, ready.restore.index)
+            self.delivered = max(self.delivered, ready.restore.index)
         self.commit = max(self.commit, ready.commit)
         if ready.status is not None:
             self._outbox.status_is_due = True
@@ -252,11 +247,11 @@ class Handover:
         if ready.reads:
             requests.confirmed(ready.reads)
         done = requests.take_results(core, self._now, ready.done) if ready.done else ()
-        entries = self._hand_out() if self.handed < self.commit else ()
+        entries = self._deliver_committed() if self.delivered < self.commit else ()
 
         # The outbox holds the messages back until the start of the epoch is durable.
-        send = self._outbox.pass_gate(self._wrap(ready.send)) if ready.send else ()
-        reads = requests.take_reads(self.handed) if requests.has_confirmed else ()
+        send = self._outbox.pass_gate(self._envelopes.wrap(ready.send)) if ready.send else ()
+        reads = requests.take_reads(self.delivered) if requests.has_confirmed else ()
         reads_failed = requests.failed(ready.reads_failed) if ready.reads_failed else ()
         return Step(
             send=send,
@@ -269,28 +264,13 @@ class Handover:
             restore=ready.restore,
         )
 
-    def _wrap(self, messages: Sequence[tuple[Nid, CoreMessage]]) -> tuple[tuple[Nid, InEpoch], ...]:
-        """Wrap the core's outgoing messages in ``InEpoch`` envelopes.
-
-        If a recipient has not sent a message in this epoch yet, the envelope includes the epoch's
-        definition.
-        """
-        epoch = self.known.started
-        lineage = self.known.lineage
-        active = self._active_members
-        wrapped: list[tuple[Nid, InEpoch]] = []
-        for nid, message in messages:
-            definition = None if nid in active else epoch
-            wrapped.append((nid, InEpoch(lineage, message, definition)))
-        return tuple(wrapped)
-
     def receive(self, src: Nid, number: int, message: CoreMessage) -> None:
         """Pass a message to the core, unless ``number`` differs from the core's epoch number."""
         epoch = self.known.started
         core = self.core
         if core is None or epoch is None or epoch.number != number or src not in epoch.members:
             return
-        self._active_members.add(src)
+        self._envelopes.active_members.add(src)
         core.receive(self._now, src, message)
 
     def snapshot_sent(self, to: Nid, index: Index, *, ok: bool) -> None:
@@ -309,25 +289,27 @@ class Handover:
             self._writing.popleft()
             self._durable = last
 
+        # The core only knows its own writes, which it numbers from 1.
         if self.core is not None and seq > self._seq_offset:
             self.core.persisted(self._now, seq - self._seq_offset)
 
     # Delivering committed entries
 
-    def _take_new_entries(self) -> Step:
-        """Hand out the newly committed entries in a step, with the reads that waited for them."""
-        return Step(entries=self._hand_out(), reads=self._requests.take_reads(self.handed))
+    def _delivery_step(self) -> Step:
+        """Return a step that delivers the newly committed entries and the reads waiting on them."""
+        return Step(
+            entries=self._deliver_committed(), reads=self._requests.take_reads(self.delivered)
+        )
 
-    def _hand_out(self) -> tuple[Entry, ...]:
+    def _deliver_committed(self) -> tuple[Entry, ...]:
         """Return the newly committed entries, and mark them as delivered to the driver.
 
         If the last entry is the Seal that ends the current epoch, also record the next epoch.
         """
-        entries = tuple(self.slice(self.handed + 1, self.commit))
+        entries = tuple(self.slice(self.delivered + 1, self.commit))
         epoch = self.known.started
-        # Look for the Seal entry that ends the current epoch. Skip the search if this node is
-        # already catching up to a later epoch, because the node will move directly to that later
-        # epoch.
+        # Look for the Seal. A node that is already catching up to a later epoch skips the search,
+        # because it will move directly to that epoch.
         if epoch is not None and self.known.coming is None:
             for entry in entries:
                 if entry.kind == KIND_SEAL and entry.ballot.epoch == epoch.number:
@@ -335,9 +317,9 @@ class Handover:
                         f"Commit index {self.commit} is past the Seal at {entry.index}."
                     )
                     proposed = decode_proposed(entry.payload)
-                    self._sealed_by = after(epoch, entry.index, entry.ballot, proposed)
+                    self._epoch_after_seal = after(epoch, entry.index, entry.ballot, proposed)
 
-        self.handed = self.commit
+        self.delivered = self.commit
         if epoch is not None and self.known.released < epoch.number:
             self._maybe_release(epoch)
         return entries
@@ -348,7 +330,7 @@ class Handover:
         If ``epoch`` starts at index 1, there are no earlier entries, so no committed entry is
         required.
         """
-        if self.handed >= epoch.first or epoch.first == 1:
+        if self.delivered >= epoch.first or epoch.first == 1:
             self.release(epoch.number)
 
     def release(self, number: int) -> None:
@@ -359,9 +341,9 @@ class Handover:
 
     def _leave_if_sealed(self) -> None:
         """Move to the next epoch if the last entry of the current epoch has been delivered."""
-        if self._sealed_by is not None:
-            epoch = self._sealed_by
-            self._sealed_by = None
+        if self._epoch_after_seal is not None:
+            epoch = self._epoch_after_seal
+            self._epoch_after_seal = None
             if epoch.number > self.known.number:
                 self._leave_for(epoch)
 
@@ -372,38 +354,31 @@ class Handover:
         self.known.validate_lineage(epoch)
         if is_released:
             self.release(epoch.number)
-        if epoch.number > self.known.number and not self._maybe_wait_for_seal(epoch):
+        if epoch.number <= self.known.number:
+            return
+
+        if self._should_wait_for_seal(epoch):
+            self.seal_wait.wait(self._now, epoch)
+        else:
             self._leave_for(epoch)
 
-    def _maybe_wait_for_seal(self, epoch: Epoch) -> bool:
-        """Return True if this node should delay its move to ``epoch``, which a peer has announced.
-
-        With an external log, the outcome of the writes in flight is known only once the Seal entry
-        that ends the current epoch arrives. The node therefore waits up to ``SEAL_TIMEOUT`` for
-        that entry. Waiting is safe because the node has not started the next epoch yet.
-
-        The first call that returns True starts the wait, by setting ``deadline``.
-        """
+    def _should_wait_for_seal(self, epoch: Epoch) -> bool:
+        """Return True if an external log may still deliver the Seal that precedes ``epoch``."""
         started = self.known.started
-        if started is None or epoch.number != started.number + 1:
-            return False
-        if not isinstance(self.core, ExternalCore) or self._now >= self.deadline:
-            return False
-
-        self._awaited = epoch
-        if self.deadline == FOREVER:
-            self.deadline = self._now + SEAL_TIMEOUT
-        return True
+        is_next = started is not None and epoch.number == started.number + 1
+        has_time = self._now < self.seal_wait.deadline
+        return is_next and isinstance(self.core, ExternalCore) and has_time
 
     def knows_epoch(self, number: int) -> bool:
         """Return True if epoch ``number`` is known, even if this node has not moved to it yet."""
-        is_awaited = self._awaited is not None and number <= self._awaited.number
-        return number <= self.known.number or is_awaited
+        announced = self.seal_wait.next_epoch
+        is_announced = announced is not None and number <= announced.number
+        return number <= self.known.number or is_announced
 
-    def tick(self) -> None:
-        """Stop waiting for the current epoch's last entry, and move to the announced epoch."""
-        if self._awaited is not None:
-            self.learn(self._awaited)
+    def give_up_on_seal(self) -> None:
+        """Move to the announced epoch, because the deadline of ``seal_wait`` has passed."""
+        if self.seal_wait.next_epoch is not None:
+            self.learn(self.seal_wait.next_epoch)
 
     def _leave_for(self, epoch: Epoch) -> None:
         """Leave the current epoch, and start ``epoch`` if the log has all earlier entries.
@@ -411,12 +386,12 @@ class Handover:
         Otherwise, record on disk that the node has left, so that it does not return to the old
         epoch after a restart.
         """
-        self._awaited = None
-        self.deadline = FOREVER
+        self.seal_wait.stop()
         self.known.coming = epoch
         self._outbox.status_is_due = True
         self._stop_core()
-        if not self._try_start():
+        has_started = self._try_start()
+        if not has_started:
             self._write(Write(self._next_seq, left=epoch))
         self._requests.enter_epoch(self.core, self._now, epoch.first_leader)
 
@@ -426,19 +401,21 @@ class Handover:
         if core is None:
             return
 
-        while (ready := core.ready()) is not None:
+        ready = core.ready()
+        while ready is not None:
             self._outbox.step(self._process_ready(core, ready))
-        if self.handed < self.commit:
-            self._outbox.step(self._take_new_entries())
-        self._sealed_by = None  # Clear the pending epoch switch, which is already in progress.
+            ready = core.ready()
+        if self.delivered < self.commit:
+            self._outbox.step(self._delivery_step())
+        self._epoch_after_seal = None  # The node is already leaving its epoch.
 
         status = core.status
         entries = core.entries(self.snap.index + 1, status.last)
-        faulty = unreadable(entries, above=self.handed)
-        self.learner_log = LearnerLog(self.snap, entries, commit=self.handed, faulty=faulty)
+        faulty = unreadable(entries, above=self.delivered)
+        self.learner_log = LearnerLog(self.snap, entries, commit=self.delivered, faulty=faulty)
 
         self.core = None
-        self.commit = self.handed
+        self.commit = self.delivered
         self._durable = status.durable
         # The whole log is durable once the core's last write has finished.
         self._writing.append((self._outbox.seq, self.learner_log.last))
@@ -454,23 +431,14 @@ class Handover:
         if not learner_log.holds_up_to(epoch):
             return False
 
-        cut = learner_log.end_before(epoch.first)
+        truncate_from = learner_log.end_before(epoch.first)
         self.commit = learner_log.commit
-        if self.known.is_member(epoch):
-            # A member replaces the ballots of the old epoch with the initial ones of the new epoch.
-            hard = HardState(
-                promised=epoch.first_ballot,
-                accepted=Ballot(epoch=epoch.number, round=0, node=0),
-                commit=learner_log.commit,
-                suspect=self.hard.suspect,
-            )
-        else:
-            hard = learner_log.with_commit(self.hard)
+        hard = self._initial_hard_state(epoch, learner_log)
 
         self.known.started = epoch
         self.known.coming = None
         self._outbox.status_is_due = True
-        self._write(Write(self._next_seq, hard=hard, truncate=cut, epoch=epoch))
+        self._write(Write(self._next_seq, hard=hard, truncate=truncate_from, epoch=epoch))
         # Hold back the new core's messages until this write is durable.
         self._outbox.close_gate()
         self._maybe_release(epoch)
@@ -487,18 +455,33 @@ class Handover:
             self._run_core(epoch, boot, may_lead_first=may_lead)
         return True
 
+    def _initial_hard_state(self, epoch: Epoch, learner_log: LearnerLog) -> HardState:
+        """Return the ballots and the commit index with which this node starts ``epoch``."""
+        if not self.known.is_member(epoch):
+            return learner_log.with_commit(self.hard)
+
+        # A member replaces the ballots of the old epoch with the initial ones of the new epoch.
+        return HardState(
+            promised=epoch.first_ballot,
+            accepted=Ballot(epoch=epoch.number, round=0, node=0),
+            commit=learner_log.commit,
+            suspect=self.hard.suspect,
+        )
+
     def _run_core(self, epoch: Epoch, boot: Boot, *, may_lead_first: bool) -> None:
         """Create the core of ``epoch``, and tell it the disk space and the applied index."""
-        self.core = core = self._make_core(epoch, boot, may_lead_first)
+        core = self._make_core(epoch, boot, may_lead_first)
+        self.core = core
         self.learner_log = None
         self._seq_offset = self._outbox.seq
-        self._active_members.clear()
+        self._envelopes.active_members.clear()
 
         if not self.has_space:
             core.set_disk_space(False)
 
         self.commit = max(self.commit, core.status.commit)
-        if self.applied >= boot.snap.index:  # The condition is false while the snapshot is loading.
+        is_snapshot_loaded = self.applied >= boot.snap.index
+        if is_snapshot_loaded:
             core.applied(self._now, self.applied)
         self._propose_opening_entry(core)
 
@@ -511,22 +494,27 @@ class Handover:
         epoch = self.known.started
         status = core.status
         assert epoch is not None
-        is_empty = status.last < epoch.first and epoch.number > self.known.released
-        if is_empty and status.role == "leader":
+        is_empty = status.last < epoch.first
+        is_released = epoch.number <= self.known.released
+        if is_empty and not is_released and status.role == "leader":
             core.propose(self._now, b"", OPENING_ENTRY)
 
     # The learner log
 
-    def take(self, entries: Sequence[Entry]) -> None:
+    def append_fetched(self, entries: Sequence[Entry]) -> None:
         """Append entries fetched from a peer, switching epochs at each epoch boundary."""
-        while entries and (learner_log := self.learner_log) is not None:
+        # The learner log disappears if the entries start an epoch in which this node is a member.
+        while entries and self.learner_log is not None:
+            learner_log = self.learner_log
             count = count_before(entries, self.known.started, self.known.coming)
-            part = entries[:count]
+            before_boundary = entries[:count]
             entries = entries[count:]
-            cut, new_entries = learner_log.take(part)
+            truncate_from, new_entries = learner_log.take(before_boundary)
             hard = learner_log.with_commit(self.hard)
-            self._write(Write(self._next_seq, hard=hard, truncate=cut, entries=new_entries))
-            self._log_grew(learner_log)
+            self._write(
+                Write(self._next_seq, hard=hard, truncate=truncate_from, entries=new_entries)
+            )
+            self._after_log_grew(learner_log)
 
     def install(self, src: Nid, snap: SnapshotMeta, epoch: Epoch) -> None:
         """Install a snapshot that was received from node ``src`` and saved to the local disk.
@@ -549,18 +537,20 @@ class Handover:
             self.core.snapshot_staged(self._now, src, snap)
             return
 
-        cut = learner_log.install(snap)
+        truncate_from = learner_log.install(snap)
         self.snap = snap
-        self.handed = snap.index
+        self.delivered = snap.index
         hard = learner_log.with_commit(self.hard)
-        self._write(Write(self._next_seq, hard=hard, truncate=cut, snap=snap), restore=snap)
-        self._log_grew(learner_log)
+        self._write(
+            Write(self._next_seq, hard=hard, truncate=truncate_from, snap=snap), restore=snap
+        )
+        self._after_log_grew(learner_log)
 
-    def _log_grew(self, learner_log: LearnerLog) -> None:
+    def _after_log_grew(self, learner_log: LearnerLog) -> None:
         """Deliver newly fetched entries to the driver, and start the next epoch if possible."""
         self.commit = learner_log.commit
-        if self.handed < self.commit:
-            self._outbox.step(self._take_new_entries())
+        if self.delivered < self.commit:
+            self._outbox.step(self._delivery_step())
 
         coming = self.known.coming
         if coming is not None:
@@ -576,14 +566,16 @@ class Handover:
 
     def compact(self, snap: SnapshotMeta) -> None:
         """Discard the entries covered by a verified, durable snapshot."""
-        if snap.index > self.snap.index:
-            if self.core is not None:
-                self.core.compact(snap)
-            else:
-                assert self.learner_log is not None
-                self.learner_log.compact(snap)
-                self._write(Write(self._next_seq, snap=snap))
-            self.snap = snap
+        if snap.index <= self.snap.index:
+            return
+
+        if self.core is not None:
+            self.core.compact(snap)
+        else:
+            assert self.learner_log is not None
+            self.learner_log.compact(snap)
+            self._write(Write(self._next_seq, snap=snap))
+        self.snap = snap
 
     def _write(self, write: Write, restore: SnapshotMeta | None = None) -> None:
         """Queue a disk write on behalf of a node that is not running a consensus core."""

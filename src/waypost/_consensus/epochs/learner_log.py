@@ -3,6 +3,9 @@
 A *core* is the Raft or Paxos state machine of a voting member. ``snap`` describes the last entry
 that a snapshot covers, and ``entries`` follow it without a gap. Entries up to ``commit`` are
 committed. Later entries are left over from a stopped core and may be replaced.
+
+Entries are linked by checksums. The ``chain`` of an entry or a snapshot is the header checksum that
+the next entry must repeat.
 """
 
 from collections.abc import Sequence
@@ -47,11 +50,11 @@ class LearnerLog:
 
     def slice(self, first: Index, last: Index) -> Sequence[Entry]:
         """Return the entries from ``first`` to ``last``, inclusive."""
-        begin = self.snap.index
-        assert begin < first <= last + 1 <= self.last + 1, (
-            f"Entries {first} to {last} are outside {begin + 1} to {self.last}."
+        snap_index = self.snap.index
+        assert snap_index < first <= last + 1 <= self.last + 1, (
+            f"Entries {first} to {last} are outside {snap_index + 1} to {self.last}."
         )
-        return self.entries[first - begin - 1 : last - begin]
+        return self.entries[first - snap_index - 1 : last - snap_index]
 
     def at(self, index: Index) -> SnapshotMeta:
         """Return the metadata for a snapshot taken at ``index``."""
@@ -79,29 +82,29 @@ class LearnerLog:
 
         Return the index at which to truncate the on-disk log (or None) and the entries to append.
         """
-        self._check(entries)
-        begin = self.snap.index
-        cut: Index | None = None
+        self._require_continuation(entries)
+        snap_index = self.snap.index
+        truncate_from: Index | None = None
         new: tuple[Entry, ...] = ()
 
         # Skip the entries that the log already has. From the first entry that is missing or
         # differs, all entries are new, and they replace the rest of the local log.
         for position, entry in enumerate(entries):
             if entry.index <= self.last:
-                own = self.entries[entry.index - begin - 1]
-                if own.frame == entry.frame:
+                local_entry = self.entries[entry.index - snap_index - 1]
+                if local_entry.frame == entry.frame:
                     self._faulty.discard(entry.index)
                     continue
-                cut = entry.index
-                self.cut(cut)
+                truncate_from = entry.index
+                self._truncate(truncate_from)
             new = tuple(entries[position:])
             break
 
         self.entries += new
         self.commit = entries[-1].index
-        return cut, new
+        return truncate_from, new
 
-    def _check(self, entries: Sequence[Entry]) -> None:
+    def _require_continuation(self, entries: Sequence[Entry]) -> None:
         """Raise ``CorruptData`` unless ``entries`` directly follow the last committed entry."""
         index = self.commit
         chain = self.at(self.commit).chain
@@ -118,7 +121,7 @@ class LearnerLog:
             index = entry.index
             chain = header.crc
 
-    def cut(self, start: Index) -> None:
+    def _truncate(self, start: Index) -> None:
         """Remove the entries from ``start`` onward."""
         assert start > self.commit, f"Committed entry {start} must not be removed."
         del self.entries[start - self.snap.index - 1 :]
@@ -132,19 +135,19 @@ class LearnerLog:
         assert snap.index > self.commit, f"Index {snap.index} is already committed."
 
         if snap.index <= self.last:
-            own = self.entries[snap.index - self.snap.index - 1]
-            if own.ballot == snap.ballot:
+            local_entry = self.entries[snap.index - self.snap.index - 1]
+            if local_entry.ballot == snap.ballot:
                 self._drop_up_to(snap)
                 self.commit = snap.index
                 return None
 
         # The log does not lead up to the snapshot, so its uncommitted entries are removed.
-        cut = self.commit + 1 if self.commit < self.last else None
+        truncate_from = self.commit + 1 if self.commit < self.last else None
         self.entries = []
         self._faulty.clear()
         self.snap = snap
         self.commit = snap.index
-        return cut
+        return truncate_from
 
     def compact(self, snap: SnapshotMeta) -> None:
         """Drop the entries that a durable snapshot covers."""
@@ -163,11 +166,12 @@ class LearnerLog:
         Return the index at which to truncate the on-disk log, or None if nothing was removed.
         """
         start = max(first, self.snap.index + 1)
-        cut = start if self.last >= start else None
-        if cut is not None:
-            self.cut(cut)
+        truncate_from = None
+        if self.last >= start:
+            truncate_from = start
+            self._truncate(start)
         self.commit = self.last
-        return cut
+        return truncate_from
 
     def with_commit(self, hard: HardState) -> HardState:
         """Return a copy of ``hard`` with this log's commit index."""
@@ -197,7 +201,6 @@ def unreadable(entries: Sequence[Entry], above: Index) -> tuple[Index, ...]:
 
     Entries up to ``above`` have already been applied, so their payloads are not needed.
     """
-
     return tuple(
         entry.index for entry in entries if entry.index > above and not _is_readable(entry)
     )

@@ -1,18 +1,19 @@
 """One node's view of the replicated log across all epochs.
 
-Drivers use a ``Member`` rather than a core. A voting member of the current epoch runs a core, and
-every other node replicates the committed log as a learner. ``handover`` moves the node between
-epochs. This module provides the interface and handles the peer messages that do not belong to a
-core:
+An *epoch* is a part of the log with fixed members and a fixed consensus protocol. It ends with a
+*Seal* entry. A voting member of the current epoch runs a *core*, which is that protocol. Every
+other node is a *learner*, which copies the committed log and never counts toward a quorum. An epoch
+is *released* once a quorum of its members has all earlier entries.
 
-* An epoch is *released* once a quorum of its members has all earlier entries. Until then, every
-  node that has the epoch announces it to the old and new members (``announcement``).
-* A learner fetches entries as they are committed and never counts toward a quorum (``catch_up``,
-  ``catch_up_source``).
-* An epoch is sealed only if the next epoch can make progress (``seal_conditions``).
+``Member`` gives the driver one interface for both kinds of node, and delegates the work:
 
-Every request gets exactly one result, even across epochs. Writes that arrive while a Seal is
-pending are held back and proposed in the next epoch.
+* ``Handover`` holds the core or the learner's log, and moves the node between epochs.
+* ``CatchUp`` fetches entries while this node is a learner, and ``CatchUpSource`` answers the
+  requests of other learners.
+* ``Announcement`` repeats a new epoch to the old and new members until that epoch is released.
+* ``PendingRequests`` gives every write and read exactly one result, even across epochs.
+* ``ReadIndexRequests`` asks the leader to confirm a learner's reads.
+* ``Outbox`` collects the output of all these parts until the driver calls ``ready``.
 
 The module is independent of the consensus protocol, because ``make_core`` creates the cores. Time
 and randomness are passed in, and there is no I/O. Sources: Lamport, Malkhi and Zhou, "Stoppable
@@ -84,7 +85,8 @@ class Member:
         """Create a member from the state recovered from disk.
 
         ``applied`` is the last index that the state machine has applied, which is either
-        ``boot.snap.index`` or 0.
+        ``boot.snap.index`` or 0. ``lineage`` is the random id of this cluster's history, which
+        every message from a peer must match.
         """
         assert me > 0, "A node id must be positive."
         self._me = me
@@ -92,7 +94,7 @@ class Member:
         self._now = now
         self._outbox = Outbox()
         self._requests = PendingRequests(me, lineage, self._outbox)
-        self._log = Handover(
+        self._handover = Handover(
             me,
             boot,
             lineage=lineage,
@@ -102,35 +104,37 @@ class Member:
             requests=self._requests,
         )
 
-        self._known = self._log.known
-        self._catch_up = CatchUp(self._log, self._outbox, settings.election, random)
-        self._source = CatchUpSource(self._log, self._outbox, settings.heartbeat, settings.election)
+        self._known = self._handover.known
+        self._catch_up = CatchUp(self._handover, self._outbox, settings.election, random)
+        self._catch_up_source = CatchUpSource(
+            self._handover, self._outbox, settings.heartbeat, settings.election
+        )
         self._announcement = Announcement()
         self._read_index = ReadIndexRequests(
             lineage, settings.election, random, self._outbox, self._requests
         )
 
-        self._acted_on = (0, False)
-        """The epoch number and whether a core was running, as of the last call to ``_follow_up``.
-        """
+        # ``_update_activities`` uses these two to notice what has changed since its last call.
+        self._last_epoch_number = 0
+        self._had_core = False
         self._is_retired = False
         """True once a step has reported this node's removal, which is reported only once."""
-        self._living = LivePeers(2 * settings.election)
+        self._live_peers = LivePeers(living_for=2 * settings.election)
 
-        self._log.boot(now, boot)
-        self._follow_up()
+        self._handover.boot(now, boot)
+        self._update_activities()
 
     # Status
 
     @property
     def deadline(self) -> Ns:
         """The latest time at which to call ``tick``."""
-        core = self._log.core
+        core = self._handover.core
         return min(
             FOREVER if core is None else core.deadline,
-            self._log.deadline,
+            self._handover.seal_wait.deadline,
             self._catch_up.deadline,
-            self._source.deadline,
+            self._catch_up_source.deadline,
             self._announcement.deadline,
             self._read_index.deadline,
         )
@@ -138,11 +142,13 @@ class Member:
     @property
     def status(self) -> MemberStatus:
         """The current role and log progress."""
-        log = self._log
+        handover = self._handover
         known = self._known
-        core = log.core
-        learner_log = log.learner_log
-        learners = tuple((nid, learner.commit) for nid, learner in self._source.learners.items())
+        core = handover.core
+        learner_log = handover.learner_log
+        learners = tuple(
+            (nid, learner.commit) for nid, learner in self._catch_up_source.learners.items()
+        )
 
         if core is not None:
             core_status = core.status
@@ -156,10 +162,10 @@ class Member:
         else:
             assert learner_log is not None
             role = "learner"
-            ballot = log.hard.promised
+            ballot = handover.hard.promised
             leader = self._catch_up.leader
             last = learner_log.last
-            durable = log.durable
+            durable = handover.durable
             fresh = self._catch_up.fresh
             matches = learners
 
@@ -172,8 +178,8 @@ class Member:
             released=known.is_released,
             last=last,
             durable=durable,
-            commit=log.commit,
-            applied=log.applied,
+            commit=handover.commit,
+            applied=handover.applied,
             fresh=fresh,
             matches=matches,
             peers=known.peers,
@@ -181,21 +187,21 @@ class Member:
 
     @property
     def members(self) -> dict[Nid, Peer]:
-        """The value of ``status.epoch.members``, which periodic work needs without the rest."""
+        """The members of the newest epoch. This is cheaper than ``status.epoch.members``."""
         newest = self._known.newest
         return {} if newest is None else newest.members
 
     @property
     def fresh(self) -> Ns:
-        """The value of ``status.fresh``, which reads need more often than the rest."""
-        core = self._log.core
+        """The latest time at which the state was up to date. Cheaper than ``status.fresh``."""
+        core = self._handover.core
         return self._catch_up.fresh if core is None else core.status.fresh
 
     @property
     def _leader(self) -> Nid:
         """The current or expected leader, or 0 if unknown."""
-        if self._log.core is not None:
-            return self._log.core.status.leader
+        if self._handover.core is not None:
+            return self._handover.core.status.leader
         if self._catch_up.leader:
             return self._catch_up.leader
         newest = self._known.newest
@@ -206,8 +212,8 @@ class Member:
     def begin_epoch(self, now: Ns, epoch: Epoch) -> None:
         """Switch to ``epoch``, which is a new cluster's first epoch or was sent by a peer."""
         self._set_time(now)
-        self._log.learn(epoch)
-        self._follow_up()
+        self._handover.learn(epoch)
+        self._update_activities()
 
     def peer_connected(self, now: Ns, nid: Nid) -> None:
         """Send the newest epoch to a newly connected peer, or request it if none is known."""
@@ -220,8 +226,8 @@ class Member:
     def peer_ended(self, now: Ns, nid: Nid) -> None:
         """Report that node ``nid`` has probably exited, because it refuses connections."""
         self._set_time(now)
-        if self._log.core is not None:
-            self._log.core.peer_ended(now, nid)
+        if self._handover.core is not None:
+            self._handover.core.peer_ended(now, nid)
 
     def append(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
         """Propose a batch. The result is reported in ``Step.done``.
@@ -229,7 +235,7 @@ class Member:
         During an epoch change, the batch is held back and proposed in the next epoch.
         """
         self._set_time(now)
-        core = self._log.core
+        core = self._handover.core
         # A learner refuses the batch and names the leader. With a core, the hint is unused.
         hint = self._leader if core is None else 0
         self._requests.append(core, now, payload, request_id, hint)
@@ -240,7 +246,7 @@ class Member:
         The driver may use one request for several client reads.
         """
         self._set_time(now)
-        core = self._log.core
+        core = self._handover.core
         if core is not None:
             self._requests.read(core, now, request_id)
         else:
@@ -263,12 +269,13 @@ class Member:
         and ``Unavailable`` if the cluster is not ready for the change yet.
         """
         self._set_time(now)
-        core = self._log.core
+        core = self._handover.core
         epoch = self._known.started
-        if core is None or epoch is None or (status := core.status).role != "leader":
+        if core is None or epoch is None or core.status.role != "leader":
             self._outbox.done.append(Done(request_id, "refused", hint=self._leader))
             return
 
+        status = core.status
         validate_next_epoch(epoch, engine, members, first_leader)
         require_released(self._known, is_sealing=self._requests.is_sealing or status.sealed > 0)
         require_ready_majority(
@@ -277,8 +284,8 @@ class Member:
             me=self._me,
             last=status.last,
             matches=dict(status.matches),
-            learners=self._source.learners,
-            living=self._living.at(now),
+            learners=self._catch_up_source.learners,
+            living=self._live_peers.at(now),
         )
 
         proposed = Proposed(
@@ -293,14 +300,14 @@ class Member:
     def transfer(self, now: Ns, to: Nid) -> None:
         """Transfer leadership to ``to`` if this node is the leader."""
         self._set_time(now)
-        if self._log.core is not None:
-            self._log.core.transfer(now, to)
+        if self._handover.core is not None:
+            self._handover.core.transfer(now, to)
 
     def set_disk_space(self, ok: bool, *, has_reserve: bool = False) -> None:
         """Report whether the disk has free space. See ``Core.set_disk_space``."""
-        self._log.has_space = ok
-        if self._log.core is not None:
-            self._log.core.set_disk_space(ok, has_reserve=has_reserve)
+        self._handover.has_space = ok
+        if self._handover.core is not None:
+            self._handover.core.set_disk_space(ok, has_reserve=has_reserve)
 
     # Notifications from the driver
 
@@ -308,44 +315,44 @@ class Member:
         """Report that all writes up to ``seq`` are durable."""
         self._set_time(now)
         self._outbox.persisted(seq)
-        self._log.persisted(seq)
+        self._handover.persisted(seq)
 
     def applied(self, now: Ns, index: Index) -> None:
         """Report that the state machine has applied all entries up to ``index``."""
         self._set_time(now)
-        log = self._log
-        assert log.applied <= index <= log.handed, (
-            f"Applied index {index} is outside {log.applied} to {log.handed}."
+        handover = self._handover
+        assert handover.applied <= index <= handover.delivered, (
+            f"Applied index {index} is outside {handover.applied} to {handover.delivered}."
         )
-        log.applied = index
-        if log.core is not None:
-            log.core.applied(now, index)
+        handover.applied = index
+        if handover.core is not None:
+            handover.core.applied(now, index)
         else:
             self._catch_up.applied(index)
 
     def snap(self, index: Index) -> SnapshotMeta:
         """Return the metadata for a snapshot taken right after ``index`` was applied."""
-        if self._log.core is not None:
-            return self._log.core.snap(index)
-        assert self._log.learner_log is not None
-        return self._log.learner_log.at(index)
+        if self._handover.core is not None:
+            return self._handover.core.snap(index)
+        assert self._handover.learner_log is not None
+        return self._handover.learner_log.at(index)
 
     def compact(self, snap: SnapshotMeta) -> None:
         """Discard the entries covered by a verified, durable snapshot."""
-        self._log.compact(snap)
+        self._handover.compact(snap)
 
     def snapshot_staged(self, now: Ns, src: Nid, snap: SnapshotMeta, epoch: Epoch) -> None:
         """Install a peer's snapshot that has been fully received, verified and made durable."""
         self._set_time(now)
-        self._log.install(src, snap, epoch)
-        self._follow_up()
+        self._handover.install(src, snap, epoch)
+        self._update_activities()
 
     def snapshot_sent(self, now: Ns, to: Nid, index: Index, *, ok: bool) -> None:
         """Report the result of a transfer requested by ``Step.send_snapshot``."""
         self._set_time(now)
         # The transfer was requested either for a learner or by the core.
-        if not self._source.snapshot_sent(to, ok=ok):
-            self._log.snapshot_sent(to, index, ok=ok)
+        if not self._catch_up_source.snapshot_sent(to, ok=ok):
+            self._handover.snapshot_sent(to, index, ok=ok)
 
     def external_log_changed(self, now: Ns) -> None:
         """Advance the clock after the external log adapter has updated the core directly."""
@@ -354,12 +361,12 @@ class Member:
     def tick(self, now: Ns) -> None:
         """Run the timers that have expired by ``now``."""
         self._set_time(now)
-        core = self._log.core
+        core = self._handover.core
         if core is not None and now >= core.deadline:
             core.tick(now)
-        if now >= self._log.deadline:
-            self._log.tick()
-            self._follow_up()
+        if now >= self._handover.seal_wait.deadline:
+            self._handover.give_up_on_seal()
+            self._update_activities()
 
         if now >= self._catch_up.deadline:
             self._catch_up.tick(now)
@@ -368,7 +375,7 @@ class Member:
                 self._announce_to(nid)
         if now >= self._read_index.deadline:
             self._read_index.tick(now)
-        if now >= self._source.deadline:
+        if now >= self._catch_up_source.deadline:
             self._serve_learners()
 
     # Output for the driver
@@ -378,43 +385,44 @@ class Member:
         outbox = self._outbox
         step = outbox.next_step()
         if step is None:
-            self._log.advance()
-            if outbox.status_is_due or self._source.learners:
-                self._follow_up()
+            # The queue is empty, so collect new output from the core and the log.
+            self._handover.advance()
+            if outbox.status_is_due or self._catch_up_source.learners:
+                self._update_activities()
             step = outbox.next_step()
-        return self._last_step() if step is None else step
+        return self._remaining_output() if step is None else step
 
-    def _last_step(self) -> Step | None:
+    def _remaining_output(self) -> Step | None:
         """Return a step with the remaining messages and results, or None if there are none."""
         outbox = self._outbox
         if self._requests.has_confirmed:
-            outbox.reads += self._requests.take_reads(self._log.handed)
+            outbox.reads += self._requests.take_reads(self._handover.delivered)
         if not outbox.status_is_due:
-            return outbox.last_step(status=None, is_retired=False)
+            return outbox.take_remaining(status=None, is_retired=False)
 
         outbox.status_is_due = False
-        is_newly_retired = not self._is_retired and self._log.is_removed
+        is_newly_retired = not self._is_retired and self._handover.is_removed
         if is_newly_retired:
             self._is_retired = True
-        return outbox.last_step(self.status, is_retired=is_newly_retired)
+        return outbox.take_remaining(self.status, is_retired=is_newly_retired)
 
-    def _follow_up(self) -> None:
+    def _update_activities(self) -> None:
         """Update the background activities after the log or the epoch has changed.
 
         This method sends new entries to learners. It also starts or stops announcing the epoch and
         fetching entries from peers.
         """
-        if self._source.is_due:
+        if self._catch_up_source.is_due:
             self._serve_learners()
 
         known = self._known
-        has_core = self._log.core is not None
-        newest = (known.number, has_core)
-        if newest != self._acted_on:
-            previous_number, _ = self._acted_on
-            if known.number > previous_number and not known.is_released:
+        has_core = self._handover.core is not None
+        number = known.number
+        if number != self._last_epoch_number or has_core != self._had_core:
+            if number > self._last_epoch_number and not known.is_released:
                 self._announcement.start(self._now)
-            self._acted_on = newest
+            self._last_epoch_number = number
+            self._had_core = has_core
             if has_core:
                 self._catch_up.stop()
             else:
@@ -439,12 +447,12 @@ class Member:
                 f"{self._lineage:#x}. Check that node's address."
             )
 
-        self._living.record_contact(now, src)
+        self._live_peers.record_contact(now, src)
         match message:
             case InEpoch():
                 self._on_core_message(src, message)
             case EpochKnown(epoch, is_released):
-                self._log.learn(epoch, is_released=is_released)
+                self._handover.learn(epoch, is_released=is_released)
                 self._compare_epochs(src, epoch.number)
             case EpochRequest():
                 self._compare_epochs(src, message.number)
@@ -453,57 +461,60 @@ class Member:
             case Fetched():
                 self._catch_up.on_fetched(now, src, message)
             case ReadIndexRequest():
-                self._requests.read_for(self._log.core, now, src, message.number)
+                self._requests.read_for(self._handover.core, now, src, message.number)
             case IndexAt():
                 self._read_index.on_response(message.number, message.index)
 
-        self._follow_up()
+        self._update_activities()
 
     def _on_core_message(self, src: Nid, message: InEpoch) -> None:
+        """Pass a message to the core, after moving to the sender's epoch if that is newer."""
         number = message.message.ballot.epoch
         if number > self._known.number and message.epoch is not None:
-            self._log.learn(message.epoch)
+            self._handover.learn(message.epoch)
         self._compare_epochs(src, number)
-        self._log.receive(src, number, message.message)
+        self._handover.receive(src, number, message.message)
 
     def _compare_epochs(self, src: Nid, number: int) -> None:
         """Compare a peer's epoch ``number`` with this node's newest epoch.
 
         If the peer is ahead, request its epoch. If the peer is behind, send it this node's epoch.
         """
-        known = self._known.number
-        if number > known:
-            if not self._log.knows_epoch(number):
-                self._outbox.send(src, EpochRequest(self._lineage, known))
-        elif number < known:
+        own_number = self._known.number
+        if number > own_number:
+            if not self._handover.knows_epoch(number):
+                self._outbox.send(src, EpochRequest(self._lineage, own_number))
+        elif number < own_number:
             self._announce_to(src)
         else:
             self._announcement.mark_informed(src)
 
     def _announce_to(self, nid: Nid) -> None:
-        if (newest := self._known.newest) is not None:
+        newest = self._known.newest
+        if newest is not None:
             self._outbox.send(nid, EpochKnown(newest, self._known.is_released))
 
     def _on_fetch(self, src: Nid, fetch: Fetch) -> None:
         if fetch.epoch is not None:
-            self._log.learn(fetch.epoch)
+            self._handover.learn(fetch.epoch)
         self._compare_epochs(src, fetch.number)
-        self._source.on_fetch(self._now, src, fetch)
+        self._catch_up_source.on_fetch(self._now, src, fetch)
         self._serve_learners()
 
     def _serve_learners(self) -> None:
         """Send new entries or heartbeats to the learners."""
-
-        core = self._log.core
+        core = self._handover.core
         if core is None:
-            self._source.send_entries(self._now, self._catch_up.leader, self._catch_up.fresh)
+            self._catch_up_source.send_entries(
+                self._now, self._catch_up.leader, self._catch_up.fresh
+            )
         else:
             status = core.status
-            self._source.send_entries(self._now, status.leader, status.fresh)
+            self._catch_up_source.send_entries(self._now, status.leader, status.fresh)
 
     def _set_time(self, now: Ns) -> None:
         self._now = now
-        self._log.set_time(now)
+        self._handover.set_time(now)
 
 
 def _no_epoch(lineage: int) -> Epoch:

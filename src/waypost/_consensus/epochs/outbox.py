@@ -18,15 +18,18 @@ class Outbox:
         self.seq: Seq = 0
         """The sequence number of the last write."""
         self.durable_seq: Seq = 0
+
+        # The output that ``take_remaining`` returns in one step, after all queued steps
         self.done: list[Done] = []
         self.reads: list[tuple[RequestId, Index]] = []
         self.reads_failed: list[RequestId] = []
         self.send_snapshot: list[tuple[Nid, Index]] = []
         self.status_is_due = True
-        self._steps: deque[Step] = deque()
         self._send: list[tuple[Nid, PeerMessage]] = []
-        self._gate: Seq = 0
-        self._gated: list[tuple[Nid, InEpoch]] = []
+
+        self._steps: deque[Step] = deque()
+        self._gate: Seq = 0  # The write that must be durable before the core may send messages.
+        self._gated: list[tuple[Nid, InEpoch]] = []  # The messages that wait for that write.
 
     def send(self, nid: Nid, message: PeerMessage) -> None:
         """Queue a message that does not depend on any pending write."""
@@ -76,7 +79,7 @@ class Outbox:
         """Remove and return the oldest queued step, or None if the queue is empty."""
         return self._steps.popleft() if self._steps else None
 
-    def last_step(self, status: MemberStatus | None, *, is_retired: bool) -> Step | None:
+    def take_remaining(self, status: MemberStatus | None, *, is_retired: bool) -> Step | None:
         """Return a step with the remaining messages and results, or None if there are none."""
         if not (
             self._send

@@ -20,6 +20,9 @@ from waypost._consensus.core.entry import Index, Nid, Ns
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.core.messages import CoreMessage
 
+UNKNOWN_AGE: Ns = -1
+"""The ``Fetched.age`` of a sender that has never been known to be up to date."""
+
 
 class InEpoch(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     """An envelope for a Raft or Paxos message. The ballot in the message identifies the epoch."""
@@ -90,7 +93,7 @@ class Fetched(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
     echo: Ns
     """The ``sent`` timestamp of the latest ``Fetch`` request, copied unchanged."""
     age: Ns
-    """The maximum age of the ``commit`` value when this message was sent, or -1 if unknown."""
+    """The maximum age of the ``commit`` value when this message was sent, or ``UNKNOWN_AGE``."""
     released: bool
     """See ``EpochKnown.released``."""
 

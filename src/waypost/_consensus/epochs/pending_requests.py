@@ -1,8 +1,13 @@
 """Track pending proposals and reads across epochs, so that each gets exactly one result.
 
-A core resolves the requests that were passed to it. When its epoch ends, the remaining requests are
-resolved here or moved to the next epoch. Batches that arrive while a Seal is pending are held back
-for the next epoch instead of being rejected.
+Each epoch has its own consensus *core*, which resolves the requests that were passed to it. When
+the epoch ends, the remaining requests are resolved here or moved to the next core.
+
+An epoch ends with a *Seal* entry. Batches that arrive while this node's Seal is pending are held
+back for the next epoch instead of being rejected.
+
+A leader also confirms reads on behalf of *learners* (non-voting nodes). The result of such a read
+is sent to the learner instead of being reported to the driver.
 """
 
 from waypost._consensus.core.contract import Core, Done, Index, Nid, Ns, RequestId
@@ -17,7 +22,7 @@ queued batches.
 """
 OPENING_ENTRY: RequestId = -1
 """The request id of the empty entry that a leader appends at the start of an epoch."""
-_FIRST_REMOTE: RequestId = 1 << 62
+_FIRST_LEARNER_READ_ID: RequestId = 1 << 62
 """The first request id for reads that this node confirms on behalf of learners.
 
 The value is large enough to never collide with the ids of local requests.
@@ -33,15 +38,17 @@ class PendingRequests:
         self._me = me
         self._lineage = lineage
         self._outbox = outbox
-        # These two dictionaries are used as ordered sets.
+
+        # The requests that the core has not resolved yet. The dictionaries serve as ordered sets.
         self._proposed: dict[RequestId, None] = {}
         self._reading: dict[RequestId, None] = {}
         self._confirmed: list[tuple[RequestId, Index]] = []  # Reads whose index is not applied yet.
         # The learner and its request number, for each read that is made on behalf of a learner.
-        self._remote: dict[RequestId, tuple[Nid, int]] = {}
-        self._last_remote = _FIRST_REMOTE
+        self._learner_reads: dict[RequestId, tuple[Nid, int]] = {}
+        self._last_learner_read_id = _FIRST_LEARNER_READ_ID
+
         self._seal: RequestId | None = None  # The request id of this node's pending Seal.
-        self._held: list[tuple[bytes, RequestId]] = []
+        self._held: list[tuple[bytes, RequestId]] = []  # The batches that wait for that Seal.
         self._held_bytes = 0
 
     @property
@@ -60,6 +67,7 @@ class PendingRequests:
         """Propose a batch, or hold it back if an epoch change is in progress.
 
         The batch is rejected if this node has no core or too much data is already held back.
+        ``hint`` is the node on which the caller should retry if this node has no core.
         """
         if core is None:
             self._outbox.done.append(Done(request_id, "refused", hint=hint))
@@ -92,9 +100,9 @@ class PendingRequests:
             self._outbox.send(nid, IndexAt(self._lineage, number, index=_REJECTED))
             return
 
-        self._last_remote += 1
-        request_id = self._last_remote
-        self._remote[request_id] = (nid, number)
+        self._last_learner_read_id += 1
+        request_id = self._last_learner_read_id
+        self._learner_reads[request_id] = (nid, number)
         self.read(core, now, request_id)
 
     # Results
@@ -121,6 +129,7 @@ class PendingRequests:
             results.append(result)
 
         if has_seal_failed:
+            # The epoch continues, so the same core gets the held-back batches and needs no hint.
             self._release_held(core, now, hint=0)
         return tuple(results)
 
@@ -131,8 +140,8 @@ class PendingRequests:
         """
         for request_id, index in reads:
             del self._reading[request_id]
-            if request_id in self._remote:
-                nid, number = self._remote.pop(request_id)
+            if request_id in self._learner_reads:
+                nid, number = self._learner_reads.pop(request_id)
                 self._outbox.send(nid, IndexAt(self._lineage, number, index))
             else:
                 self._confirmed.append((request_id, index))
@@ -149,22 +158,24 @@ class PendingRequests:
         local_reads: list[RequestId] = []
         for request_id in reads:
             del self._reading[request_id]
-            if request_id in self._remote:
-                nid, number = self._remote.pop(request_id)
+            if request_id in self._learner_reads:
+                nid, number = self._learner_reads.pop(request_id)
                 self._outbox.send(nid, IndexAt(self._lineage, number, index=_REJECTED))
             else:
                 local_reads.append(request_id)
         return tuple(local_reads)
 
-    def take_reads(self, handed: Index) -> tuple[tuple[RequestId, Index], ...]:
-        """Remove and return the confirmed reads whose index is at most ``handed``."""
+    def take_reads(self, delivered: Index) -> tuple[tuple[RequestId, Index], ...]:
+        """Remove and return the confirmed reads whose index is at most ``delivered``."""
         if not self._confirmed:
             return ()
 
-        servable = [(request_id, index) for request_id, index in self._confirmed if index <= handed]
+        servable = [
+            (request_id, index) for request_id, index in self._confirmed if index <= delivered
+        ]
         if servable:
             self._confirmed = [
-                (request_id, index) for request_id, index in self._confirmed if index > handed
+                (request_id, index) for request_id, index in self._confirmed if index > delivered
             ]
         return tuple(servable)
 

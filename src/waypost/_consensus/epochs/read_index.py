@@ -36,7 +36,8 @@ class ReadIndexRequests:
         self._outbox = outbox
         self._requests = requests
         self._number = int(random() * (1 << 52))
-        self._pending: dict[int, tuple[RequestId, Ns]] = {}  # Ordered from oldest to newest.
+        # Maps each request number to the read and its deadline, from oldest to newest.
+        self._pending: dict[int, tuple[RequestId, Ns]] = {}
         self.deadline: Ns = FOREVER
 
     def request(self, now: Ns, leader: Nid, request_id: RequestId) -> None:

@@ -118,44 +118,47 @@ def require_ready_majority(
         learners: The latest report of each learner.
         living: The nodes that have recently sent a message.
     """
-    lowest_ready_index = last - WINDOW_ENTRIES
+    # An existing member must have acknowledged at least one entry, unless the log is empty.
+    # Otherwise, it has either not responded to this leader yet, or has lost data and cannot vote.
+    lowest_ready_match = max(last - WINDOW_ENTRIES, min(last, 1))
+
     ready = 0
     for nid, peer in members.items():
-        shown = f"{peer.name or 'node'} ({nid:#010x})"
-        learner = learners.get(nid)
         if nid == me:
             ready += 1
         elif nid in epoch.members:
-            # Count an existing member only if it has acknowledged at least one entry. A member
-            # without any acknowledgment has either not responded to this leader yet, or has lost
-            # data and cannot vote.
-            needed = max(lowest_ready_index, min(last, 1))
-            if nid in living and matches.get(nid, 0) >= needed:
+            if nid in living and matches.get(nid, 0) >= lowest_ready_match:
                 ready += 1
-        elif (
-            learner is None
-            or nid not in living
-            or learner.number < epoch.number  # The learner's last report is from an earlier epoch.
-        ):
-            raise Unavailable(
-                f"The new member {shown} does not follow the log yet. Start it and let it catch up."
-            )
-        elif learner.has_voted:
-            raise Invalid(
-                f"The new member {shown} was a member before, or its disk is damaged. Start it "
-                "with an empty data directory so that it joins as a new node.",
-                field="members",
-            )
-        elif learner.commit < lowest_ready_index:
-            raise Unavailable(
-                f"The new member {shown} has only {learner.commit} of {last} log entries. Wait "
-                "for it to catch up."
-            )
         else:
+            learner = learners.get(nid) if nid in living else None
+            label = f"{peer.name or 'node'} ({nid:#010x})"
+            _require_ready_learner(label, learner, epoch, last)
             ready += 1
 
     if 2 * ready <= len(members):
         raise Unavailable(
             f"The cluster would have no quorum, because only {ready} of the {len(members)} nodes "
             "are up and have caught up. Start a majority of them first."
+        )
+
+
+def _require_ready_learner(label: str, learner: Learner | None, epoch: Epoch, last: Index) -> None:
+    """Raise an error unless the node named ``label`` is ready to become a member.
+
+    ``learner`` is the node's latest report, or None if the node has not been heard from recently.
+    """
+    if learner is None or learner.number < epoch.number:
+        raise Unavailable(
+            f"The new member {label} does not follow the log yet. Start it and let it catch up."
+        )
+    if learner.has_voted:
+        raise Invalid(
+            f"The new member {label} was a member before, or its disk is damaged. Start it "
+            "with an empty data directory so that it joins as a new node.",
+            field="members",
+        )
+    if learner.commit < last - WINDOW_ENTRIES:
+        raise Unavailable(
+            f"The new member {label} has only {learner.commit} of {last} log entries. Wait "
+            "for it to catch up."
         )
