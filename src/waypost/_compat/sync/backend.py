@@ -1,4 +1,8 @@
-"""Define the interface that a sync uses to read and write the instances in a registry."""
+"""Define the interface that a sync uses to read and write the instances in a registry.
+
+A sync replicates instances from a source registry to a target registry. An instance that it has
+written is a *copy*, and an instance that a provider has registered itself is an *original*.
+"""
 
 import asyncio
 import importlib
@@ -10,7 +14,7 @@ import msgspec
 
 from waypost._compat.sync.entries import UNREADABLE, BackendEntry, Entries, Services
 from waypost._compat.sync.location import Location
-from waypost._compat.sync.reconciler import SyncStep
+from waypost._compat.sync.steps import SyncStep
 from waypost.errors import Invalid, Rejected
 from waypost.model import ServiceName
 
@@ -38,7 +42,7 @@ _T = TypeVar("_T")
 
 
 class Backend(ABC):
-    """A connection to a registry, with a continuously updated copy of the registry's instances."""
+    """A connection to a registry, with a continuously updated view of the registry's instances."""
 
     lag_s = 3.0
     """The maximum time for a write to become visible in ``services``, in seconds."""
@@ -79,7 +83,7 @@ class Backend(ABC):
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
         """Return the entry that the registry would report after ``copy`` is written to it.
 
-        See ``reconciler.BackendView.stored`` for details.
+        See ``wanted_copies.BackendView.stored`` for details.
         """
 
     @abstractmethod
@@ -179,7 +183,7 @@ class SingleWrites(Backend):
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
         refusals = [""] * len(steps)
 
-        async def take(number: int) -> None:
+        async def apply_step(number: int) -> None:
             step = steps[number]
             try:
                 if step.copy:
@@ -189,7 +193,7 @@ class SingleWrites(Backend):
             except Rejected as error:
                 refusals[number] = error.message
 
-        await for_each(range(len(steps)), take)
+        await for_each(range(len(steps)), apply_step)
         return refusals
 
 

@@ -7,7 +7,7 @@ ignored.
 """
 
 from collections import deque
-from typing import Final
+from typing import Final, NamedTuple
 
 WINDOW_S: Final = 30.0
 """The time window in which disappeared instances are counted.
@@ -20,6 +20,8 @@ MANY: Final = 10
 
 With this minimum, a small deployment can scale down without the sync delaying the deletions.
 """
+_MANY_AFTER_OUTAGE: Final = 2
+"""The lower minimum after an outage, when the registry may have restarted without its data."""
 SEVERAL: Final = 5
 """The number of instances that must disappear within ``DOUBT_S`` for deletions to be delayed.
 
@@ -33,22 +35,36 @@ failure.
 """
 
 
+class _Counts(NamedTuple):
+    in_source: int
+    """The number of instances in the source registry."""
+    migrated: int
+    """The number of instances that have migrated to the target registry."""
+
+
+class _PastCounts(NamedTuple):
+    counts: _Counts
+    until_s: float
+    """The time at which other counts replaced these."""
+
+
 class Disappearances:
+    """The recent history of the number of instances in the source registry."""
+
     def __init__(self) -> None:
-        self._earlier: deque[tuple[float, int, int]] = deque()
-        """The history of instance counts.
+        self._counts = _Counts(in_source=0, migrated=0)
+        self._history: deque[_PastCounts] = deque()
+        """The earlier counts of the last ``WINDOW_S``, oldest first."""
 
-        Each tuple contains the time at which the counts changed, the previous number of instances
-        in the source, and the previous number of instances that had migrated to the target.
-        """
-        self._counts: tuple[int, int] = (0, 0)
+    def record(self, in_source: int, migrated: int, now_s: float) -> None:
+        """Record the current counts, and forget those that have left the window."""
+        counts = _Counts(in_source, migrated)
+        if counts != self._counts:
+            self._history.append(_PastCounts(self._counts, until_s=now_s))
+            self._counts = counts
 
-    def note(self, at_source: int, moved: int, now_s: float) -> None:
-        if (at_source, moved) != self._counts:
-            self._earlier.append((now_s, *self._counts))
-            self._counts = (at_source, moved)
-        while self._earlier and self._earlier[0][0] < now_s - WINDOW_S:
-            self._earlier.popleft()
+        while self._history and self._history[0].until_s < now_s - WINDOW_S:
+            self._history.popleft()
 
     def is_mass(self, now_s: float, *, after_outage: bool) -> bool:
         """Return True if enough instances disappeared recently to suggest a registry failure.
@@ -57,23 +73,70 @@ class Disappearances:
         instances. A failure is also assumed if several instances disappeared together and none
         remain.
         """
-        left, _ = self._counts
+        left = self._counts.in_source
         lost = self._lost_since(now_s - WINDOW_S)
-        # Use a lower threshold after an outage, because the registry may have restarted without its
-        # data.
-        many = 2 if after_outage else MANY
+        many = _MANY_AFTER_OUTAGE if after_outage else MANY
         most_are_lost = lost >= many and lost > left
         all_are_lost = left == 0 and self.is_in_doubt(now_s)
         return most_are_lost or all_are_lost
 
     def is_in_doubt(self, now_s: float) -> bool:
+        """Return True if several instances have just disappeared, so that more may follow."""
         return self._lost_since(now_s - DOUBT_S) >= SEVERAL
 
     def _lost_since(self, since_s: float) -> int:
-        at_source, moved = self._counts
+        """Return the largest net loss of instances since a time, not counting migrations."""
+        current = self._counts
         losses: list[int] = []
-        for until_s, source_had, had_moved in self._earlier:
+        for earlier, until_s in self._history:
             if until_s >= since_s:
-                newly_moved = max(0, moved - had_moved)
-                losses.append(source_had - at_source - newly_moved)
+                newly_migrated = max(0, current.migrated - earlier.migrated)
+                losses.append(earlier.in_source - current.in_source - newly_migrated)
         return max(losses, default=0)
+
+
+class MigrationEstimate:
+    """Estimates how many instances of one service have migrated from the source to the target.
+
+    An instance *migrates* if it stops registering in the source and registers in the target
+    instead. The estimate uses only counts. It records how many instances each registry has (the
+    *baselines*), and pairs later losses in the source with gains in the target. For example, if the
+    source loses three instances and the target gains two, then two have migrated.
+    """
+
+    __slots__ = ("_in_source", "_in_target", "_source_baseline", "_target_baseline")
+
+    def __init__(self) -> None:
+        self._in_source = 0
+        self._in_target = 0
+        self._source_baseline = 0
+        """The source's count when the baselines were last reset."""
+        self._target_baseline: int | None = None
+        """The target's smallest count since that reset, or None if a reset is due."""
+
+    def update(self, *, in_source: int, in_target: int) -> None:
+        """Record the current counts. ``in_target`` excludes the instances that the sync wrote."""
+        has_source_grown = in_source > self._in_source
+        self._in_source = in_source
+        self._in_target = in_target
+
+        if has_source_grown or self._target_baseline is None:
+            self._source_baseline = in_source
+            self._target_baseline = in_target
+        else:
+            self._target_baseline = min(self._target_baseline, in_target)
+
+    def discard_baselines(self) -> None:
+        """Make the next ``update`` reset the baselines."""
+        self._target_baseline = None
+
+    @property
+    def arrivals(self) -> int:
+        """The number of instances that the target has gained."""
+        return max(0, self._in_target - (self._target_baseline or 0))
+
+    @property
+    def migrated(self) -> int:
+        """The number of instances lost by the source for which one has arrived in the target."""
+        departures = self._source_baseline - self._in_source
+        return min(self.arrivals, departures)

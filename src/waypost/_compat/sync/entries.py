@@ -56,10 +56,10 @@ class BackendEntry(msgspec.Struct, frozen=True, gc=False):
     problem: str = ""
     """The reason why the instance cannot be copied to any registry, or "" if it can be copied."""
     is_spare: bool = False
-    """Whether the instance is a spare, or is a suspect instance that other instances precede.
+    """Whether the registry withholds calls from the instance while other instances can serve.
 
-    Such an instance gets no calls, so its copies are marked as critical. Its own ``health`` stays
-    as stored. Otherwise, the sync that wrote this entry would see a difference and keep writing it.
+    The copies of such an instance are marked as critical. Its own ``health`` stays as stored.
+    Otherwise, the sync that wrote this entry would see a difference and keep writing it.
     """
 
     @property
@@ -80,6 +80,7 @@ class BackendEntry(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_pickable(self) -> bool:
+        """Whether the health and the weight allow a consumer to call this instance."""
         return self.health in ("passing", "warning") and self.instance.weight != 0
 
 
@@ -116,7 +117,10 @@ def digest(text: str) -> str:
 
 
 def flat_meta(instance: Instance) -> dict[str, str]:
-    """Return the metadata with the facts (see ``_compat.facts``) and the tags as plain keys."""
+    """Return the metadata, with additional keys for the tags and the facts.
+
+    The *facts* are well-known fields such as the version and the zone (see ``_compat.facts``).
+    """
     tags = ",".join(instance.tags)
     return instance.meta | facts_of(instance) | ({"tags": tags} if tags else {})
 

@@ -3,7 +3,7 @@
 import re
 import ssl
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -14,16 +14,22 @@ from waypost._net.ip import is_loopback
 from waypost._protocol.access.credentials import without_misplaced_secret
 from waypost.errors import Invalid, none_of
 
+
+class _BackendType(NamedTuple):
+    default_port: int
+    options: tuple[str, ...]
+
+
 _ACCESS: Final = ("tls", "ca", "cert", "key", "insecure")
 """The URL options that concern the security of the connection."""
-BACKENDS: Final[dict[str, tuple[int, tuple[str, ...]]]] = {
-    "consul": (8500, (*_ACCESS, "dc")),
-    "etcd": (2379, (*_ACCESS, "layout")),
-    "eureka": (8761, _ACCESS),
-    "kubernetes": (6443, ("ca", "cert", "key", "context", "port", "flat")),
-    "nacos": (8848, (*_ACCESS, "namespace", "groups")),
-    "waypost": (8300, ()),
-    "zookeeper": (2181, (*_ACCESS, "layout")),
+BACKENDS: Final[dict[str, _BackendType]] = {
+    "consul": _BackendType(8500, (*_ACCESS, "dc")),
+    "etcd": _BackendType(2379, (*_ACCESS, "layout")),
+    "eureka": _BackendType(8761, _ACCESS),
+    "kubernetes": _BackendType(6443, ("ca", "cert", "key", "context", "port", "flat")),
+    "nacos": _BackendType(8848, (*_ACCESS, "namespace", "groups")),
+    "waypost": _BackendType(8300, ()),
+    "zookeeper": _BackendType(2181, (*_ACCESS, "layout")),
 }
 """The default port and the backend-specific URL options of each backend.
 
@@ -183,8 +189,7 @@ def parse_location(url: str, token_file: str | None = None, ca: str | None = Non
 
 def _validate_options(pairs: list[tuple[str, str]], backend_type: str) -> dict[str, str]:
     """Return the options of a URL by name, or raise ``Invalid``."""
-    _, own_options = BACKENDS[backend_type]
-    known = ("name", "token-file", *own_options)
+    known = ("name", "token-file", *BACKENDS[backend_type].options)
     options = dict(pairs)
 
     for key, value in pairs:

@@ -3,8 +3,9 @@
 import httpx2
 
 from waypost._compat.nacos.names import read_name
-from waypost._compat.sync.backends.nacos import _V3, NacosBackend
+from waypost._compat.sync.backends.nacos import NacosBackend
 from waypost._compat.sync.location import parse_location
+from waypost._compat.sync.nacos_api import _V3
 
 CLUSTERS = {"DEFAULT": 80, "east": 81}
 
@@ -32,8 +33,8 @@ def backend_of() -> NacosBackend:
 
 async def test_version_3_reads_every_cluster():
     backend = backend_of()
-    backend._api = _V3
-    assert [host.port for host in await backend._hosts(read_name("", "", "shop"))] == [80, 81]
+    backend._api._base_path = _V3
+    assert [host.port for host in await backend._api.hosts(read_name("", "", "shop"))] == [80, 81]
 
 
 async def test_mapping_is_read_with_version_3_if_version_1_cannot_search():

@@ -10,8 +10,9 @@ from tests.support.waiting import wait_until
 from tests.unit.server.api.test_preference import IDS, deploy
 from waypost._compat.eureka.bodies import SPARE_KEY
 from waypost._compat.sync.backends import eureka
-from waypost._compat.sync.backends.consul import _decode_row, _decode_rows, _entry_of
+from waypost._compat.sync.backends.consul import _decode_rows
 from waypost._compat.sync.backends.waypost import WaypostBackend
+from waypost._compat.sync.consul_rows import decode_row, entry_of
 from waypost._compat.sync.entries import MARK, copy_of
 from waypost._compat.sync.location import parse_location
 
@@ -26,7 +27,7 @@ async def test_consul_backend_ignores_split_weights() -> None:
         await server.features.routing.set_split("web", {"1": 90, "2": 10})
         body = (await server.request("/v1/health/service/web")).content
 
-    instances = [_entry_of(_decode_row(row)).instance for row in _decode_rows(body)]
+    instances = [entry_of(decode_row(row)).instance for row in _decode_rows(body)]
 
     assert [(each.weight, each.meta) for each in instances] == [(7, {}), (3, {})]
 

@@ -1,8 +1,9 @@
 """Sync instances to and from Consul.
 
 Instances from other registries are registered as external services on the Consul node
-``waypost-sync``.
+``waypost-sync``. Such an instance is called a *copy*.
 
+A *blocking query* is a long poll that returns when the modification index of its result changes.
 Consul cannot watch all instances with one query. The backend uses four blocking queries to detect
 that something has changed, and then compares the modification index of each service to find out
 which services to read again. A blocking query per service would not work, because Consul allows
@@ -15,21 +16,25 @@ Source: https://developer.hashicorp.com/consul/api-docs (catalog, health, blocki
 import asyncio
 import re
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import quote, urlencode
 
 import msgspec
-from msgspec.structs import replace
 
-from waypost._compat.facts import from_addresses, ports_in, to_consul, whole_weight
-from waypost._compat.sync.entries import MARK, BackendEntry, digest, flat_meta, read_instance
+from waypost._compat.sync.consul_rows import (
+    NODE,
+    check_of,
+    decode_row,
+    entry_of,
+    row_of,
+    service_of,
+)
+from waypost._compat.sync.entries import BackendEntry
 from waypost._compat.sync.http_backend import HttpBackend, paced, refusal
 from waypost._compat.sync.location import Location
 from waypost._compat.sync.pipelining import PipelinedResponse, get_each
 from waypost.errors import Invalid, Unauthenticated, Unavailable
-from waypost.model import NO_PORT, Health
 
-NODE: Final = "waypost-sync"
 WAIT_S: Final = 20
 """The maximum time that Consul may hold a blocking query.
 
@@ -55,68 +60,16 @@ _NO_TAG: Final = {"tag": f"{NODE}:none"}
 Consul applies a tag filter before it looks up nodes and checks, so such a query is cheap.
 ``_NO_NODE`` is a similar filter for nodes.
 """
-_MAINTENANCE: Final = ("_service_maintenance", "_node_maintenance")
 _NOT_IN_PATH: Final = re.compile(r"(^|/)\.{,2}(/|$)|.{1000}")
 """Matches a name with an empty, ``.`` or ``..`` path segment, or with 1,000 characters or more."""
 _ODD_NAME: Final = "The service name cannot be used in a URL path."
-_NOT_IN_KEY: Final = re.compile(r"[^A-Za-z0-9_-]|(?<=^consul)-")
-"""Matches what Consul forbids in a metadata key, including the hyphen of a ``consul-`` prefix."""
-
-
-class _Weights(msgspec.Struct, frozen=True, rename="pascal", gc=False):
-    passing: int = 1
-    warning: int = 1
-
-
-class _Locality(msgspec.Struct, frozen=True, rename="pascal", gc=False):
-    zone: str = ""
-
-
-class _Address(msgspec.Struct, frozen=True, rename="pascal", gc=False):
-    address: str = ""
-    port: int = 0
-
-
-class _Port(msgspec.Struct, frozen=True, rename="pascal", gc=False):
-    name: str
-    port: int
-
-
-class _Node(msgspec.Struct, frozen=True, rename="pascal", gc=False):
-    node: str
-    address: str = ""
-    locality: _Locality | None = None
-
-
-class _Service(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True, gc=False):
-    id: str = msgspec.field(name="ID")
-    service: str
-    address: str = ""
-    port: int = 0
-    tags: tuple[str, ...] | None = None
-    meta: dict[str, str] | None = None
-    weights: _Weights | None = None
-    locality: _Locality | None = None
-    kind: str = ""
-    tagged_addresses: dict[str, _Address] | None = None
-    ports: tuple[_Port, ...] | None = None
-
-
-class _Check(msgspec.Struct, frozen=True, rename="pascal", gc=False):
-    id: str = msgspec.field(name="CheckID")
-    status: str
-    notes: str = ""
-
-
-class _Row(msgspec.Struct, frozen=True, rename="pascal", gc=False):
-    node: _Node
-    service: _Service
-    checks: tuple[_Check, ...] | None = None
-
-
 _decode_rows = msgspec.json.Decoder(list[msgspec.Raw]).decode
-_decode_row = msgspec.json.Decoder(_Row).decode
 _decode_names = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class _Response(NamedTuple):
+    consul_index: str
+    body: bytes
 
 
 class _Known(msgspec.Struct, frozen=True):
@@ -132,7 +85,7 @@ class ConsulBackend(HttpBackend):
         super().__init__(location)
         self._scope = {"dc": location.options["dc"]} if "dc" in location.options else {}
         self._known: dict[str, _Known] = {}
-        self._responses: dict[str, tuple[str, bytes]] = {}
+        self._responses: dict[str, _Response] = {}
         """The Consul index and response body that each blocking query last returned."""
 
     async def watch(self) -> None:
@@ -163,10 +116,10 @@ class ConsulBackend(HttpBackend):
         This explicit check is needed because Consul returns an empty catalog instead of an error
         when access is denied.
         """
-        _, nodes = await self._get("catalog/nodes", {})
+        nodes = await self._get("catalog/nodes", {})
         # Consul's own servers are always in the catalog, so an empty list means that access was
         # denied.
-        if not _decode_rows(nodes):
+        if not _decode_rows(nodes.body):
             raise Unauthenticated(
                 "Consul lists no nodes, so no instances are visible. Provide a token file with "
                 "an ACL token that can read services and nodes."
@@ -175,11 +128,10 @@ class ConsulBackend(HttpBackend):
     async def _block_on(self, path: str, query: dict[str, str], has_changed: asyncio.Event) -> None:
         """Repeat one blocking query, and set ``has_changed`` whenever its index changes."""
         while True:
-            index, _ = self._responses[path]
+            index = self._responses[path].consul_index
             waiting = {"index": index, "wait": f"{WAIT_S}s"}
             self._responses[path] = await self._get(path, query | waiting)
-            new_index, _ = self._responses[path]
-            if new_index != index:
+            if self._responses[path].consul_index != index:
                 has_changed.set()
             await asyncio.sleep(PAUSE_S)
 
@@ -192,22 +144,23 @@ class ConsulBackend(HttpBackend):
         for name in self._known.keys() - names:
             old += self._known.pop(name).entries.values()
 
-        # The services to read in full. ``note_index`` adds the known ones that have changed.
+        # The services to read in full. ``check_index`` adds the known ones that have changed.
         due = list(names - self._known.keys())
 
-        def note_index(name: str, index: str, _: bytearray) -> None:
+        def check_index(name: str, index: str, _: bytearray) -> None:
             if index != self._known[name].index:
                 due.append(name)
 
-        def take(name: str, index: str, body: bytearray) -> None:
+        def store_service(name: str, index: str, body: bytearray) -> None:
             before = self._known.get(name, _Known()).entries
             current = self._entries_of(name, body, before)
             self._known[name] = _Known(index, current)
             old.extend(before[key] for key in before.keys() - current.keys())
             new.extend(current[key] for key in current.keys() - before.keys())
 
-        await self._get_services(list(self._known), _NO_TAG, note_index)
-        await self._get_services(due, {}, take)
+        # First fetch only the index of each known service, and then read the due services in full.
+        await self._get_services(list(self._known), _NO_TAG, check_index)
+        await self._get_services(due, {}, store_service)
 
         if not self.is_current:
             self.show_all(new)
@@ -215,9 +168,10 @@ class ConsulBackend(HttpBackend):
             self.show(old, new)
 
     def _names(self) -> set[str]:
+        """Return the names of the services to read, from the latest service list."""
         # Consul's service list is case-sensitive, but its service queries are case-insensitive.
         # Keep only one spelling of each name, so that no instance is read twice.
-        _, body = self._responses[_SERVICES]
+        body = self._responses[_SERVICES].body
         names = {name.lower(): name for name in sorted(_decode_names(body))}
         names.pop("consul", None)
         for name in list(filter(_NOT_IN_PATH.search, names)):
@@ -242,6 +196,7 @@ class ConsulBackend(HttpBackend):
     def _entries_of(
         self, name: str, body: bytearray, before: dict[int, BackendEntry]
     ) -> dict[int, BackendEntry]:
+        """Decode a service's rows. Reuse the entries in ``before`` for rows that are unchanged."""
         entries: dict[int, BackendEntry] = {}
         for text in _decode_rows(body):
             key = hash(bytes(text))
@@ -250,37 +205,38 @@ class ConsulBackend(HttpBackend):
                 continue
 
             with self.reading(name):
-                row = _decode_row(text)
+                row = decode_row(text)
                 # Skip service mesh proxies and gateways, because clients outside the mesh cannot
                 # use them.
                 if row.service.kind in ("", "typical"):
-                    entries[key] = _entry_of(row)
+                    entries[key] = entry_of(row)
         return entries
 
-    async def _get(self, path: str, query: dict[str, str]) -> tuple[str, bytes]:
+    async def _get(self, path: str, query: dict[str, str]) -> _Response:
         response = await self.request("GET", f"/v1/{path}", params=self._scope | query)
         if _INDEX not in response.headers:
             raise Unavailable("The server does not appear to be Consul. Check the address.")
 
-        denies = response.headers.get("X-Consul-Default-Acl-Policy") == "deny"
-        if denies and "X-Consul-Token" not in self.headers and response.content.strip() == b"{}":
+        denies_by_default = response.headers.get("X-Consul-Default-Acl-Policy") == "deny"
+        has_token = "X-Consul-Token" in self.headers
+        if denies_by_default and not has_token and response.content.strip() == b"{}":
             # If the token is missing, Consul 1.14 returns an empty service list instead of
             # rejecting the request.
             raise Unauthenticated(
                 "Consul lists no services without an ACL token. Provide a token file."
             )
 
-        return response.headers[_INDEX], response.content
+        return _Response(response.headers[_INDEX], response.content)
 
     def stored(self, copy: BackendEntry) -> BackendEntry:
         if copy.instance.service == "consul":
             raise Invalid("Consul reserves the service name 'consul' for its own servers.")
         if _NOT_IN_PATH.search(copy.instance.service):
             raise Invalid(_ODD_NAME)
-        return _entry_of(_Row(_Node(NODE), _service_of(copy), (_check_of(copy),)))
+        return entry_of(row_of(copy))
 
     def expected_refusal(self, copy: BackendEntry, /) -> str:
-        meta = _service_of(copy).meta or {}
+        meta = service_of(copy).meta or {}
         if len(meta) > META_PAIRS_MAX:
             return (
                 f"The copy has {len(meta)} metadata keys, but Consul accepts {META_PAIRS_MAX}. "
@@ -296,8 +252,8 @@ class ConsulBackend(HttpBackend):
         return ""
 
     async def put(self, copy: BackendEntry) -> None:
-        service = _service_of(copy)
-        check = msgspec.to_builtins(_check_of(copy))
+        service = service_of(copy)
+        check = msgspec.to_builtins(check_of(copy))
         body: dict[str, object] = {
             "Node": NODE,
             # Consul requires a node address. This placeholder is never used, because each synced
@@ -315,81 +271,3 @@ class ConsulBackend(HttpBackend):
     async def _change(self, operation: str, body: dict[str, object]) -> None:
         datacenter = {"Datacenter": self._scope.get("dc", "")}
         await self.request("PUT", f"/v1/catalog/{operation}", json=body | datacenter)
-
-
-def _entry_of(row: _Row) -> BackendEntry:
-    service = row.service
-    node = row.node
-    meta = dict(row.service.meta or {})
-    is_copy = node.node == NODE and MARK in meta
-
-    if is_copy:
-        _, _, instance_id = service.id.rpartition("~")  # See ``_id_of``.
-        # A copy has its ports in the metadata, because Consul has had the field only since 1.22.
-        ports = ports_in(meta, "port_")
-    else:
-        instance_id = f"{service.id}@{node.node}"
-        addresses = service.tagged_addresses or {}
-        tagged = {name: (address.address, address.port) for name, address in addresses.items()}
-        _, ports = from_addresses(tagged, meta)
-    locality = service.locality or node.locality
-
-    instance = read_instance(
-        service.service,
-        instance_id,
-        service.address or node.address,
-        service.port or NO_PORT,
-        meta,
-        weight=float(service.weights.passing if service.weights else 1),
-        zone=locality.zone if locality else "",
-        tags=service.tags or (),
-        ports=ports | {port.name: port.port for port in service.ports or ()},
-    )
-
-    key = f"{node.node}\n{service.id}"
-    return BackendEntry(key, instance, _health_of(row.checks or ()), service.service)
-
-
-def _health_of(checks: tuple[_Check, ...]) -> Health:
-    failing = [check for check in checks if check.status != "passing"]
-    if not failing:
-        return "passing"
-    if any(check.id.startswith(_MAINTENANCE) or check.notes == "draining" for check in failing):
-        return "draining"
-    return "warning" if all(check.status == "warning" for check in failing) else "critical"
-
-
-def _id_of(copy: BackendEntry) -> str:
-    """Return a unique Consul service id for a synced instance.
-
-    The id is normally prefixed with the service name. Consul ids are case-insensitive, so if the
-    instance's key is not lowercase, a hash is used as the prefix to avoid collisions.
-    """
-    name = copy.instance.service
-    prefix = name if copy.key.islower() else digest(name + copy.key)
-    return f"{prefix}~{copy.key}"
-
-
-def _service_of(copy: BackendEntry) -> _Service:
-    instance = copy.instance
-    meta = flat_meta(replace(instance, tags=()))
-    added, tags, urls = to_consul(replace(instance, meta=meta), {}, is_from_same_api=False)
-    pairs = sorted((meta | added).items())
-    tagged = {name: _Address(*address) for name, address in urls.items()}
-
-    return _Service(
-        id=_id_of(copy),
-        service=copy.written_service,
-        address=instance.host,
-        port=instance.port,
-        tags=instance.tags + tags,
-        meta={_NOT_IN_KEY.sub("_", key): value for key, value in pairs},
-        weights=_Weights(passing=whole_weight(instance.weight) or 1),
-        tagged_addresses=tagged or None,
-    )
-
-
-def _check_of(copy: BackendEntry) -> _Check:
-    status = copy.health if copy.is_pickable else "critical"
-    # Consul has no draining status, so ``_health_of`` recovers that state from the notes.
-    return _Check(id=_id_of(copy), status=status, notes=copy.health)

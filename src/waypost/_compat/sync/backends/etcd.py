@@ -6,7 +6,7 @@
                                           {"transport": {"tcp": "host:port/..."}, ...}
 
 Clients of these frameworks send requests to every listed address, so only healthy instances are
-written.
+written. An instance that the sync has written is a *copy*, and any other is an *original*.
 
 Sources: etcd's ``client/v3/naming/endpoints``, go-zero's ``core/discov`` and ai-dynamo-runtime 1.6.
 """
@@ -99,17 +99,17 @@ class EtcdBackend(SingleWrites):
             end = b"\0"
 
         known: dict[bytes, list[BackendEntry]] = {}
-        after = start
+        page_start = start
         revision = 0
         while True:
-            request = rpc.range_request(after, end, limit=KEYS_PER_PAGE, revision=revision)
+            request = rpc.range_request(page_start, end, limit=KEYS_PER_PAGE, revision=revision)
             page = await self._client.range(request)
             # Revision 0 requests the latest state. Read all pages at the first page's revision.
             revision = revision or page.header.revision
             known |= {pair.key: self._read(pair) for pair in page.kvs}
             if not page.more:
                 break
-            after = page.kvs[-1].key + b"\0"  # The smallest key that follows this page.
+            page_start = page.kvs[-1].key + b"\0"  # The smallest key that follows this page.
 
         self.show_all(entry for entries in known.values() for entry in entries)
 
@@ -131,8 +131,8 @@ class EtcdBackend(SingleWrites):
         return entries
 
     def _entry_of(self, key: str, value: bytes) -> BackendEntry:
-        name, _, last = key.rpartition("/")
-        return BackendEntry(key, self._decode(name, last, value), spelling=name)
+        name, _, last_segment = key.rpartition("/")
+        return BackendEntry(key, self._decode(name, last_segment, value), spelling=name)
 
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
         return self._entry_of(*self._encode(copy)) if copy.is_pickable else None
@@ -147,7 +147,9 @@ class EtcdBackend(SingleWrites):
     async def _change(self, name: str, source: str, value: bytes | None) -> None:
         """Put or delete a key, provided that it is absent or holds a copy from ``source``.
 
-        The watch may not have reported an original yet, so the transaction checks the revision.
+        A ``value`` of None deletes the key. The watch may not have reported an original yet, so
+        each write is a compare-and-swap. The first attempt assumes that the key is absent. A failed
+        attempt returns the present value, and the next attempt expects that value's revision.
         """
         key = (self._prefix + name).encode()
         present = rpc.ABSENT
@@ -169,7 +171,7 @@ class EtcdBackend(SingleWrites):
             raise Rejected(error.message) from None
 
 
-def _from_grpc(name: str, last: str, value: bytes) -> Instance:
+def _from_grpc(name: str, last_segment: str, value: bytes) -> Instance:
     if not value.lstrip().startswith(b"{"):
         raise Invalid(
             "The value is not JSON. If the values are plain addresses, add ?layout=go-zero "
@@ -184,7 +186,7 @@ def _from_grpc(name: str, last: str, value: bytes) -> Instance:
     if not isinstance(meta, dict):
         meta = {} if meta is None else {"metadata": meta}
 
-    return read_instance(name, last, *split_address(endpoint.addr), meta)
+    return read_instance(name, last_segment, *split_address(endpoint.addr), meta)
 
 
 def _to_grpc(copy: BackendEntry) -> tuple[str, bytes]:
@@ -195,8 +197,8 @@ def _to_grpc(copy: BackendEntry) -> tuple[str, bytes]:
     return f"{copy.spelling or instance.shown_service}/{instance.id}", msgspec.json.encode(endpoint)
 
 
-def _from_go_zero(name: str, last: str, value: bytes) -> Instance:
-    instance_id, _, path = last.partition(f";{MARK}=")
+def _from_go_zero(name: str, last_segment: str, value: bytes) -> Instance:
+    instance_id, _, path = last_segment.partition(f";{MARK}=")
     host, port = split_address(value.decode())
     return read_instance(name, instance_id, host, port, {MARK: path} if path else {})
 
@@ -208,14 +210,14 @@ def _to_go_zero(copy: BackendEntry) -> tuple[str, bytes]:
     return key, address_of(instance).encode()
 
 
-def _from_dynamo(name: str, last: str, value: bytes) -> Instance:
+def _from_dynamo(name: str, last_segment: str, value: bytes) -> Instance:
     worker = msgspec.json.decode(value, type=_Worker)
     record = _decode_object(value)
     record.pop("waypost", None)
     address, _, _ = worker.transport.tcp.removeprefix("tcp://").partition("/")
     host, port = split_address(address)
     meta = {**worker.waypost, _DYNAMO: record}
-    return read_instance(name.replace("/", "."), last, host, port, meta)
+    return read_instance(name.replace("/", "."), last_segment, host, port, meta)
 
 
 def _to_dynamo(copy: BackendEntry) -> tuple[str, bytes]:

@@ -2,9 +2,9 @@
 
 The Service NAME is the Waypost service NAMESPACE/NAME, or NAME with the option ``flat``.
 
-Each synced instance is written as a separate EndpointSlice, with its metadata in an annotation.
-Pods reach the instance through the Service with the same service name. The sync never creates or
-modifies that Service.
+Each instance that the sync writes (a *copy*) is a separate EndpointSlice, with its metadata in an
+annotation. Pods reach the copy through the Service with the same name. The sync never creates or
+modifies that Service. The endpoints of all other slices are *originals*.
 
 The EndpointSlices of a Service are read together, because no single slice describes the Service. A
 slice omits the ports that its pods lack, and a dual-stack pod is in one slice per IP version. The
@@ -19,8 +19,7 @@ Source: https://kubernetes.io/docs/concepts/services-networking/endpoint-slices/
 
 import asyncio
 import ipaddress
-import re
-from collections.abc import Generator, Sequence
+from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -42,9 +41,10 @@ from waypost._compat.sync.entries import (
     flat_meta,
     read_instance,
 )
+from waypost._compat.sync.kubernetes_ports import DNS_LABEL, main_port_names, with_valid_names
 from waypost._compat.sync.location import Location
 from waypost.errors import Invalid, Rejected
-from waypost.model import NO_PORT, Health
+from waypost.model import NO_PORT, Health, Instance
 
 LIST_EVERY_S: Final = 120.0
 """How often to list all EndpointSlices again.
@@ -55,23 +55,13 @@ _SERVICE: Final = "kubernetes.io/service-name"
 _MANAGER: Final = "endpointslice.kubernetes.io/managed-by"
 _API_SERVER: Final = "kubernetes"
 """The Service of the Kubernetes API itself, which is never synced."""
-_LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
-_LABEL_CHARS_MAX: Final = 63
-"""The maximum length of a DNS label (RFC 1123)."""
-_AUXILIARY: Final = re.compile(
-    r"\b(metrics?|prom(etheus)?|exporter|monitoring|telemetry|health(z|check)?|admin|management"
-    r"|mgmt|actuator|jmx|stats|status|probes?|readiness|liveness|debug|pprof)\b"
-)
-"""The words that Helm charts commonly use in the name of a port that is not meant for consumers."""
-_WEB: Final = re.compile(r"(kubernetes\.io/)?(https?|http2|h2c|grpc|wss?)(-.*)?")
-"""An ``appProtocol`` or a port name that denotes HTTP or gRPC, with an optional Istio suffix."""
 
 
 class KubernetesBackend(SingleWrites):
     def __init__(self, location: Location) -> None:
         super().__init__(replace(location, path=location.path or "/default"))
         self._namespace = self.location.path[1:]
-        if not _LABEL.fullmatch(self._namespace):
+        if not DNS_LABEL.fullmatch(self._namespace):
             raise Invalid("The URL path must be a namespace, as in kubernetes:///default.")
         if not location.addresses and location.options.keys() & {"token-file", "ca", "cert"}:
             raise Invalid(
@@ -105,23 +95,25 @@ class KubernetesBackend(SingleWrites):
         self._client = AsyncClient(config, self._namespace, field_manager=MARK, trust_env=False)
         try:
             while True:
-                listing = self._client.list(EndpointSlice, chunk_size=500)
-                slices = {
-                    _name_of(endpoint_slice): endpoint_slice async for endpoint_slice in listing
-                }
-                grouped: dict[str, list[EndpointSlice]] = {}
-                for endpoint_slice in slices.values():
-                    grouped.setdefault(_service_of(endpoint_slice), []).append(endpoint_slice)
-
-                self.unreadable.clear()
-                entries = {name: self._read(name, group) for name, group in grouped.items()}
-                self.show_all(entry for group in entries.values() for entry in group)
-
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(LIST_EVERY_S):
-                        await self._watch(slices, entries, listing.resourceVersion)
+                await self._list_and_watch()
         finally:
             await self._client.close()
+
+    async def _list_and_watch(self) -> None:
+        """Read all EndpointSlices, and then apply their changes for ``LIST_EVERY_S``."""
+        listing = self._client.list(EndpointSlice, chunk_size=500)
+        slices = {_name_of(endpoint_slice): endpoint_slice async for endpoint_slice in listing}
+        by_service: dict[str, list[EndpointSlice]] = {}
+        for endpoint_slice in slices.values():
+            by_service.setdefault(_service_of(endpoint_slice), []).append(endpoint_slice)
+
+        self.unreadable.clear()
+        entries = {service: self._read(service, group) for service, group in by_service.items()}
+        self.show_all(entry for group in entries.values() for entry in group)
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LIST_EVERY_S):
+                await self._watch(slices, entries, listing.resourceVersion)
 
     async def _watch(
         self,
@@ -141,7 +133,8 @@ class KubernetesBackend(SingleWrites):
             for service in {_service_of(before), _service_of(changed)}:
                 old = entries.pop(service, [])
                 group = [other for other in slices.values() if _service_of(other) == service]
-                if new := self._read(service, group):
+                new = self._read(service, group)
+                if new:
                     entries[service] = new
                 self.show(old, new)
 
@@ -159,7 +152,7 @@ class KubernetesBackend(SingleWrites):
         for endpoint_slice in slices:
             with self.reading(_name_of(endpoint_slice)):
                 # Kubernetes does not check this label, which could select another namespace.
-                if not _LABEL.fullmatch(service):
+                if not DNS_LABEL.fullmatch(service):
                     raise Invalid(f"The label {_SERVICE} is not a Service name. Correct it.")
                 if MARK in _meta_of(endpoint_slice):
                     entries += self._copies_in(endpoint_slice)
@@ -172,11 +165,13 @@ class KubernetesBackend(SingleWrites):
         return sorted(entries, key=lambda entry: entry.is_pickable)
 
     def _copies_in(self, endpoint_slice: EndpointSlice) -> list[BackendEntry]:
+        """Return the entries of a slice that a sync has written, with the slice's name as key."""
         ports = _ports_of(endpoint_slice)
         if not ports:
             raise Invalid("The EndpointSlice has no port. Delete the EndpointSlice.")
 
-        # A sync with a different ``port`` option may have written the slice. The main port is last.
+        # The main port is unnamed or has the name in the ``port`` option. A sync with a different
+        # option may have written the slice, so fall back to the last port (see ``_ports_for``).
         port = ports.get("") or ports.get(self._port_name) or list(ports.values())[-1]
         service = self._prefix + _service_of(endpoint_slice)
         return [
@@ -186,8 +181,8 @@ class KubernetesBackend(SingleWrites):
             for endpoint in endpoint_slice.endpoints or ()
         ]
 
-    def _slice_of(self, copy: BackendEntry) -> EndpointSlice:
-        instance = copy.instance
+    def _service_name_for(self, instance: Instance) -> str:
+        """Return the name of an instance's Kubernetes Service, or raise ``Invalid``."""
         if not instance.service.startswith(self._prefix):
             raise Invalid(
                 f"The service is outside the namespace {self._namespace}. Add --service "
@@ -195,8 +190,24 @@ class KubernetesBackend(SingleWrites):
             )
 
         service = instance.service.removeprefix(self._prefix)
-        if service == _API_SERVER or not _LABEL.fullmatch(service):
+        if service == _API_SERVER or not DNS_LABEL.fullmatch(service):
             raise Invalid("A Kubernetes Service name must be a DNS label other than 'kubernetes'.")
+        return service
+
+    def _ports_for(self, instance: Instance) -> dict[str, int]:
+        """Return an instance's ports by their name in Kubernetes, with the main port last."""
+        ports = with_valid_names(instance.ports)
+        # Leave the main port unnamed if the instance uses the configured name for another port.
+        is_taken = ports.get(self._port_name, instance.port) != instance.port
+        main_name = "" if is_taken else self._port_name
+        ports.pop(main_name, None)
+        ports[main_name] = instance.port
+        return ports
+
+    def _slice_of(self, copy: BackendEntry) -> EndpointSlice:
+        """Build the EndpointSlice for a copy, or raise ``Invalid``."""
+        instance = copy.instance
+        service = self._service_name_for(instance)
 
         address = ipaddress.ip_address(instance.host)
         if address.is_loopback or address.is_link_local or address.is_unspecified:
@@ -204,13 +215,7 @@ class KubernetesBackend(SingleWrites):
         if instance.port == NO_PORT:
             raise Invalid("An EndpointSlice requires a port. Register the instance with a port.")
 
-        ports = _labeled(instance.ports)
-        # Leave the main port unnamed if the instance uses the configured name for another port.
-        is_taken = ports.get(self._port_name, instance.port) != instance.port
-        main_name = "" if is_taken else self._port_name
-        ports.pop(main_name, None)
-        ports[main_name] = instance.port
-
+        ports = self._ports_for(instance)
         meta = flat_meta(instance) | {ID_KEY: instance.id}
         conditions = EndpointConditions(
             ready=copy.is_pickable, terminating=copy.health == "draining"
@@ -240,32 +245,34 @@ class KubernetesBackend(SingleWrites):
             await self._client.apply(self._slice_of(copy), force=True)
 
     async def delete(self, entry: BackendEntry) -> None:
-        with _refusals(accept=404):
+        with _refusals(ignore_not_found=True):
             await self._client.delete(EndpointSlice, entry.key)
 
 
 @contextmanager
-def _refusals(accept: int = 0) -> Generator[None]:
-    """Raise ``Rejected`` for an API error that concerns only this request.
-
-    An error with the status ``accept`` is ignored. The default of 0 matches no status.
-    """
+def _refusals(*, ignore_not_found: bool = False) -> Generator[None]:
+    """Raise ``Rejected`` for an API error that concerns only this request."""
     try:
         yield
     except ApiError as error:
         if error.status.code not in (400, 403, 404, 413, 422):
             raise
-        if error.status.code != accept:
+        if not (ignore_not_found and error.status.code == 404):
             raise Rejected(str(error)) from None
 
 
-def _originals_in(service: str, slices: list[EndpointSlice], wanted: str) -> list[BackendEntry]:
-    """Return an entry for each pod of a Service. A pod without a main port has a ``problem``."""
+def _originals_in(
+    service: str, slices: list[EndpointSlice], port_option: str
+) -> list[BackendEntry]:
+    """Return an entry for each pod of a Service. A pod without a main port has a ``problem``.
+
+    The main port is the one that consumers call. ``port_option`` is the URL's ``port`` option.
+    """
     offered = [
         port for endpoint_slice in slices for port in endpoint_slice.ports or () if port.port
     ]
     try:
-        names = _main_port_names(offered, wanted)
+        names = main_port_names(offered, port_option)
         problem = f"The pod has no port {names[0]!r}. Check the Service's targetPort."
     except Invalid as error:
         names = []
@@ -298,64 +305,12 @@ def _originals_in(service: str, slices: list[EndpointSlice], wanted: str) -> lis
     return entries
 
 
-def _main_port_names(ports: Sequence[EndpointPort], wanted: str) -> list[str]:
-    """Return the name of the port that consumers call, or its names if it has several.
-
-    Raises:
-        Invalid: No port is suitable, or several ports are equally suitable.
-    """
-    if not ports:
-        raise Invalid("The Service has no port. Add a port to the Service.")
-
-    names = ", ".join(sorted({port.name or "(unnamed)" for port in ports}))
-    if wanted:
-        ports = (
-            [port for port in ports if port.name == wanted]
-            or [port for port in ports if port.appProtocol == wanted]
-            or [port for port in ports if not port.name]
-        )
-        if not ports:
-            raise Invalid(
-                f"None of the ports ({names}) has the name or appProtocol {wanted!r}. Rename a "
-                "port, or change ?port= in the URL."
-            )
-
-    # Each rule narrows the choice, unless no port satisfies the rule.
-    ports = [port for port in ports if not _AUXILIARY.search(port.name or "")] or ports
-    ports = [port for port in ports if port.protocol in (None, "TCP")] or ports
-    ports = [port for port in ports if port.name == "http"] or ports
-    ports = [port for port in ports if _WEB.fullmatch(port.appProtocol or port.name or "")] or ports
-
-    chosen = sorted({port.name or "" for port in ports})
-    if len(chosen) > 1 and len({port.port for port in ports}) > 1:
-        raise Invalid(
-            f"The main port is ambiguous ({names}). Name one port 'http', or add ?port=NAME to "
-            "the URL."
-        )
-    return chosen
-
-
-def _labeled(ports: dict[str, int]) -> dict[str, int]:
-    """Return the ports with names that Kubernetes accepts. A name that is already valid is kept."""
-    labeled = {name: port for name, port in ports.items() if _LABEL.fullmatch(name)}
-    for name in sorted(ports.keys() - labeled.keys()):
-        label = re.sub(r"[^a-z0-9]+", "-", name.lower())[:_LABEL_CHARS_MAX].strip("-")
-        collides = labeled.get(label, ports[name]) != ports[name]
-        if not label or collides:
-            raise Invalid(
-                f"The port name {name!r} cannot be converted to a unique DNS label, which "
-                "Kubernetes requires. Rename the port."
-            )
-        labeled[label] = ports[name]
-    return labeled
-
-
 def _entry_of(
     service: str, endpoint_slice: EndpointSlice, endpoint: Endpoint, port: int | None
 ) -> BackendEntry:
     host = endpoint.addresses[0]
-    name = f"{host}:{port}" if port else host
-    instance = read_instance(service, name, host, port or NO_PORT, _meta_of(endpoint_slice))
+    instance_id = f"{host}:{port}" if port else host
+    instance = read_instance(service, instance_id, host, port or NO_PORT, _meta_of(endpoint_slice))
     ports = {name: number for name, number in _ports_of(endpoint_slice).items() if name}
     instance = replace(instance, zone=endpoint.zone or "", ports=ports)
     return BackendEntry(instance.id, instance, _health_of(endpoint.conditions))

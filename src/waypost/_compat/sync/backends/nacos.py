@@ -6,16 +6,14 @@ Synced instances are registered as ephemeral, because a Nacos service cannot mix
 persistent instances. The backend renews them by registering them again, because a heartbeat would
 also mark unhealthy instances as healthy.
 
-Sources: https://nacos.io/en/docs/v1/open-api/ and the v3 admin API, which is needed because Nacos
-3.2 removed the v1 API.
+An instance that the sync has written is a *copy*. ``sync.nacos_api`` sends the requests.
 """
 
 import asyncio
-import itertools
 import re
 import time
 from collections.abc import Mapping, Sequence
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -33,7 +31,8 @@ from waypost._compat.sync.entries import (
 )
 from waypost._compat.sync.http_backend import HttpBackend, paced
 from waypost._compat.sync.location import Location
-from waypost._compat.sync.reconciler import SyncStep
+from waypost._compat.sync.nacos_api import NO_SUCH_API, NacosApi, Registration
+from waypost._compat.sync.steps import SyncStep
 from waypost._net.host_port import join_host_port
 from waypost.errors import Invalid, Rejected, Unauthenticated, repr_without
 from waypost.model import NACOS_NAME_KEY, Record, dotted_name
@@ -44,19 +43,12 @@ RENEW_S: Final = 30.0
 Nacos removes a client's instances after three minutes of inactivity, regardless of the configured
 timeouts.
 """
-NAMES_PER_PAGE: Final = 500
-"""The number of service names per list request. Large pages reduce the requests per poll."""
 META_CHARS_MAX: Final = 1_024
 """Nacos's default limit for the total length of an instance's metadata keys and values."""
 _TIMEOUTS: Final = dict.fromkeys(
     ("preserved.heart.beat.timeout", "preserved.ip.delete.timeout"), "86400000"
 )
 """Metadata that sets a copy's heartbeat timeouts to one day, as the sync sends no heartbeats."""
-_NO_SUCH_API: Final = (404, 410, 501)
-"""The HTTP statuses with which Nacos responds to a path that it does not serve."""
-_V1: Final = "/v1/ns"
-_V3: Final = "/v3/admin/ns"
-_T = TypeVar("_T")
 
 
 class _Login(msgspec.Struct, frozen=True, rename="camel"):
@@ -64,45 +56,6 @@ class _Login(msgspec.Struct, frozen=True, rename="camel"):
     token_ttl: float
 
     __repr__ = repr_without("access_token")
-
-
-class _NamesV1(msgspec.Struct, frozen=True):
-    doms: list[str]
-
-
-class _HostsV1(msgspec.Struct, frozen=True):
-    hosts: list[Host]
-
-
-class _Named(msgspec.Struct, frozen=True, rename="camel"):
-    name: str
-    group_name: str
-
-
-class _Page(msgspec.Struct, frozen=True, rename="camel"):
-    page_items: list[_Named]
-
-
-class _Service(msgspec.Struct, frozen=True, rename="camel"):
-    cluster_map: dict[str, object] | None = None
-
-
-class _Registration(msgspec.Struct, frozen=True):
-    metadata: dict[str, str | None] | None = None
-
-
-class _Config(msgspec.Struct, frozen=True, rename="camel"):
-    data_id: str = ""
-    content: str | None = None
-
-
-class _Configs(msgspec.Struct, frozen=True, rename="camel"):
-    page_items: list[_Config]
-    pages_available: int = 1
-
-
-class _ResponseV3(msgspec.Struct, Generic[_T], frozen=True):
-    data: _T
 
 
 class NacosBackend(HttpBackend):
@@ -114,9 +67,14 @@ class NacosBackend(HttpBackend):
         location.login()
         self._namespace = location.options.get("namespace") or PUBLIC
         self._groups = location.options.get("groups", DEFAULT_GROUP).split(",")
-        self._api = _V1
+        self._api = NacosApi(self.request, self._namespace)
         self._owners: dict[str, NacosName] = {}
-        """The Nacos name that owns each Waypost service name."""
+        """The Nacos name that owns each Waypost service name.
+
+        Nacos names are case-sensitive, but Waypost names are not. If several Nacos names differ
+        only in case, the owner maps to the normal Waypost name (``NacosName.plain``). The others
+        map to names that include a hash (``NacosName.hashed``).
+        """
         self._persistent: set[NacosName] = set()
         """The services with persistent instances, to which Nacos cannot add ephemeral copies."""
         self._writing = asyncio.Lock()
@@ -125,14 +83,9 @@ class NacosBackend(HttpBackend):
         """The time of each recent write, by service and entry key. See ``_renew``."""
 
     async def watch(self) -> None:
-        self._log_in_at_s = 0.0
+        self._log_in_at_s = 0.0  # When the next login is due. A new connection logs in at once.
         await self._log_in()
-
-        query = {"namespaceId": self._namespace, "pageNo": 1, "pageSize": 1}
-        response = await self.request(
-            "GET", f"{_V1}/service/list", params=query, accept=_NO_SUCH_API
-        )
-        self._api = _V1 if response.is_success else _V3
+        await self._api.detect_version()
 
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.keep_renewing(self._renew, RENEW_S))
@@ -141,13 +94,14 @@ class NacosBackend(HttpBackend):
                 await paced(self._read)
 
     async def _log_in(self) -> None:
+        """Log in if there are credentials, and again after half of the access token's lifetime."""
         if time.monotonic() < self._log_in_at_s or not self.location.token():
             return
 
         user, password = self.location.login()
         form = {"username": user, "password": password}
         for path in ("/v1/auth/users/login", "/v3/auth/user/login"):
-            response = await self.request("POST", path, data=form, accept=(403, 500, *_NO_SUCH_API))
+            response = await self.request("POST", path, data=form, accept=(403, 500, *NO_SUCH_API))
             if response.is_success:
                 login = msgspec.json.decode(response.content, type=_Login)
                 self.headers["Authorization"] = f"Bearer {login.access_token}"
@@ -156,6 +110,7 @@ class NacosBackend(HttpBackend):
         raise Unauthenticated("The Nacos login failed. Check the USER:PASSWORD in the token file.")
 
     async def _read(self) -> None:
+        """Poll all services once, and show their instances."""
         known, owners = self._previous_poll()
         # Also query every service from the previous poll. If the service list changes between
         # pages, a service can be missing from the list, and its instances would wrongly be treated
@@ -163,9 +118,7 @@ class NacosBackend(HttpBackend):
         names = set(known)
         await self._add_listed_names(names)
 
-        # Nacos names are case-sensitive, but Waypost names are not. If several Nacos names differ
-        # only in case, one of them maps to the normal Waypost name, and the others map to names
-        # that include a hash.
+        # An existing owner stays. The sorting makes the choice of a new owner deterministic.
         for name in sorted(names, key=lambda name: name.name, reverse=True):
             owners.setdefault(name.plain, name)
         self._owners = owners
@@ -175,7 +128,7 @@ class NacosBackend(HttpBackend):
 
         async def read_service(name: NacosName) -> None:
             try:
-                hosts = await self._hosts(name)
+                hosts = await self._api.hosts(name)
             except (Rejected, msgspec.ValidationError) as error:
                 self.unreadable[name.grouped] = str(error)
                 entries.extend(known.get(name, ()))
@@ -214,87 +167,30 @@ class NacosBackend(HttpBackend):
     async def _add_listed_names(self, names: set[NacosName]) -> None:
         """Fetch the service names of every group that the sync covers."""
         for group in self._groups:
-            for name in await self._names(group):
+            for name in await self._api.service_names(group):
                 with self.reading(name):
                     names.add(read_name(self._namespace, group, name))
 
-    async def _names(self, group: str) -> set[str]:
-        seen: set[_Named] = set()
-        query = {"namespaceId": self._namespace, "groupName": group, "pageSize": NAMES_PER_PAGE}
-        for number in itertools.count(1):
-            path = f"{self._api}/service/list"
-            body = (await self.request("GET", path, params=query | {"pageNo": number})).content
-            if self._api == _V1:
-                page = [
-                    _Named(name, group) for name in msgspec.json.decode(body, type=_NamesV1).doms
-                ]
-            else:
-                page = msgspec.json.decode(body, type=_ResponseV3[_Page]).data.page_items
-
-            # Also stop at a page without new names, in case the server repeats its last page.
-            is_last = len(page) < NAMES_PER_PAGE or seen.issuperset(page)
-            seen.update(page)
-            if is_last:
-                break
-        return {named.name for named in seen if named.group_name == group}
-
-    async def _hosts(self, name: NacosName) -> list[Host]:
-        if self._api == _V1:
-            response = await self.request("GET", f"{_V1}/instance/list", params=_query(name))
-            return msgspec.json.decode(response.content, type=_HostsV1).hosts
-
-        # Without a list of clusters, Nacos 3.0 to 3.2 returns only the default cluster
-        # (alibaba/nacos#14778). The statuses 400 and 404 mean that the service does not exist.
-        query = _query(name)
-        response = await self.request("GET", f"{_V3}/service", params=query, accept=(400, 404))
-        clusters = (
-            _decode(response.content, _Service, _V3).cluster_map if response.is_success else {}
-        )
-
-        query["clusterName"] = ",".join(clusters or ())
-        response = await self.request("GET", "/v3/client/ns/instance/list", params=query)
-        return _decode(response.content, list[Host], _V3)
-
     def _translate(self, copy: BackendEntry) -> tuple[NacosName, Host]:
         """Return the Nacos name and host of a copy. Raise ``Invalid`` if the sync excludes it."""
+        name = self._nacos_name_of(copy)
+        return name, _host_of_copy(name, copy)
+
+    def _nacos_name_of(self, copy: BackendEntry) -> NacosName:
         name = name_of(copy.instance)
-        if NACOS_NAME_KEY not in copy.instance.meta:
+        has_explicit_name = NACOS_NAME_KEY in copy.instance.meta
+        if not has_explicit_name:
             # The public namespace receives the services of every namespace.
             if self._namespace == PUBLIC:
                 name = read_name(PUBLIC, DEFAULT_GROUP, dotted_name(copy.instance.shown_service))
             name = self._owners.get(copy.instance.service, name)
         if name is None or name.namespace != self._namespace or name.group not in self._groups:
             raise Invalid("The service is outside the namespace and groups that this sync covers.")
-
-        instance = copy.instance
-        weight = instance.weight
-        if weight:
-            weight = min(max(weight, 0.01), 10_000.0)  # The range that Nacos accepts.
-        instance = replace(
-            instance,
-            meta=flat_meta(replace(instance, weight=None)) | _TIMEOUTS | {ID_KEY: instance.id},
-            zone=re.sub(r"[^0-9A-Za-z-]", "-", instance.zone)[:64],
-            weight=weight,
-        )
-
-        record = Record(
-            instance=instance,
-            health=copy.health,
-            since_ms=0,
-            why="",
-            suspect=False,
-            session="",
-            revision=0,
-        )
-        host = host_of(name, record)
-        # Nacos identifies an instance by its address, so omit the id if there is no room for it.
-        if host.metadata and _length(host.metadata) > META_CHARS_MAX:
-            del host.metadata[ID_KEY]
-        return name, host
+        return name
 
     def expected_refusal(self, copy: BackendEntry, /) -> str:
         name, host = self._translate(copy)
-        length = _length(host.metadata or {})
+        length = _meta_length(host.metadata or {})
         if length > META_CHARS_MAX:
             return (
                 f"The copy has {length:,} characters of metadata, but Nacos accepts "
@@ -309,38 +205,7 @@ class NacosBackend(HttpBackend):
 
     async def dubbo_mapping(self, namespace: str, /) -> dict[str, str]:
         del namespace  # The consumers of this registry use the namespace in its URL.
-        try:
-            return await self._read_mapping(self._api)
-        except Rejected:
-            if self._api != _V1:
-                raise
-            # By default, Nacos 3.0 and 3.1 serve version 1 for naming, but not for searches.
-            return await self._read_mapping(_V3)
-
-    async def _read_mapping(self, api: str) -> dict[str, str]:
-        mapping: dict[str, str] = {}
-        if api == _V1:
-            tenant = "" if self._namespace == PUBLIC else self._namespace
-            path = "/v1/cs/configs"
-            scope = {"tenant": tenant, "group": "mapping"}
-        else:
-            path = "/v3/admin/cs/config/list"
-            scope = {"namespaceId": self._namespace, "groupName": "mapping"}
-
-        query = scope | {"search": "accurate", "dataId": "", "pageSize": NAMES_PER_PAGE}
-        for number in itertools.count(1):
-            body = (await self.request("GET", path, params=query | {"pageNo": number})).content
-            page = _decode(body, _Configs, api)
-            for config in page.page_items:
-                content = config.content
-                if content is None:  # The v3 API lists configurations without their content.
-                    config_query = scope | {"dataId": config.data_id}
-                    response = await self.request("GET", "/v3/admin/cs/config", params=config_query)
-                    content = _decode(response.content, _Config, api).content
-                mapping[config.data_id] = content or ""
-            if number >= page.pages_available:
-                break
-        return mapping
+        return await self._api.dubbo_mapping()
 
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
         # Do not write draining instances, because Nacos has no suitable state for them. Nacos hides
@@ -367,7 +232,7 @@ class NacosBackend(HttpBackend):
 
     async def put(self, copy: BackendEntry) -> None:
         name, host = self._translate(copy)
-        present = await self._hosts_at(name, host)
+        present = await self._api.hosts_at(name, host)
         if not all(map(_is_copy, present)):
             return  # A provider has registered this address since the last poll.
 
@@ -380,79 +245,76 @@ class NacosBackend(HttpBackend):
         # Remove the copies of this address in other clusters, which the write would not replace.
         for other in present:
             if other.cluster_name != host.cluster_name:
-                await self.request("DELETE", f"{self._api}/instance", params=_place(name, other))
+                await self._api.deregister(name, other)
 
-        metadata = msgspec.json.encode(host.metadata).decode()
-        form = {"weight": host.weight, "healthy": host.healthy, "metadata": metadata}
-        await self.request("POST", f"{self._api}/instance", data=_place(name, host) | form)
+        await self._api.register(name, host)
 
     async def delete(self, entry: BackendEntry) -> None:
         name, host = self._translate(entry)
-        present = await self._hosts_at(name, host)
+        present = await self._api.hosts_at(name, host)
         if present and not any(map(_is_copy, present)):
-            return
+            return  # A provider has taken over this address since the last poll.
         if not await self._has_hidden_original(name, host, present):
-            await self.request("DELETE", f"{self._api}/instance", params=_place(name, host))
+            await self._api.deregister(name, host)
 
     async def _has_hidden_original(self, name: NacosName, host: Host, listed: list[Host]) -> bool:
-        """Return True if a disabled original, which lists omit, has the identity of ``host``."""
+        """Return True if a provider has a disabled instance in the place of ``host``.
+
+        Nacos identifies an instance by its address and cluster. ``listed`` has the instances at
+        that address, but Nacos omits disabled instances from lists, so they need another request.
+        """
         if any(other.cluster_name == host.cluster_name for other in listed):
             return False
-        # The status for a missing instance depends on the version of Nacos.
-        response = await self.request(
-            "GET",
-            f"{self._api}/instance",
-            params=_place(name, host),
-            accept=(400, 500, *_NO_SUCH_API),
-        )
-        if not response.is_success:
-            return False
-        return not _is_copy(_decode(response.content, _Registration, self._api))
-
-    async def _hosts_at(self, name: NacosName, host: Host) -> list[Host]:
-        """Fetch the Nacos instances that currently have the same IP address and port as ``host``.
-
-        A provider may have registered that address since the last poll, and the sync must not
-        overwrite the provider's registration.
-        """
-        return [
-            other
-            for other in await self._hosts(name)
-            if (other.ip, other.port) == (host.ip, host.port)
-        ]
+        registration = await self._api.registration_of(name, host)
+        return registration is not None and not _is_copy(registration)
 
 
-def _decode(body: bytes, kind: type[_T], api: str) -> _T:
-    if api != _V1:
-        body = bytes(msgspec.json.decode(body, type=_ResponseV3[msgspec.Raw]).data)
-    return msgspec.json.decode(body, type=kind)
+def _host_of_copy(name: NacosName, copy: BackendEntry) -> Host:
+    """Convert a copy to a Nacos instance, and adjust the values that Nacos would reject."""
+    instance = copy.instance
+    weight = instance.weight
+    if weight:
+        weight = min(max(weight, 0.01), 10_000.0)  # The range that Nacos accepts.
+    instance = replace(
+        instance,
+        meta=flat_meta(replace(instance, weight=None)) | _TIMEOUTS | {ID_KEY: instance.id},
+        # The zone becomes the cluster name, whose characters and length Nacos restricts.
+        zone=re.sub(r"[^0-9A-Za-z-]", "-", instance.zone)[:64],
+        weight=weight,
+    )
+
+    record = Record(
+        instance=instance,
+        health=copy.health,
+        since_ms=0,
+        why="",
+        suspect=False,
+        session="",
+        revision=0,
+    )
+    host = host_of(name, record)
+    # Nacos identifies an instance by its address, so omit the id if there is no room for it.
+    if host.metadata and _meta_length(host.metadata) > META_CHARS_MAX:
+        del host.metadata[ID_KEY]
+    return host
 
 
-def _length(metadata: Mapping[str, str | None]) -> int:
-    """Count UTF-16 code units, as Java does."""
+def _meta_length(metadata: Mapping[str, str | None]) -> int:
+    """Return the total length of the keys and values in UTF-16 code units, as Java counts it."""
     text = "".join(key + (value or "") for key, value in metadata.items())
     return len(text.encode("utf-16-le")) // 2
 
 
-def _is_copy(host: Host | _Registration) -> bool:
+def _is_copy(host: Host | Registration) -> bool:
     return MARK in (host.metadata or {})
-
-
-def _query(name: NacosName) -> dict[str, object]:
-    return {"namespaceId": name.namespace, "groupName": name.group, "serviceName": name.name}
-
-
-def _place(name: NacosName, host: Host) -> dict[str, object]:
-    """Return the request parameters that identify one ephemeral instance."""
-    where = {"ip": host.ip, "port": host.port, "clusterName": host.cluster_name}
-    return {**_query(name), **where, "ephemeral": True}
 
 
 def _entry_of(name: NacosName, host: Host, *, is_plain: bool) -> BackendEntry:
     """Convert a host. ``is_plain`` is False if another Nacos name owns the plain service name."""
     # The HTTP API cannot write an instance id, so a copy with one would never equal its original.
     host = replace(host, instance_id=None)
-    instance = instance_of(name, host, name.plain if name.plain and is_plain else name.hashed)
+    service = name.plain if name.plain and is_plain else name.hashed
+    instance = instance_of(name, host, service)
 
     meta = dict(instance.meta)
     if MARK in meta:

@@ -6,8 +6,10 @@ returns the registry's own instances, not those of other sites.
 Synced instances have no lease, so they remain registered if the sync stops. They also have no
 health checks, so the registry never connects to them.
 
-A *spare* is an instance that receives no traffic while others can serve, for example because it is
-suspect. Whether an instance is a spare therefore depends on the other instances of its service.
+A *suspect* instance is one that the registry doubts to be alive, and a routing *rule* divides the
+traffic among the versions of a service. A *spare* is an instance that receives no traffic while
+others can serve, because it is suspect or because of a rule. Whether an instance is a spare
+therefore depends on the other instances of its service.
 """
 
 import asyncio
@@ -23,7 +25,7 @@ from waypost._compat.nacos.names import config_key
 from waypost._compat.sync.backend import TIMEOUT_S, Backend
 from waypost._compat.sync.entries import MARK, BackendEntry
 from waypost._compat.sync.location import Location
-from waypost._compat.sync.reconciler import SyncStep
+from waypost._compat.sync.steps import SyncStep
 from waypost._connection_files import ADDRESS_VARIABLE
 from waypost._protocol.access.addresses import ADDRESS_DEFAULT, parse_addresses
 from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
@@ -59,6 +61,7 @@ These reads are cheap, so a short interval is acceptable.
 _FRAME_MARGIN_BYTES: Final = 64
 """The part of the request size limit that is left free for the frame around a write."""
 _ALREADY_GONE: Final = (UnknownInstance.code, UnknownService.code)
+"""The error codes that do not count as a rejection of a step."""
 
 
 class WaypostBackend(Backend):
@@ -92,34 +95,41 @@ class WaypostBackend(Backend):
         try:
             await self._confirm_freshness()
             if not self.is_named:
-                # Name the registry after its cluster id, which all of its nodes share. An in-memory
-                # registry gets a new cluster id on each start, so in that case keep the name that
-                # was derived from the URL.
-                status = wire.decode_status(await connection.request(wire.STATUS))
-                if status.durable:
-                    self.name = f"waypost-{status.cluster[:12]}"
-                self.is_named = True
+                await self._fetch_name(connection)
 
-            connection.on_event = self._take
-            connection.on_going = lambda: connection.abort(
-                "The node asked its clients to reconnect to another node."
-            )
-            if connection.is_going_away:
-                connection.on_going()
-
-            # A watch request produces events but no response, so this future completes only if the
-            # watch fails.
-            request = wire.encode(wire.Watch("", partial=True, rule=True))
-            watch = connection.start_request(wire.WATCH, request)
-            try:
-                while not watch.done():
-                    await self._confirm_freshness()
-                    await asyncio.wait([watch], timeout=CONFIRM_S)
-                watch.result()
-            finally:
-                watch.cancel()
+            await self._watch(connection)
         finally:
             connection.abort("The sync closed the connection.")
+
+    async def _fetch_name(self, connection: NodeConnection) -> None:
+        """Name the registry after its cluster id, which all of its nodes share."""
+        status = wire.decode_status(await connection.request(wire.STATUS))
+        # An in-memory registry gets a new cluster id on each start, so in that case keep the name
+        # that was derived from the URL.
+        if status.durable:
+            self.name = f"waypost-{status.cluster[:12]}"
+        self.is_named = True
+
+    async def _watch(self, connection: NodeConnection) -> None:
+        """Watch all services, and check the node's quorum regularly, until either fails."""
+        connection.on_event = self._on_event
+        connection.on_going = lambda: connection.abort(
+            "The node asked its clients to reconnect to another node."
+        )
+        if connection.is_going_away:
+            connection.on_going()
+
+        # A watch request produces events but no response, so this future completes only if the
+        # watch fails.
+        request = wire.encode(wire.Watch("", partial=True, rule=True))
+        watch = connection.start_request(wire.WATCH, request)
+        try:
+            while not watch.done():
+                await self._confirm_freshness()
+                await asyncio.wait([watch], timeout=CONFIRM_S)
+            watch.result()
+        finally:
+            watch.cancel()
 
     async def _confirm_freshness(self) -> None:
         """Raise an error if the connected node has no quorum.
@@ -141,8 +151,12 @@ class WaypostBackend(Backend):
                         f"Node {status.node} has lost quorum. Check 'waypost status'."
                     ) from None
 
-    def _take(self, kind: int, watch_id: int, body: bytes) -> None:
-        """Handle an event of the watch."""
+    def _on_event(self, kind: int, watch_id: int, body: bytes) -> None:
+        """Handle an event of the watch.
+
+        The node sends routing rules in a separate ``RULES`` event, ahead of the snapshot, the
+        changes or the bookmark that they belong to.
+        """
         if kind == wire.RULES:
             self._next_rules |= wire.decode_rules(body)
             return
@@ -155,7 +169,7 @@ class WaypostBackend(Backend):
         elif kind == wire.CHANGES:
             self._apply(wire.decode_changes(body).changes)
         elif kind == wire.BOOKMARK:
-            self._apply(())
+            self._apply(changes=())  # Only rules may have changed.
         elif kind == wire.CONFIRM:
             self._connection.send_frame(wire.SEEN, watch_id, body)
 
@@ -167,7 +181,7 @@ class WaypostBackend(Backend):
         for record in self._snapshot:
             self._records.setdefault(record.instance.service, {})[record.instance.id] = record
         self._snapshot = []
-        self._take_rules(())
+        self._apply_next_rules(changed=())
 
         entries: list[BackendEntry] = []
         for name, ids in self._records.items():
@@ -185,7 +199,7 @@ class WaypostBackend(Backend):
             else:
                 records[instance.id] = change.record
 
-        for name in self._take_rules(touched):
+        for name in self._apply_next_rules(touched):
             ids = touched.get(name, [])
             shown = self.services.get(name, {})
             old = [shown[instance_id] for instance_id in ids if instance_id in shown]
@@ -193,9 +207,9 @@ class WaypostBackend(Backend):
             if not self._records[name]:
                 del self._records[name]
 
-    def _take_rules(self, changed: Iterable[ServiceName]) -> list[ServiceName]:
-        """Store the rules of an event, and return the known services that the event concerns."""
-        # A changed service has no rule, unless one has been sent ahead of this event.
+    def _apply_next_rules(self, changed: Iterable[ServiceName]) -> list[ServiceName]:
+        """Put ``_next_rules`` into effect. Return the known services that need new entries."""
+        # The rule of a changed service is sent ahead of the change. If none came, it has no rule.
         rules = dict.fromkeys(changed) | self._next_rules
         self._next_rules = {}
 
@@ -209,16 +223,17 @@ class WaypostBackend(Backend):
     def _entries(self, name: ServiceName, ids: Iterable[InstanceId]) -> list[BackendEntry]:
         """Return the entries for the given ids, and for all others whose health may have changed.
 
-        Other registries have no suspect state and no splits. A spare is therefore copied as
-        critical.
+        Other registries have no suspect state and no routing rules. The entries therefore mark the
+        spares, which the sync writes to those registries as critical.
         """
-        everyone = self._records[name]
+        all_records = self._records[name]
         rule = self._rules.get(name)
-        records = [everyone[instance_id] for instance_id in ids if instance_id in everyone]
+        records = [all_records[instance_id] for instance_id in ids if instance_id in all_records]
 
         # A change to one instance can make another a spare, or end that state.
-        if rule or name in self._may_have_spares or any(record.suspect for record in records):
-            records = list(everyone.values())
+        may_have_had_spares = name in self._may_have_spares
+        if rule or may_have_had_spares or any(record.suspect for record in records):
+            records = list(all_records.values())
             if rule or any(record.suspect for record in records):
                 self._may_have_spares.add(name)
             else:
@@ -254,12 +269,11 @@ class WaypostBackend(Backend):
             for command in _commands(step):
                 commands.append(command)
                 step_indexes.append(step_index)
+
         body = wire.encode(commands)
+        has_too_many_bytes = len(body) > REQUEST_BYTES_MAX - _FRAME_MARGIN_BYTES
         try:
-            if (
-                len(body) > REQUEST_BYTES_MAX - _FRAME_MARGIN_BYTES
-                or len(commands) > COMMANDS_PER_WRITE_MAX
-            ):
+            if has_too_many_bytes or len(commands) > COMMANDS_PER_WRITE_MAX:
                 raise Invalid("The instance exceeds the maximum request size.")
             async with asyncio.timeout(TIMEOUT_S):
                 response = await self._connection.request(wire.WRITE, body) if steps else None

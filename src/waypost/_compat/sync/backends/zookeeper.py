@@ -4,42 +4,29 @@
     dubbo             /dubbo/INTERFACE/providers/URL    no data
 
 Clients of these frameworks send requests to every listed address, so only healthy instances are
-written. A Dubbo interface gets the service name that Dubbo would use in Nacos, so that consumers
-can find it through the Nacos API.
-
-Sources: Curator's ``JsonInstanceSerializer``, and Dubbo's ``ZookeeperRegistry`` and
-``NacosServiceName``.
+written. An instance that the sync has written is a *copy*. ``sync.zookeeper_layouts`` converts the
+instances.
 """
 
 import asyncio
 import logging
-import re
 from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from typing import Any, Final
-from urllib.parse import quote_plus, unquote_plus
 
-import msgspec
 from msgspec.structs import replace
 
-from waypost._compat.nacos.names import NAME_KEYS, name_of, read_name
 from waypost._compat.sync.backend import NOT_A_COPY, TIMEOUT_S, SingleWrites, for_each
 from waypost._compat.sync.entries import (
-    ID_KEY,
     UNREADABLE,
     BackendEntry,
-    address_of,
     digest,
-    flat_meta,
-    read_instance,
-    split_address,
 )
 from waypost._compat.sync.location import Location
+from waypost._compat.sync.zookeeper_layouts import from_curator, from_dubbo, to_curator, to_dubbo
 from waypost._net.host_names import lookup_allowance_s
-from waypost._protocol.schemes import declares_tls
 from waypost.errors import Invalid, Rejected, Unavailable
-from waypost.model import NO_PORT, Instance, dotted_name
 
 kazoo = import_module("kazoo.client")  # kazoo has no type annotations.
 errors = import_module("kazoo.exceptions")
@@ -56,30 +43,8 @@ NODE_BYTES_MAX: Final = 100_000
 
 ZooKeeper closes the connection if a request exceeds 1 MB, so this limit is well below that size.
 """
-_SPRING_CLASS: Final = "org.springframework.cloud.zookeeper.discovery.ZookeeperInstance"
-_URI_PARTS: Final = [
-    {"value": part, "variable": part.isalpha()}
-    for part in ("scheme", "://", "address", ":", "port")
-]
-_SERVICE_KEY: Final = "waypost-service"
-"""The Dubbo URL parameter that stores the name of a service that is not a Dubbo interface."""
 _MAPPING: Final = "/dubbo/mapping"
 """The znode whose children map each Dubbo interface to its applications."""
-_URL: Final = re.compile(r"([\w+-]+)://(?:[^/?]*@)?([^/?]+)/?([^?]*)\??(.*)", re.DOTALL)
-
-
-class _ServiceInstance(msgspec.Struct, frozen=True, rename="camel"):
-    address: str
-    port: int | None = None
-    ssl_port: int | None = None
-    enabled: bool = True
-    payload: dict[str, Any] | list[Any] | str | float | bool | None = None
-    waypost: dict[str, str] = {}
-    """The metadata of a synced instance.
-
-    The metadata is stored outside ``payload``, because Curator ignores unknown fields but rejects a
-    payload of an unknown class.
-    """
 
 
 class ZookeeperBackend(SingleWrites):
@@ -125,11 +90,11 @@ class ZookeeperBackend(SingleWrites):
         loop = asyncio.get_running_loop()
         # The paths of the changed znodes. A change of the connection's state has no path, so it
         # adds None, which ends the watch.
-        fired = asyncio.Queue[str | None]()
+        changed_paths = asyncio.Queue[str | None]()
 
         def notify(event: object) -> None:
             with suppress(RuntimeError):  # The event loop may already be closed.
-                loop.call_soon_threadsafe(fired.put_nowait, getattr(event, "path", None))
+                loop.call_soon_threadsafe(changed_paths.put_nowait, getattr(event, "path", None))
 
         self._on_event = notify
         self._client.add_listener(notify)
@@ -141,9 +106,11 @@ class ZookeeperBackend(SingleWrites):
         await self._read(self._root)
         self.show_all(self._entries.values())
 
-        while path := await fired.get():
+        while True:
+            path = await changed_paths.get()
+            if not path:
+                raise Unavailable("The connection to ZooKeeper was lost.")
             await self._read(path)
-        raise Unavailable("The connection to ZooKeeper was lost.")
 
     async def _read(self, path: str) -> None:
         try:
@@ -152,30 +119,34 @@ class ZookeeperBackend(SingleWrites):
         except Rejected as error:
             if path == self._root:
                 raise
-            self._take(path, None)
+            self._update_entry(path, data=None)
             self.unreadable[path] = error.message
 
     async def _read_node(self, path: str) -> None:
-        # The root has depth 0, and a service has depth 1. At depth 2 is an instance, or in Dubbo's
-        # layout the list of providers.
+        """Read and watch a znode, and everything below it that is new."""
         depth = path.removeprefix(self._root).count("/")
-        if depth == 2 and not self._is_dubbo:
-            self._take(path, await self._data_of(path))
+        is_root = depth == 0
+        # The root contains the services. Below a service is an instance, or in Dubbo's layout the
+        # znode that lists the providers.
+        is_below_service = depth == 2
+        if is_below_service and not self._is_dubbo:
+            self._update_entry(path, await self._data_of(path))
             return
 
         names = await self._list(path)
-        suffix = "/providers" if self._is_dubbo and depth == 0 else ""
+        # Only the providers of a Dubbo interface matter, so skip the interface's own znode.
+        suffix = "/providers" if self._is_dubbo and is_root else ""
         children = {f"{path}/{name}{suffix}" for name in names}
         before = self._children.pop(path, set[str]())
         if children:
             self._children[path] = children
 
-        if depth == 2:
+        if is_below_service:
             # A Dubbo provider's URL is the name of its znode, so there is no data to read.
             for child in children - before:
-                self._take(child, b"")
+                self._update_entry(child, data=b"")
             for child in before - children:
-                self._take(child, None)
+                self._update_entry(child, data=None)
         else:
             # Read only the new children. The existing children are already being watched, so their
             # deletion is detected separately.
@@ -198,7 +169,7 @@ class ZookeeperBackend(SingleWrites):
             if not await _call(self._client.exists_async, path, self._on_event):
                 return []
 
-    def _take(self, path: str, data: bytes | None) -> None:
+    def _update_entry(self, path: str, data: bytes | None) -> None:
         """Update the entry of a znode from its data, or remove the entry if ``data`` is None."""
         old = [self._entries.pop(path)] if path in self._entries else []
         with self.reading(_shown(path)):
@@ -209,16 +180,16 @@ class ZookeeperBackend(SingleWrites):
             self.show(old, new)
 
     def _entry_of(self, path: str, data: bytes) -> BackendEntry:
-        return _from_dubbo(path) if self._is_dubbo else _from_curator(path, data)
+        return from_dubbo(path) if self._is_dubbo else from_curator(path, data)
 
     def _node_of(self, copy: BackendEntry) -> tuple[str, bytes]:
         """Return the path and the data of the znode that stores a copy."""
         if self._is_dubbo:
-            parts = _to_dubbo(copy.instance)
+            parts = to_dubbo(copy.instance)
             data = b""
         else:
             parts = [copy.written_service, copy.instance.id]
-            data = _to_curator(copy, is_for_spring=self._layout == "spring")
+            data = to_curator(copy, is_for_spring=self._layout == "spring")
 
         service_part = parts[0]
         if "/" in service_part or not service_part.strip("."):
@@ -293,87 +264,3 @@ def _shown(path: str) -> str:
     """
     parent, providers, url = path.partition("/providers/")
     return parent + providers + (digest(url) if url else "")
-
-
-def _from_curator(path: str, data: bytes) -> BackendEntry:
-    node = msgspec.json.decode(data, type=_ServiceInstance)
-    payload = node.payload if isinstance(node.payload, dict) else {}
-    pairs: object = payload.get("metadata", payload) or {}
-    meta = msgspec.convert(pairs, dict[str, Any]) | node.waypost
-    meta.pop("@class", None)
-    is_up = meta.pop("instance_status", "UP") == "UP" and node.enabled
-
-    _, name, instance_id = path.rsplit("/", 2)
-    port = node.port or node.ssl_port or NO_PORT
-    instance = read_instance(name, instance_id, node.address, port, meta)
-    if node.ssl_port:
-        instance = replace(instance, ports=instance.ports | {"secure": node.ssl_port})
-    return BackendEntry(path, instance, "passing" if is_up else "draining", name)
-
-
-def _to_curator(copy: BackendEntry, *, is_for_spring: bool) -> bytes:
-    instance = copy.instance
-    names = {"name": copy.written_service, "id": instance.id}
-    meta = flat_meta(instance)
-    fields: dict[str, object] = {
-        **names,
-        "address": instance.host,
-        "port": instance.port,
-        "sslPort": instance.port if declares_tls(instance) else None,
-        "registrationTimeUTC": 0,
-        "serviceType": "PERMANENT",
-        "uriSpec": {"parts": _URI_PARTS},
-    }
-
-    if is_for_spring:
-        fields["payload"] = {"@class": _SPRING_CLASS, **names, "metadata": meta}
-    else:
-        fields |= {"payload": None, "waypost": meta}
-    return msgspec.json.encode(fields)
-
-
-def _from_dubbo(path: str) -> BackendEntry:
-    _, interface, _, url = map(unquote_plus, path.rsplit("/", 3))
-    match = _URL.fullmatch(url)
-    if match is None:
-        raise Invalid("The znode name is not a URL.")
-
-    protocol, address, location, query = match.groups()
-    # Do not URL-decode the individual parameters. Dubbo encodes the URL as a whole, and the code
-    # above has already decoded the URL.
-    meta: dict[str, str] = {}
-    for pair in query.split("&"):
-        key, _, value = pair.partition("=")
-        if key:
-            meta[key] = value
-    service = meta.pop(_SERVICE_KEY, "")
-    if not service:
-        version = meta.get("version", "")
-        group = meta.get("group", "")
-        name = read_name(None, None, f"providers:{interface}:{version}:{group}")
-        service = name.hashed
-        meta |= {"protocol": protocol, "path": location, "category": "providers"}
-        meta |= name.meta_in(service)
-
-    instance = read_instance(service, f"{protocol}:{address}", *split_address(address), meta)
-    is_off = meta.get("enabled") == "false" or meta.get("disabled") == "true"
-    return BackendEntry(path, instance, "draining" if is_off else "passing")
-
-
-def _to_dubbo(instance: Instance) -> list[str]:
-    name = name_of(instance)
-    if name is not None and name.name.startswith("providers:"):
-        # The instance is a Dubbo provider, so write only its original parameters. In particular,
-        # omit the Nacos weight, which uses a different scale than Dubbo's weight.
-        interface = name.name.split(":")[1]
-        meta = {key: value for key, value in instance.meta.items() if key not in NAME_KEYS}
-    else:
-        interface = dotted_name(instance.shown_service)
-        meta = flat_meta(instance) | {_SERVICE_KEY: interface}
-
-    protocol = meta.pop("protocol", "http")
-    location = meta.pop("path", interface)
-    pairs = sorted((meta | {ID_KEY: instance.id}).items())
-    query = "&".join(f"{key}={value}".replace("&", "%26") for key, value in pairs)
-    url = f"{protocol}://{address_of(instance)}/{location}?{query}"
-    return [quote_plus(interface), "providers", quote_plus(url)]
