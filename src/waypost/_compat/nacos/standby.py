@@ -27,13 +27,15 @@ class Standby:
     """
 
     is_slow = False
+    """Part of the watcher interface, like the ``send_*`` methods. This class has no buffer."""
 
     def __init__(self, reads: ReadView, on_change: Callable[[], None]) -> None:
         self._reads = reads
         self._on_change = on_change
         self._records: dict[InstanceId, Record] = {}
-        self._stops: dict[ServiceName, Callable[[], None]] = {}
-        self._has_called = False
+        self._stop_watch: dict[ServiceName, Callable[[], None]] = {}
+        self._is_notification_pending = False
+        """Whether ``on_change`` has been called since the last ``take_due``."""
 
     def add(self, record: Record) -> None:
         if len(self._records) < BATCH_MAX:
@@ -45,6 +47,7 @@ class Standby:
         return self._records.pop(instance_id, None) is not None
 
     def forget_service(self, name: NacosName, but: set[InstanceId]) -> None:
+        """Stop tracking the instances of a service, except for those in ``but``."""
         for instance_id in self._records.keys() - but:
             if name_of(self._records[instance_id].instance) == name:
                 self.forget(instance_id)
@@ -55,7 +58,7 @@ class Standby:
 
     def take_due(self) -> list[Register]:
         """Return registration commands for the tracked instances that have lost their owner."""
-        self._has_called = False
+        self._is_notification_pending = False
         due: list[Register] = []
         for instance_id, own in list(self._records.items()):
             current = self._reads.catalog.find(own.instance.service, instance_id)
@@ -76,15 +79,15 @@ class Standby:
 
     def _update_watches(self) -> None:
         services = {record.instance.service for record in self._records.values()}
-        for service in self._stops.keys() - services:
-            stop = self._stops.pop(service)
+        for service in self._stop_watch.keys() - services:
+            stop = self._stop_watch.pop(service)
             stop()
-        for service in services - self._stops.keys():
-            self._stops[service] = self._reads.listen(service, self)
+        for service in services - self._stop_watch.keys():
+            self._stop_watch[service] = self._reads.listen(service, self)
 
     def _changed(self) -> None:
-        if not self._has_called:
-            self._has_called = True
+        if not self._is_notification_pending:
+            self._is_notification_pending = True
             self._on_change()
 
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002

@@ -1,8 +1,10 @@
 """Push service and configuration changes to subscribed clients.
 
 Each subscription has at most one push in flight. Changes that occur before its acknowledgement are
-merged into the next push, so a slow client needs no queue. Unacknowledged pushes are resent, and a
-drain waits for the acknowledgements.
+merged into the next push, so a slow client needs no queue. Unacknowledged pushes are resent. The
+drain of an instance waits for the acknowledgements, which show that the clients know of it.
+
+``Subscriber`` holds the subscriptions of one connection, and ``Pusher`` decides when they push.
 """
 
 import asyncio
@@ -89,10 +91,12 @@ class PushSubscription(ABC):
         self.client.pusher.schedule(self)
 
     @abstractmethod
-    def begin(self) -> None: ...
+    def begin(self) -> None:
+        """Start watching for changes."""
 
     @abstractmethod
-    def end(self) -> None: ...
+    def end(self) -> None:
+        """Stop watching for changes."""
 
     @abstractmethod
     def require_grant(self, view: CatalogView) -> None:
@@ -100,7 +104,7 @@ class PushSubscription(ABC):
 
     @abstractmethod
     def next_push(self) -> tuple[str, bytes]:
-        """Return the id and payload of the next push."""
+        """Return the id and payload of the next push. An unchanged id means unchanged data."""
 
     async def prepare(self) -> None:
         """Do the slow part of ``next_push`` in time slices."""
@@ -115,6 +119,7 @@ class ServiceSubscription(PushSubscription):
     """A subscription to the Waypost services that one Nacos service name maps to."""
 
     is_slow = False
+    """Part of the watcher interface, like the ``send_*`` methods. This class has no buffer."""
 
     def __init__(
         self, client: "Subscriber", principal: Principal | None, hosts: HostList, clusters: str
@@ -266,7 +271,8 @@ class Subscriber:
         subscription.pushed_ns = self.pusher.clock()
         self._unacknowledged[push_id] = subscription
         if self._connection.is_slow():
-            subscription.pushed_ns -= REPEAT_NS  # The next tick tries again.
+            # Do not send yet. Backdate the push, so that the next ``repeat_pushes`` retries it.
+            subscription.pushed_ns -= REPEAT_NS
         else:
             self._connection.push(payload)
 
@@ -277,6 +283,7 @@ class Subscriber:
                 self.pusher.schedule(subscription)
 
     def repeat_pushes(self, now_ns: int) -> None:
+        """Schedule a new push for each one that has gone unacknowledged for ``REPEAT_NS``."""
         for push_id, subscription in list(self._unacknowledged.items()):
             if now_ns - subscription.pushed_ns >= REPEAT_NS and not self._connection.is_slow():
                 del self._unacknowledged[push_id]

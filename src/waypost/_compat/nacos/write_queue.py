@@ -1,8 +1,8 @@
 """Apply one connection's registrations and deregistrations in the order they arrive.
 
-Most registrations are submitted to the log immediately, which preserves their order. Any other
-write has to read the catalog first. Such a write is queued until all earlier writes have been
-applied, and later writes are queued behind it.
+Most registrations are submitted to the replicated log immediately, which preserves their order.
+Such a write is called an *offer*. Any other write has to read the catalog first. It is queued until
+all earlier writes have been applied, and later writes are queued behind it.
 """
 
 import asyncio

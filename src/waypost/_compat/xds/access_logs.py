@@ -1,22 +1,23 @@
 """Count Envoy's attempts and calls from the entries of its access log service (ALS).
 
-The router's ``upstream_log`` has an entry for each attempt, so a retry hides no failure. It also
-has periodic entries for open attempts, which reveal an instance that hangs. The connection
-manager's ``access_log`` has an entry for each call.
+A *call* is a request that Envoy receives, and an *attempt* is one try of it at one instance. Envoy
+logs an entry at the end of each call, at the end of each attempt, and periodically for each open
+attempt. The counts go into ``tally``, by instance, status and latency bucket. The markers
+``FAILED``, ``OVERDUE`` and ``RETRACTED`` can replace the bucket.
 
-An attempt's entry does not say why Envoy stopped waiting. The attempt counts as canceled, unless
-the entry of a call to the same instance reports a timeout.
+Four cases need more than one entry:
 
-A response that has begun successfully and is still open is an *open stream*. Its first periodic
-entry counts it as a success. If it then fails within ``STREAM_S`` of its start, the success is
-*retracted* and a failure is counted instead. After that age, it remains a success.
+- An *overdue* attempt still has no response at a periodic entry. It is counted as overdue once.
+- An *open stream* is a response that has begun successfully and is still open. Its first periodic
+  entry counts it as a success. If it then fails within ``STREAM_S`` of its start, the success is
+  *retracted* and a failure is counted instead.
+- An *abandoned* attempt is one that Envoy stopped waiting for, and its entry does not say why. It
+  counts as a timeout if the entry of a call to the same instance reports one.
+- A WebSocket's attempt counts as a success, because Envoy logs the same flag for a normal close and
+  for a dropped connection. It becomes a failure if the call's entry shows that the instance has
+  sent nothing, not even a close frame.
 
-An entry has a *cause* if Envoy's response flags say why it ended abnormally. The cause and the
-status are "" for a success. ``common`` and ``response`` are an entry's ``AccessLogCommon`` and
-``HTTPResponseProperties`` messages.
-
-Envoy does not read WebSocket frames, and logs the same flag for a normal close and for a dropped
-connection. A drop is certain only if the instance has sent nothing, not even a close frame.
+``access_log_entries`` interprets the two parts of an entry, ``common`` and ``response``.
 
 See Envoy's ``als.proto`` and ``accesslog.proto``.
 """
@@ -26,8 +27,15 @@ from collections.abc import Generator, Iterator
 from time import monotonic
 from typing import Any, Final, TypeVar
 
-import grpc
-
+from waypost._compat.xds.access_log_entries import (
+    NO_INSTANCE,
+    REFUSED,
+    cause_of,
+    is_old_stream,
+    latency_bucket_of,
+    nanoseconds_of,
+    status_of,
+)
 from waypost._compat.xds.names import ROUTE_PREFIX
 from waypost._compat.xds.report_reader import (
     CHARS_PER_ENTRY,
@@ -39,14 +47,11 @@ from waypost._compat.xds.schema import parse
 from waypost._net.host_port import join_host_port
 from waypost._protocol.reports.statuses import (
     CANCELED,
-    CONNECT,
     FAILURES,
     RESET,
     TIMEOUT,
-    UNKNOWN,
-    status_of_http,
 )
-from waypost._protocol.reports.tally import FAILED, OVERDUE, RETRACTED, bucket_for, is_early
+from waypost._protocol.reports.tally import FAILED, OVERDUE, RETRACTED
 from waypost._protocol.reports.traffic import PATIENCE_S, STREAM_S, TrafficReport
 from waypost._server.runtime.chunking import Steps
 from waypost.model import InstanceId, ServiceName
@@ -55,31 +60,6 @@ _DOWNSTREAM_END = 6
 _UPSTREAM_PERIODIC = 8
 _UPSTREAM_END = 9
 """The values of ``AccessLogType`` for a call, an open attempt and a finished attempt."""
-_NO_INSTANCE = "no_instance"
-_REFUSED = "refused"
-"""The causes of a call that Envoy has failed without an attempt."""
-_CAUSES: Final = {
-    "no_healthy_upstream": _NO_INSTANCE,
-    "no_cluster_found": _NO_INSTANCE,
-    "upstream_overflow": _REFUSED,
-    "upstream_connection_failure": CONNECT,
-    "upstream_request_timeout": TIMEOUT,
-    "stream_idle_timeout": TIMEOUT,
-    "upstream_max_stream_duration_reached": TIMEOUT,
-    "duration_timeout": TIMEOUT,
-    "upstream_remote_reset": RESET,
-    "upstream_connection_termination": RESET,
-    "upstream_protocol_error": RESET,
-    "local_reset": RESET,
-    "downstream_connection_termination": CANCELED,
-    "downstream_remote_reset": CANCELED,
-    "downstream_protocol_error": CANCELED,
-}
-"""The cause that each response flag stands for. The first flag that is set applies."""
-_GRPC_STATUSES: Final = {b"%d" % code.value[0]: code.name for code in grpc.StatusCode} | {b"0": ""}
-"""The status for each value of the ``grpc-status`` header. 0 is OK, whose status is empty."""
-_HEADERS_MAX: Final = 16
-"""How many logged headers or trailers are searched for the gRPC status. Envoy usually logs one."""
 OVERDUE_MAX: Final = 256
 """The number of overdue attempts that a stream remembers. Further ones count in every period."""
 STREAMS_MAX: Final = 2_048
@@ -94,6 +74,8 @@ _BUFFERED_MS: Final = 2_000
 _T = TypeVar("_T")
 _Target = tuple[ServiceName, InstanceId, str]
 """A service, an instance and its version."""
+_Abandoned = tuple[_Target, str, int]
+"""The target, the status and the latency bucket of an abandoned attempt."""
 
 
 class AccessLogs(ReportReader):
@@ -103,7 +85,7 @@ class AccessLogs(ReportReader):
 
     def __init__(self, addresses_of: AddressesOf, namespace: str = "") -> None:
         super().__init__(addresses_of, namespace)
-        self._abandoned = Counter[tuple[_Target, str, int]]()
+        self._abandoned = Counter[_Abandoned]()
         """The attempts that Envoy did not wait for, with their status and bucket.
 
         ``take_reports`` decides which of them have timed out. The bucket is ``RETRACTED`` if the
@@ -125,7 +107,11 @@ class AccessLogs(ReportReader):
         return super().size + len(self._abandoned) + len(self._timeouts)
 
     def read(self, data: bytes) -> Iterator[int]:
-        """Count the entries of a ``StreamAccessLogsMessage``."""
+        """Count the entries of a ``StreamAccessLogsMessage``.
+
+        The work is divided into steps, after each of which the caller may pause or stop. Each step
+        yields its cost, where 1 is the time that reading one entry takes.
+        """
         message = parse("envoy.service.accesslog.v3.StreamAccessLogsMessage", data)
         self._identify(message.identifier)
 
@@ -137,7 +123,7 @@ class AccessLogs(ReportReader):
             address = common.upstream_remote_address
             key = cluster, address
             if key not in targets:
-                targets[key] = yield from _uncharged(self._find(cluster, address))
+                targets[key] = yield from _without_cost(self._find_target(cluster, address))
                 cost += _LOOKUP_COST + len(cluster) // CHARS_PER_ENTRY
 
             kind = common.access_log_type
@@ -164,7 +150,7 @@ class AccessLogs(ReportReader):
                 cost = 0
         yield cost
 
-    def _find(self, cluster: str, encoded_address: bytes) -> Steps[_Target | None]:
+    def _find_target(self, cluster: str, encoded_address: bytes) -> Steps[_Target | None]:
         """Return the instance at an address in a cluster.
 
         The result is None if the cluster is not a service with known addresses that the client may
@@ -179,38 +165,39 @@ class AccessLogs(ReportReader):
             return None
 
         address = parse("envoy.config.core.v3.Address", encoded_address).socket_address
-        found = addresses.find(join_host_port(address.address, address.port_value), _BUFFERED_MS)
-        instance_id, version = found or ("", "")
+        instance = addresses.find(join_host_port(address.address, address.port_value), _BUFFERED_MS)
+        instance_id, version = instance or ("", "")
         return service, instance_id, version
 
     def _count_attempt(self, target: _Target, common: Any, response: Any) -> None:
         """Count a finished attempt, or set it aside in ``_abandoned`` if it may have timed out."""
-        cause = _cause_of(common)
-        if cause in (_NO_INSTANCE, _REFUSED):
+        cause = cause_of(common)
+        if cause in (NO_INSTANCE, REFUSED):
             return  # The request has not reached the instance.
 
         # The end of a WebSocket or an old stream is no failure of the attempt. ``_count_call``
         # detects a dropped WebSocket.
-        if cause and (
-            response.response_code.value == _UPGRADED or _is_old_stream(common, response)
-        ):
-            cause = ""
+        if cause:
+            is_websocket = response.response_code.value == _UPGRADED
+            if is_websocket or is_old_stream(common, response):
+                cause = ""
 
-        status = cause or _status_of(response)
-        bucket = _bucket_of(status, common)
+        status = cause or status_of(response)
+        bucket = latency_bucket_of(status, common)
         # An attempt is unfinished if it has not failed, but the response's last byte never came.
         is_unfinished = bucket != FAILED and not common.HasField("time_to_last_upstream_rx_byte")
 
         # An open stream counts as a success before it ends, so its end can only correct that count.
         was_counted = False
         if self._open_streams:
-            was_counted = bool(self._open_streams.pop(hash((target, common.start_time)), 0.0))
+            attempt = hash((target, common.start_time))
+            was_counted = bool(self._open_streams.pop(attempt, None))
 
         if was_counted:
-            if _is_old_stream(common, response):
+            if is_old_stream(common, response):
                 return
             if bucket == FAILED:
-                self.tally.revise(target, status)
+                self.tally.revise(target, status)  # Replace the success with a failure.
             elif is_unfinished:
                 self._abandoned[target, status, RETRACTED] += 1
         elif status == CANCELED or is_unfinished:
@@ -220,19 +207,21 @@ class AccessLogs(ReportReader):
 
     def _count_open_stream(self, target: _Target, common: Any, response: Any) -> None:
         """Count an open stream as a success, unless it has an error status or was counted."""
-        if _status_of(response):
+        if status_of(response):
             return
 
         open_streams = self._open_streams
         attempt = hash((target, common.start_time))
         now_s = monotonic()
-        if open_streams.pop(attempt, None) is None:
+        # Remove and reinsert a known stream, so that the dictionary stays ordered by time.
+        is_new = open_streams.pop(attempt, None) is None
+        if is_new:
             if len(open_streams) >= STREAMS_MAX:
                 oldest = next(iter(open_streams))
                 if now_s - open_streams[oldest] < STREAM_S:
                     return  # There is no room, so this stream counts when it ends.
                 del open_streams[oldest]  # The entry for its end was lost or skipped.
-            self.tally.attempts[*target, "", _bucket_of("", common)] += 1
+            self.tally.attempts[*target, "", latency_bucket_of("", common)] += 1
         open_streams[attempt] = now_s
 
     def _count_overdue(self, target: _Target, attempt: int) -> None:
@@ -246,20 +235,21 @@ class AccessLogs(ReportReader):
 
     def _count_call(self, target: _Target | None, common: Any, response: Any) -> None:
         """Count the result of a call, and apply what its entry reveals about the last attempt."""
-        cause = _cause_of(common)
+        cause = cause_of(common)
         calls = self.tally.calls
 
         if target is None:
             # Envoy logs no cluster for a call that has found no instance.
-            if cause == _NO_INSTANCE and common.route_name.startswith(ROUTE_PREFIX):
+            if cause == NO_INSTANCE and common.route_name.startswith(ROUTE_PREFIX):
                 service = self._service_of(common.route_name.removeprefix(ROUTE_PREFIX))
                 if service:
                     calls[service, "no_instance"] += 1
             return
 
+        # First, correct the cause and the counts of the attempts.
         service, instance_id, _ = target
         is_websocket = response.response_code.value == _UPGRADED
-        if cause and _is_old_stream(common, response):
+        if cause and is_old_stream(common, response):
             cause = ""
         elif cause == RESET and is_websocket:
             if response.response_body_bytes:
@@ -268,15 +258,16 @@ class AccessLogs(ReportReader):
                 # The connection was dropped, but its attempt counts as a success.
                 self.tally.revise(target, RESET)
         elif cause == TIMEOUT and response.response_code_details != b"upstream_per_try_timeout":
-            self._timeouts[target] += 1
+            self._timeouts[target] += 1  # ``take_reports`` matches it with an abandoned attempt.
 
-        status = _status_of(response)
-        if cause == _NO_INSTANCE:
+        # Then count the call itself.
+        status = status_of(response)
+        if cause == NO_INSTANCE:
             calls[service, "no_instance"] += 1
         elif status == CANCELED:
             # A caller that gives up before ``PATIENCE_S`` has probably lost interest, so that call
             # does not count.
-            if _nanoseconds(common.duration) >= PATIENCE_S * 1e9:
+            if nanoseconds_of(common.duration) >= PATIENCE_S * 1e9:
                 calls[service, "failed"] += 1
         elif status in FAILURES or cause not in ("", CANCELED):
             calls[service, "failed"] += 1
@@ -309,7 +300,7 @@ class AccessLogs(ReportReader):
         return super().take_reports(consumer, period_ms)
 
 
-def _uncharged(steps: Steps[_T]) -> Generator[int, None, _T]:
+def _without_cost(steps: Steps[_T]) -> Generator[int, None, _T]:
     """Run the steps that build an address index, and report a cost of 0 for each.
 
     The caller stops reading when a step exceeds the client's budget, which a free step never does.
@@ -324,47 +315,6 @@ def _uncharged(steps: Steps[_T]) -> Generator[int, None, _T]:
         yield 0
 
 
-def _has_response(attempt: tuple[_Target, str, int]) -> bool:
+def _has_response(attempt: _Abandoned) -> bool:
     _, status, _ = attempt
     return status != CANCELED
-
-
-def _cause_of(common: Any) -> str:
-    """Return the cause that an entry's response flags name, or "" if they name none."""
-    if not common.HasField("response_flags"):
-        return ""
-    flags = common.response_flags
-    for flag, cause in _CAUSES.items():
-        if getattr(flags, flag):
-            return cause
-    return ""
-
-
-def _is_old_stream(common: Any, response: Any) -> bool:
-    """Return True if a response began successfully and has lasted for at least ``STREAM_S``."""
-    return 0 < response.response_code.value < 400 and not is_early(_nanoseconds(common.duration))
-
-
-def _bucket_of(status: str, common: Any) -> int:
-    # As in the Python client, the latency ends with the headers.
-    latency_ns = _nanoseconds(common.time_to_first_upstream_rx_byte)
-    return bucket_for(status, latency_ns if latency_ns > 0 else None)
-
-
-def _status_of(response: Any) -> str:
-    """Return the status of a response, which is ``CANCELED`` if there was none."""
-    code = response.response_code.value
-    if code != 200:
-        return status_of_http(code) if code else CANCELED
-
-    # A gRPC response without a body has its status in the headers.
-    for headers in (response.response_trailers, response.response_headers):
-        for header in headers[:_HEADERS_MAX]:
-            if header.key == b"grpc-status":
-                return _GRPC_STATUSES.get(header.value, UNKNOWN)
-    return ""
-
-
-def _nanoseconds(duration: Any) -> int:
-    nanoseconds: int = duration.seconds * 10**9 + duration.nanos
-    return nanoseconds

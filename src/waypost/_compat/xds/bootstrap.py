@@ -97,7 +97,7 @@ def xds_bootstrap(
         waypost xds-bootstrap > bootstrap.json
         GRPC_XDS_BOOTSTRAP=bootstrap.json python client.py    # connects to xds:///orders
     """
-    files = None
+    tls_files = None
     if namespace:
         namespace = validate_namespace(namespace)
 
@@ -107,20 +107,20 @@ def xds_bootstrap(
                 f"The gRPC library for {language} cannot use --tls. Use {_AGENT}."
             )
         connection_string = os.environ.get("WAYPOST") or SERVER_DEFAULT
-        files = asyncio.run(write_certificate(connection_string, folder))
+        tls_files = asyncio.run(write_certificate(connection_string, folder))
         namespace = namespace or parse_connection_string(connection_string).namespace
         if not is_given("servers"):
             nodes = parse_connection_string(connection_string).addresses
             servers = ",".join(join_host_port(node.host, XDS_TLS_PORT) for node in nodes)
 
     addresses = _addresses(servers)
-    warnings = [_failover_warning(addresses, language, has_tls=files is not None)]
-    if files is not None:
-        warnings += _certificate_warnings(addresses, files["ca_certificate_file"])
+    warnings = [_failover_warning(addresses, language, has_tls=tls_files is not None)]
+    if tls_files is not None:
+        warnings += _certificate_warnings(addresses, tls_files["ca_certificate_file"])
         if language is None:
             warnings.append(f"Only Go and Python can use this file. Java and Node need {_AGENT}.")
 
-    print(json.dumps(bootstrap_of(servers, zone, files, language, namespace), indent=2))
+    print(json.dumps(bootstrap_of(servers, zone, tls_files, language, namespace), indent=2))
     for warning in filter(None, warnings):
         warn(warning)
     return 0
@@ -186,7 +186,10 @@ def _address(text: str) -> _Address:
 
 
 def _targets(addresses: list[_Address], language: str | None, *, has_tls: bool) -> list[str]:
-    """Format addresses as gRPC targets, and combine them if the client accepts that."""
+    """Format addresses as gRPC targets, and combine them if the client accepts that.
+
+    A combined target looks like ``ipv4:10.0.0.1:PORT,10.0.0.2:PORT``.
+    """
     versions = {_version(host) for host, _ in addresses}
     shown = [join_host_port(host, port) for host, port in addresses]
     # With TLS, gRPC would compare the server's certificate with the whole list.

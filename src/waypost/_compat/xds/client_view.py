@@ -1,4 +1,9 @@
-"""Adapt the resources to one xDS client: its default namespace, and the policy of its library."""
+"""Adapt the shared xDS resources to one client.
+
+The client may omit its default namespace from resource names, so this module converts between its
+short names and the full ones. It also removes outlier detection, which ejects failing endpoints,
+for the gRPC libraries in which that feature is not known to be safe.
+"""
 
 from collections.abc import Iterable
 from typing import Final
@@ -12,8 +17,9 @@ _EJECTING_LIBRARIES: Final = ("gRPC C-core", "gRPC Go", "gRPC Node")
 """The user agents of the gRPC libraries that get outlier detection.
 
 With outlier detection, grpc-java 1.85 can lose a call that starts while an endpoint is removed, and
-the call then outlasts its deadline. The list names the safe libraries, because an agent caches the
-resources that it has requested itself, and may serve them to any library.
+the call then outlasts its deadline. The list names the safe libraries rather than the unsafe ones.
+An agent requests resources under its own name and may serve them to any library, so an unknown
+user agent must get no outlier detection.
 """
 
 
@@ -50,6 +56,6 @@ class ClientView:
         is_grpc_cluster = kind == CDS and variant_of(name) == GRPC and service_of(name)
         if is_grpc_cluster and not any(library in self.client for library in _EJECTING_LIBRARIES):
             calls = self._source.call_settings(service_of(full_resource(name, self.namespace)))
-            # The cluster of a service without instances has no outlier detection.
+            # Encode the cluster as if the service had no instances, which omits outlier detection.
             return encode_resource(kind, name, service_of(name), Assignments(calls=calls))
         return self._source.find(kind, name, self.namespace)

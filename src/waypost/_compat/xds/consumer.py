@@ -1,6 +1,12 @@
-"""Represent an xDS stream as a consumer: in drains, in the dependency graph and in the access log.
+"""Register the client of an xDS stream as a consumer of the services that it uses.
 
-A client consumes the services whose endpoints it requests and may see.
+A client consumes the services whose endpoints it requests and is allowed to see. The node needs to
+know its consumers for three purposes:
+
+- The dependency graph shows who calls each service.
+- The drain of an instance waits for a *receipt* from each consumer, which confirms that the
+  consumer has accepted the new endpoints.
+- The access log records the requests that were denied.
 """
 
 from collections.abc import Callable
@@ -18,7 +24,10 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost.model import ServiceName
 
 _PROXY_SERVICES: Final = 64
-"""A client with more services is a proxy, which the graph would connect to every service."""
+"""The number of services above which a client is considered a proxy.
+
+The dependency graph omits proxies, because it would have to connect them to every service.
+"""
 
 
 class XdsConsumer:
@@ -38,8 +47,11 @@ class XdsConsumer:
         self._identity = identity_name(principal)
         self._name = ""
         self._services: set[ServiceName] = set()
+        """The subscribed services that the client may see."""
         self._denied: set[ServiceName] = set()
-        self._listed: set[ServiceName] = set()
+        """The subscribed services that the client may not see."""
+        self._in_graph: set[ServiceName] = set()
+        """The services for which the dependency graph currently lists this client."""
         # An xDS client cannot report its load-balancing decisions.
         self._consumer = Consumer(
             self._identity, lambda: self._identity or self._name or "xds", lambda: None
@@ -59,11 +71,12 @@ class XdsConsumer:
         self._apply(dict.fromkeys(self._services | self._denied, True))
 
     def _apply(self, changes: dict[ServiceName, bool]) -> None:
-        shows = self._registry.view(self._principal).across_sites().catalog.shows
+        """Record for each service that the client has subscribed (True) or unsubscribed (False)."""
+        may_see = self._registry.view(self._principal).across_sites().catalog.shows
         for service, is_subscribed in changes.items():
             self._services.discard(service)
             self._denied.discard(service)
-            if is_subscribed and shows(service):
+            if is_subscribed and may_see(service):
                 self._services.add(service)
                 if self._principal is not None:
                     self._principal.needs.add(RESOLVE, service)
@@ -72,15 +85,15 @@ class XdsConsumer:
                 self._client_info.note("denied", f"resolve {service}")
 
         is_proxy = len(self._services) > _PROXY_SERVICES
-        self._list(set() if is_proxy else set(self._services))
+        self._show_in_graph(set() if is_proxy else set(self._services))
 
-    def _list(self, services: set[ServiceName]) -> None:
+    def _show_in_graph(self, services: set[ServiceName]) -> None:
         consumers = self._registry.node.observers.consumers
-        for service in self._listed - services:
+        for service in self._in_graph - services:
             consumers.remove(service, self._consumer)
-        for service in services - self._listed:
+        for service in services - self._in_graph:
             consumers.add(service, self._consumer)
-        self._listed = services
+        self._in_graph = services
 
     def request_receipt(self, service: ServiceName, done: Callable[[], None]) -> Receipt | None:
         """Request a receipt for a service's endpoints, or return None if the client has none."""
@@ -90,8 +103,12 @@ class XdsConsumer:
         return endpoints.request_receipt(service, done)
 
     def end(self, *, is_cut_off: bool) -> None:
-        """Handle the end of the stream. Running drains count a cut-off client as unconfirmed."""
-        self._list(set())
+        """Handle the end of the stream.
+
+        If the client has left by itself, drains stop waiting for its receipts. A client that was
+        cut off may still use its old endpoints, so its receipts remain unconfirmed.
+        """
+        self._show_in_graph(set())
         self._services.clear()
         if self._stream.endpoints is not None and not is_cut_off:
             self._stream.endpoints.waive_receipts()

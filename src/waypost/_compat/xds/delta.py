@@ -1,15 +1,21 @@
 """The incremental xDS protocol, which Envoy uses with ``DELTA_GRPC``.
 
-Unlike in ``sotw``, a request lists only the subscriptions to add and remove, and a response lists
-only the changed and removed resources. A reconnecting client sends the versions that it has and
-receives the differences.
+Unlike in the state-of-the-world protocol (``sotw``), a request lists only the subscriptions to add
+and remove, and a response lists only the changed and removed resources. A reconnecting client sends
+the versions that it has and receives the differences.
 
 - A requested name that is not a valid service name is reported as removed, so that the client does
   not wait for it.
 - Resubscribing, by name or by wildcard, resends the resource, because the client may have discarded
   it.
 
-``Subscription`` describes the state: ``dirty``, ``sent`` and ``owes``.
+A stream has one ``Subscription`` for each resource type, with this state:
+
+- ``names`` has the resources that the client has requested by name.
+- ``sent`` has the version of each resource that the client is known to have.
+- ``dirty`` has the names to compare with ``sent`` for the next response. It is a dictionary that
+  serves as an ordered set.
+- ``owes`` is true if the client expects a response, even an empty one.
 
 See "Incremental xDS" in the xDS protocol specification.
 """
@@ -54,22 +60,31 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
 
         subscription = self._subscriptions.get(request.kind)
         if subscription is None:
-            subscription = self._subscriptions[request.kind] = _DeltaSubscription(request.kind)
-            self._subscribe(subscription, request)
-            if not request.subscribe and request.kind in FULL_STATE_KINDS:
-                subscription.begin_wildcard(self._source)
-            self._remember(subscription, request.initial)
-            subscription.inherit(request.initial)
+            self._begin_subscription(request)
             return None
 
+        # A request also acknowledges or rejects the response with its nonce.
         refusal = subscription.settle(request.nonce, request.error)
         self._unsubscribe(subscription, request.unsubscribe)
         self._subscribe(subscription, request)
         return refusal
 
+    def _begin_subscription(self, request: DeltaRequest) -> None:
+        """Handle the client's first request for a resource type."""
+        subscription = _DeltaSubscription(request.kind)
+        self._subscriptions[request.kind] = subscription
+        self._subscribe(subscription, request)
+        # For some types, a first request without names is an implicit wildcard subscription.
+        if not request.subscribe and request.kind in FULL_STATE_KINDS:
+            subscription.begin_wildcard(self._source)
+
+        self._remember(subscription, request.initial)
+        subscription.inherit(request.initial)
+
     def _subscribe(self, subscription: _DeltaSubscription, request: DeltaRequest) -> None:
         if WILDCARD in request.subscribe:
             subscription.begin_wildcard(self._source)
+            # Resend everything that the client had before.
             subscription.sent = dict.fromkeys(subscription.sent, _UNKNOWN)
             subscription.dirty.update(dict.fromkeys(subscription.sent))
 
@@ -92,11 +107,12 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
 
     def _remember(self, subscription: _DeltaSubscription, versions: dict[str, str]) -> None:
         """Record the versions that a reconnecting client has, and mark them for a comparison."""
-        # Checking thousands of names against the wildcard is slow, so ``_compose`` does that.
+        # With a wildcard subscription to all services, accept every name for now. Checking
+        # thousands of names is slow, so ``_compose`` does that in small steps.
         lists_all = subscription.lists_all
         if lists_all:
             validate_name(max(versions, key=len, default=""))
-            subscription.count_unnamed(versions)
+            subscription.count_unnamed(versions)  # Account for the memory of these names.
 
         for name, version in versions.items():
             if lists_all or name in subscription.names:
@@ -114,23 +130,23 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
             if size > RESPONSE_BYTES_MAX:
                 break
             if subscription.withholds(self._source, name):
-                continue
+                continue  # This node lacks a remote site's endpoints, so the client keeps its own.
 
             resource = subscription.refresh(self._source, name)
-            before = subscription.sent.pop(name, None)
+            sent_version = subscription.sent.pop(name, None)
             if resource is not None:
                 subscription.sent[name] = resource.version
-                if before != resource.version:
-                    if before is not None:
+                if sent_version != resource.version:
+                    if sent_version is not None:
                         subscription.note_replaced(name)
                     changed.append(resource)
                     size += len(resource.body)
             elif name in subscription.names:
                 # The client has asked for a name that does not exist. It is told only once.
                 subscription.sent[name] = _GONE
-                if before != _GONE:
+                if sent_version != _GONE:
                     gone.append(name)
-            elif before not in (None, _GONE) and subscription.covers(name):
+            elif sent_version not in (None, _GONE) and subscription.covers(name):
                 # The client had this resource only through its wildcard subscription.
                 gone.append(name)
 

@@ -1,14 +1,17 @@
 """Convert the instances of a service to weighted xDS endpoints and localities.
 
+In xDS, a *locality* is a weighted group of endpoints, named by a region, a zone and a sub-zone.
 Envoy balances by endpoint weight, but gRPC's round robin only honors locality weights. Instances
 with the same zone and weight therefore form one locality, whose weight is the sum of theirs.
 Picking a locality by weight and then an endpoint in turn gives the right distribution in both
-clients. The most common weight in a zone gets no sub-zone, so a zone with uniform weights appears
-as a single plain locality.
+clients.
 
-A split only changes these weights, so a client applies it with a single update and never waits for
-another cluster. Each version has its own localities, also without a split, because gRPC reports its
-calls by locality.
+The sub-zone tells the localities of one zone apart. For example, three instances in a zone with the
+weights 1, 1 and 5 form a locality without a sub-zone (the most common weight needs none), and one
+with the sub-zone "weight-5". Each version has its own localities, such as "version-v2-weight-1",
+because gRPC reports its calls by locality.
+
+A traffic split between versions only changes the weights, so a client applies it in one update.
 
 Addresses are always numeric and unique, every weight is at least 1, and the sum of the weights fits
 in 32 bits. Otherwise, clients would reject the response or skip the locality.
@@ -39,7 +42,7 @@ _FRACTION: Final = 1000
 """The factor that converts fractional weights to integers, preserving three decimal places."""
 
 _Group = tuple[str, str, int, str]
-"""A site, a zone, a weight and a version."""
+"""The site, the zone, the registered weight and the version that a locality's endpoints share."""
 
 
 class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
@@ -69,37 +72,48 @@ def localities_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[
 
     An instance is *serving* if it should get calls. The others are omitted, because Envoy would
     count them as peers of an ejected instance, and would call them in its panic mode.
+
+    The generator yields wherever the caller may pause, and returns the localities.
     """
     by_address = yield from _by_address(records, rule)
+    # The *offers* say which instances serve, and with which weight under the routing rule.
     # ``_by_address`` may have dropped serving instances, such as those with a host name. Compute
     # the offers again, so that the remaining instances divide all calls among themselves.
     candidates = list(map(candidate_of, by_address.values()))
     offers = yield from offers_for(rule, candidates)
-    own_weights = _weights([candidate.weight for candidate in candidates])
+    registered_weights = _integer_weights([candidate.weight for candidate in candidates])
 
     groups: dict[_Group, list[XdsEndpoint]] = {}
-    taken = set(by_address)
-    for address, candidate, own_weight in zip(
-        list(by_address), candidates, own_weights, strict=True
+    used_addresses = set(by_address)
+    for address, candidate, registered_weight in zip(
+        list(by_address), candidates, registered_weights, strict=True
     ):
         record = by_address.pop(address)
-        weight = offers[candidate].exact_weight if offers.shares else own_weight
+        weight = offers[candidate].exact_weight if offers.shares else registered_weight
         # Group by the registered weight, not by the one that includes the version's share. The
         # group determines the locality's name, which must not change at each step of a rollout.
-        group = record.site, record.instance.zone, own_weight, candidate.version
+        group = record.site, record.instance.zone, registered_weight, candidate.version
         host, _ = address
-        endpoint = _endpoint_of(record.instance, host, weight, taken)
+        endpoint = _endpoint_of(record.instance, host, weight, used_addresses)
         groups.setdefault(group, []).append(endpoint)
         yield
 
+    return (yield from _localities_from(groups))
+
+
+def _localities_from(groups: dict[_Group, list[XdsEndpoint]]) -> Steps[list[Locality]]:
+    """Turn each group of endpoints into a locality, and choose its sub-zone."""
     commonest = _commonest(groups)
     localities = list[Locality]()
-    for site, zone, own_weight, version in sorted(groups):
-        members = tuple(groups[site, zone, own_weight, version])
+    for site, zone, registered_weight, version in sorted(groups):
+        members = tuple(groups[site, zone, registered_weight, version])
         if version:
-            sub_zone = sub_zone_of(version, own_weight)
+            sub_zone = sub_zone_of(version, registered_weight)
+        elif registered_weight == commonest[zone]:
+            sub_zone = ""
         else:
-            sub_zone = "" if commonest[zone] == own_weight else f"weight-{own_weight}"
+            sub_zone = f"weight-{registered_weight}"
+
         total_weight = sum(member.weight for member in members)
         localities.append(Locality(zone, sub_zone, total_weight, members, site))
         yield
@@ -107,28 +121,35 @@ def localities_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[
 
 
 def _endpoint_of(
-    instance: Instance, host: str, weight: int, taken: set[tuple[str, int]]
+    instance: Instance, host: str, weight: int, used_addresses: set[tuple[str, int]]
 ) -> XdsEndpoint:
-    """Return an instance's endpoint. ``taken`` collects the addresses, which must be unique."""
+    """Return an instance's endpoint, and add its addresses to ``used_addresses``.
+
+    An instance with named ports may take HTTP and gRPC calls on other ports than its main one.
+    Addresses must be unique, so the main port replaces a port whose address is already in use.
+    """
     main = XdsEndpoint(host, instance.port, weight, declares_tls(instance))
     if not instance.ports:
         return main
 
     def endpoint_at(port: int, uses_tls: bool) -> XdsEndpoint:
-        return main if (host, port) in taken else XdsEndpoint(host, port, weight, uses_tls)
+        return main if (host, port) in used_addresses else XdsEndpoint(host, port, weight, uses_tls)
 
     for_http = destination_of(instance, "")
     for_grpc = destination_of(instance, "", GrpcPort())
     http = endpoint_at(for_http.port, for_http.uses_tls)
     grpc = endpoint_at(for_grpc.port, for_grpc.uses_tls)
-    taken.update(((host, http.port), (host, grpc.port)))
+    used_addresses.update(((host, http.port), (host, grpc.port)))
     return http if http == grpc else msgspec.structs.replace(http, for_grpc=grpc)
 
 
 def _by_address(
     records: Iterable[Record], rule: RoutingRule | None
 ) -> Steps[dict[tuple[str, int], Record]]:
-    """Return the serving instance that has changed last at each IP address, ordered by id."""
+    """Return the serving instances by IP address and port, ordered by id.
+
+    If several instances share an address, the one that has changed last is kept.
+    """
     by_id = dict[str, Record]()
     candidates = list[Candidate]()
     for record in records:
@@ -138,8 +159,8 @@ def _by_address(
 
     offers = yield from offers_for(rule, candidates)
     by_address: dict[tuple[str, int], Record] = {}
-    for key in sorted(by_id):
-        record = by_id.pop(key)
+    for instance_id in sorted(by_id):
+        record = by_id.pop(instance_id)
         host = numeric(record.instance.host) if offers.serves(record) else ""
         if host:
             address = host, record.instance.port
@@ -161,7 +182,7 @@ def numeric(host: str) -> str:
         return ""
 
 
-def _weights(weights: list[float]) -> list[int]:
+def _integer_weights(weights: list[float]) -> list[int]:
     """Scale weights to positive integers."""
     factor = 1.0 if all(float(weight).is_integer() for weight in weights) else _FRACTION
 

@@ -34,17 +34,17 @@ gRPC closes a connection 10 s after an unanswered ping, which it may send after 
 class _Reader(asyncio.StreamReader):
     """A reader that records when it last heard from the client."""
 
-    heard_s = 0.0
-    is_closed = False
-    """Whether this side has closed the connection, so that the end is not the client's."""
+    last_heard_s = 0.0
+    is_closed_locally = False
+    """Whether this side has closed the connection. If so, an EOF is no sign of the client."""
 
     def feed_data(self, data: Iterable[SupportsIndex]) -> None:
-        self.heard_s = time.monotonic()
+        self.last_heard_s = time.monotonic()
         super().feed_data(data)
 
     def feed_eof(self) -> None:
-        if not self.is_closed:
-            self.heard_s = time.monotonic()
+        if not self.is_closed_locally:
+            self.last_heard_s = time.monotonic()
         super().feed_eof()
 
 
@@ -61,8 +61,8 @@ class FrontClient:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether a stream that ends now does so against the client's will."""
-        return self._is_aborted or time.monotonic() - self._reader.heard_s > SILENT_S
+        """Whether a stream that ends now was ended by the server or a timeout, not the client."""
+        return self._is_aborted or time.monotonic() - self._reader.last_heard_s > SILENT_S
 
     @property
     def is_idle(self) -> bool:
@@ -143,6 +143,7 @@ class Front:
             at_end.callback(client_info.leave)
             self._admit(client_info)
 
+            # Bind before connecting, because the source port identifies the client to gRPC.
             inner = at_end.enter_context(socket.socket())
             inner.setblocking(False)
             inner.bind((INNER_HOST, 0))
@@ -154,12 +155,14 @@ class Front:
 
             await asyncio.get_running_loop().sock_connect(inner, (INNER_HOST, self._inner_port))
             await relay((reader, writer), await asyncio.open_connection(sock=inner.dup()))
-            cast("_Reader", reader).is_closed = True
+            cast("_Reader", reader).is_closed_locally = True
 
     def _admit(self, newcomer: ClientInfo) -> None:
-        """Count a connection, if necessary in place of the oldest idle one from its network.
+        """Count a new connection toward its network's limit of unauthenticated connections.
 
-        Different tenants can share an address, and a real client opens its stream at once.
+        If the limit is reached, abort the network's oldest idle connection to make room. Otherwise,
+        one tenant's idle connections could lock out other tenants that share its address. A real
+        client opens its stream at once, so it does not stay idle.
         """
         try:
             newcomer.count_as_unauthenticated()

@@ -20,6 +20,7 @@ class XdsListener(ExtensionListener):
         port = config.api_options.get("xds_port")
         tls_port = config.api_options.get("xds_tls_port")
         if port is None and tls_port is None:
+            # If the node's own port is chosen by the system (port 0), so is the xDS port.
             port = XDS_PORT if config.native_port else 0
         self.needs_certificate = tls_port is not None
         self.ports = {"--xds-port": port}

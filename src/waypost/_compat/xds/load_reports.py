@@ -1,9 +1,11 @@
 """Count the calls of a proxyless gRPC client from its load reports (LRS).
 
-A client reports the successes and errors of each locality, whose name contains the version. Every
-attempt counts, so a retry hides nothing, but each attempt also counts as a call. The reports have
-no instance, latency or status, and every status other than OK is an error. They omit the calls that
-found no connected instance.
+A client reports its successes and errors for each *locality*, which is a group of endpoints whose
+name includes their version. The reports are coarse:
+
+- They have no instance, latency or status. Every status other than OK is an error.
+- They do not distinguish a call from its attempts, so each retry counts as another call.
+- They omit the calls that found no connected instance.
 
 See "LRS" in gRFC A27, and Envoy's ``lrs.proto`` and ``load_report.proto``.
 """
@@ -36,7 +38,11 @@ class LoadReports(ReportReader):
         return encode("envoy.service.load_stats.v3.LoadStatsResponse", fields)
 
     def read(self, data: bytes) -> Iterator[int]:
-        """Count the calls in a ``LoadStatsRequest``."""
+        """Count the calls in a ``LoadStatsRequest``.
+
+        The work is divided into steps, after each of which the caller may pause or stop. Each step
+        yields its cost, where 1 is the time that reading one entry of an access log takes.
+        """
         message = parse("envoy.service.load_stats.v3.LoadStatsRequest", data)
         if message.node.user_agent_name == "envoy":
             raise Invalid(
@@ -72,12 +78,21 @@ class LoadReports(ReportReader):
     def _count(self, service: ServiceName, stats: Any) -> None:
         tally = self.tally
         sub_zone = stats.locality.sub_zone
-        # The figures of a site cover only its own instances.
+        # The region names a remote site. Attempts are counted only for this site's instances, and
+        # only if the sub-zone has a plausible length.
         is_local = not stats.locality.region and len(sub_zone) <= 2 * STRING_CHARS_MAX
 
         counts = {"": stats.total_successful_requests, UNKNOWN: stats.total_error_requests}
         for status, count in counts.items():
             if count and is_local:
-                tally.add(service, "", version_in(sub_zone), status, None, count)
+                version = version_in(sub_zone)
+                tally.add(
+                    service,
+                    instance_id="",
+                    version=version,
+                    status=status,
+                    latency_ns=None,
+                    count=count,
+                )
             if count:
                 tally.calls[service, "failed" if status else "answered"] += count
