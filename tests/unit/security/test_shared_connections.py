@@ -230,14 +230,15 @@ async def test_response_to_an_unread_body_announces_the_close(
 
 
 async def test_request_ends_with_the_last_byte_of_its_response() -> None:
-    connection = Mock(is_stopping=False, drained=AsyncMock())
+    connection = Mock(is_stopping=False)
+    connection.output.drained = AsyncMock()
     head = RequestHead("GET", "/", b"/", b"", {})
     request = Request.of(connection, HttpClient(address="", info=Mock()), head)
 
     await ChunkedResponse([bytes(CHUNK_BYTES)] * 2, b"text/plain").send(request)
 
     calls = [call[0] for call in connection.method_calls]
-    assert calls == ["write", "write", "drained", "write", "completed"]
+    assert calls == ["output.write", "output.write", "output.drained", "output.write", "completed"]
 
 
 async def test_basic_credentials_that_are_not_ascii_are_refused(connect: Connect) -> None:

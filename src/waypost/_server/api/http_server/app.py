@@ -62,8 +62,10 @@ class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
 
         # The body stays in memory until it is sent. Responses from a cache share their parts, so
         # the id of the largest part is the key that identifies this memory.
-        retained = size, id(max(self.parts, key=len))
-        request.start_response(self.status_code, headers, size, retained)
+        key = id(max(self.parts, key=len))
+        request.start_response(
+            self.status_code, headers, size, retained_bytes=size, retained_key=key
+        )
 
         async for chunk in cooperatively(joined(self.parts)):
             size -= len(chunk)

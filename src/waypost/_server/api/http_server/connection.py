@@ -8,20 +8,23 @@ read about 20% more expensive.
 Responses are sent in request order. The unread part of a request is never parsed as the next
 request. A client that stops reading only delays its own responses.
 
-A proxy or an agent may send the requests of different tenants on one connection. A connection
-therefore counts toward a principal only from a request's authentication until its response has been
-sent (but see ``Holdings.lapsed``). While it waits for its client at any other time, it is *idle*,
-and may be closed to make room.
+Terms:
 
-The scheduler gives clients' work a limited *time slice* in each iteration of the event loop. Work
-that does not fit is *deferred* to a later slice, where it waits for the turn of its *account*: the
-identity of the request's token, or else the client's network (see ``tenants``).
+- A *principal* is an authenticated client. Its connections and its memory are limited. A proxy may
+  send the requests of different principals on one connection, so a connection counts toward a
+  principal only from the authentication of a request until its response has been sent.
+- A connection is *idle* while it neither runs a request nor counts toward a principal. Idle
+  connections are closed to make room for new ones.
+- The scheduler gives clients' work a limited *time slice* in each iteration of the event loop. Work
+  that does not fit is *deferred* to a later slice.
+- Deferred work runs in turns by *account*, which is the identity of the request's token, or else
+  the client's network.
+- An *agent* is a Waypost process on a client's machine that forwards that machine's requests.
 """
 
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Hashable
 from functools import partial
 from time import monotonic, perf_counter
 from typing import Final, cast
@@ -29,6 +32,7 @@ from typing import Final, cast
 from waypost._net.http.request_parser import MalformedRequest, ProxyRequest
 from waypost._server.api.http_server.eager_task import EagerTask
 from waypost._server.api.http_server.open_connections import FULL, HttpConnections
+from waypost._server.api.http_server.output import Output
 from waypost._server.api.http_server.request import (
     HEADER_BYTES,
     ClientGone,
@@ -43,7 +47,6 @@ from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import host_of
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal
-from waypost._server.registry.auth.unread import write_to_tls
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.tenants import is_address, tenant_of
 from waypost.errors import Overloaded
@@ -78,37 +81,41 @@ _PARSED_AT_ONCE: Final = 4_096
 
 One read can return 256 KB, which may be thousands of pipelined requests or body chunks.
 """
-_FREE_BYTES: Final = 4_096
-"""The size up to which a request in progress counts only toward the limit on connections.
+_UNCOUNTED_BYTES: Final = 4_096
+"""The part of a request's size that does not count toward the client's memory limit.
 
 Ordinary requests and blocking queries are smaller.
 """
 _QUEUED_BYTES: Final = 2_048
 """The approximate memory that a small request uses while it waits for an earlier one."""
 _DISPLACED: Final = "Too many requests without a token are in progress. Send a token, or try again."
-_NOT_READ: Final = (
+"""The error for a request that is refused to make room for another."""
+_RETRY_RESPONSE: Final = (
     b"HTTP/1.1 421 Misdirected Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
 )
-"""Notifies an agent that its connection is closing, so it can safely retry a pending request."""
-_OUTBOX_BYTES_MAX: Final = 16 << 10
-"""The size of a TLS record. A larger write is sent at once, so that flow control sees it."""
+"""The response that is sent to an agent before its idle connection is closed.
+
+If the agent has just sent a request, it learns that the request was not read and can be retried.
+"""
 
 
 class HttpConnection(asyncio.Protocol):
     """The server side of one HTTP connection.
 
-    Input passes through three stages:
+    An ordinary request takes this path:
 
-    1. ``_arrived`` holds it until the event loop has read from all sockets.
-    2. ``_unparsed`` holds it if it is large, if the slice is over, or if other input is waiting.
-    3. ``_parse`` turns it into ``_requests``. The first of these is handled, and is removed when it
-       calls ``completed``.
+    1. ``data_received`` keeps its bytes until the event loop has read from all sockets.
+    2. ``_take_arrived`` passes them to ``_parse``. If they are large, or the time slice is over, or
+       earlier input is waiting, they wait in ``_unparsed`` until ``_continue`` runs.
+    3. ``_parse`` appends a ``Request`` to ``_requests``.
+    4. ``_process_pending`` passes the first request to the dispatcher.
+    5. The request writes its response to ``output`` and calls ``completed``, which removes it.
 
     Two conditions slow a client down. While several requests are pending, the connection stops
-    reading. While the write buffer is full (``_drained`` is set), it starts no request.
+    reading. While the write buffer is full, it starts no request.
 
-    ``_end`` begins to close the connection. From then on, ``_is_discarding`` is true and nothing is
-    parsed. ``_release`` frees the state after the transport has closed.
+    ``_begin_close`` sets ``_is_discarding``, after which nothing is parsed. ``_release`` frees the
+    state after the transport has closed.
     """
 
     def __init__(
@@ -129,61 +136,58 @@ class HttpConnection(asyncio.Protocol):
         self._dispatcher = connections.dispatcher
         self._loop = asyncio.get_running_loop()
         self._scheduler = scheduler()
-
-        self._arrived = b""
-        """The input that was received in this iteration of the event loop."""
-        self._unparsed: deque[bytes] = deque()
-        """The input that is waiting for a time slice or for earlier requests to finish."""
-        self._is_deferred = False
-        """True while ``_continue`` is waiting for a time slice."""
-        self._is_processing = False
-        """True inside ``_process_pending``, which a handler may cause to be called again."""
-        self._is_paused = False
-        """True while the transport does not read from the socket."""
-        self._parser = RequestParser(self)
         self._transport: asyncio.Transport | None = None
+        self.output = Output(self._count_toward_principal, is_tls=is_tls)
 
+        # The client
         self._operator = operator
         self._agent = agent
         self._client: HttpClient
         self._peer: tuple[str, bool]
-        """The address of the socket's other end, and whether it is exposed."""
+        """The ``address`` and ``is_exposed`` of the socket's other end, which may be a proxy."""
         self._network = ""
+        self._held_bytes = 0
+        """The memory of unfinished input that counts toward the client's limit."""
+
+        # Input that is not parsed yet
+        self._arrived = b""
+        """The input that was received in this iteration of the event loop."""
+        self._unparsed: deque[bytes] = deque()
+        """The input that is waiting for a time slice or for earlier requests to finish."""
+        self._is_reading_paused = False
+        self._is_deferred = False
+        """True while ``_continue`` is waiting for a time slice."""
         self._waiting_account = ""
         """The account in whose turn the connection was last deferred."""
 
-        self._head_timer: asyncio.TimerHandle | None = None
-        """The timeout of a request head, which exists while the head is incomplete."""
-        self._held_bytes = 0
-        """The memory of unfinished input that counts toward the client's limit."""
-        self._outbox = b""
-        """The output that ``write`` has buffered for ``flush``."""
-        self._unread = b""
-        """The response body that the client has yet to read.
-
-        The client's limit identifies the body by its ``id``. This reference keeps Python from
-        giving that ``id`` to another object.
-        """
+        # Parsing
+        self._parser = RequestParser(self)
         self._request_start = b""
         """The input being parsed if it starts a request, as a key for ``RepeatedRequests``."""
+        self._head_timer: asyncio.TimerHandle | None = None
+        """The timeout of a request head, which exists while the head is incomplete."""
 
-        self._reading: Request | None = None
-        """The request whose body is still being received."""
+        # Parsed requests
         self._requests: deque[Request] = deque()
         """The pending requests, in order. Only the first is being handled."""
+        self._receiving: Request | None = None
+        """The last of ``_requests``, while its body is still being received."""
+        self._is_processing = False
+        """True inside ``_process_pending``, which a handler may cause to be called again."""
+
+        # Closing
+        self.active_at_s = 0.0
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._is_discarding = False
         """True if the connection is closing and further input is discarded."""
         self._linger_bytes_left = LINGER_BYTES
-        self._drained: asyncio.Future[None] | None = None
-        """A future that exists while the write buffer is full."""
-        self.active_at_s = 0.0
-        self._idle_timer: asyncio.TimerHandle | None = None
 
     # Lifecycle
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         client_info = self._dispatcher.connection_tracker.enter_by("http", transport)
+        self.output.attach(self._transport, client_info)
         self._client = HttpClient(
             address=client_info.address,
             info=client_info,
@@ -219,7 +223,7 @@ class HttpConnection(asyncio.Protocol):
         As asyncio defines it, returning False closes the transport, and True keeps it open.
         """
         self._take_arrived()
-        self.flush()
+        self.output.flush()
 
         if self._transport is None or self._scheme == "https":
             return False  # A TLS transport always closes itself.
@@ -247,8 +251,9 @@ class HttpConnection(asyncio.Protocol):
         # Break the reference cycles, because full garbage collections are rare on a busy node.
         self._requests.clear()
         self._client.info.try_refuse_request = None
-        self._reading = None
+        self._receiving = None
         self._parser.close()
+        self.output.close()
         self._connections.remove(self)
 
     @property
@@ -258,15 +263,22 @@ class HttpConnection(asyncio.Protocol):
     def close(self) -> None:
         """Close the connection unless a request is in progress."""
         self._take_arrived()
-        self.flush()
+        self.output.flush()
 
         if self._transport is None or self._requests:
             return
         if self._agent is None:
             self._transport.close()
         elif not self._is_discarding:
-            self._send([_NOT_READ])
-            self._end(is_sending=True)
+            self.output.send_now([_RETRY_RESPONSE])
+            self._begin_close(may_be_sending=True)
+
+    def abort(self) -> None:
+        self.output.flush()
+        if self._transport is not None:
+            self._transport.abort()
+
+    # Idle connections
 
     def evict(self) -> None:
         """Close an idle connection, and free its file without waiting for the client."""
@@ -281,7 +293,7 @@ class HttpConnection(asyncio.Protocol):
         self.abort()
 
     def note_activity(self) -> None:
-        """Make the connection the newest of its ``idle_group``, if it has one."""
+        """Make the connection the newest of its ``idle_group``, so that it is evicted last."""
         self.active_at_s = monotonic()
         self._connections.note_change(self)
 
@@ -289,12 +301,13 @@ class HttpConnection(asyncio.Protocol):
     def idle_group(self) -> str | None:
         """The group of idle connections that this one is in, or None if it is not idle.
 
-        The group is the client's network. While a valid token waits for its turn, the group is its
-        tenant, so that a flood from the same address does not evict the connection.
+        Evictions start in the largest group. The group is normally the client's network. If a
+        deferred request has a valid token, the group is the token's tenant. Anonymous clients at
+        the same address then cannot get the connection evicted.
         """
         requests = self._requests
         has_begun = requests and requests[0].is_complete and not requests[0].is_held_back
-        is_running = has_begun and self._drained is None and not self._is_discarding
+        is_running = has_begun and not self.output.is_full and not self._is_discarding
         if is_running or self._client.info.is_counted or self._operator is not None:
             return None
 
@@ -302,32 +315,6 @@ class HttpConnection(asyncio.Protocol):
         if account and not is_address(account):  # The deferred request has a valid token.
             return tenant_of(account)
         return self._network
-
-    def _count_lasting(self) -> None:
-        """Count the connection toward the principal of a request that has not finished at once."""
-        info = self._client.info
-        try:
-            if not info.is_counted:
-                info.count_toward(info.principal)
-        except Overloaded as error:
-            # The dispatcher does not check the limit for a cached read, so it may be exceeded here.
-            if self._drained is None:
-                self._refuse_input(error.message)
-            else:
-                self.abort()  # The client is not reading, so an error would not reach it.
-        self.note_activity()
-
-    def _forget_user(self) -> None:
-        """Drop the principal and the forwarded address of the request that has ended."""
-        info = self._client.info
-        info.forget()
-        info.address, info.is_exposed = self._peer
-        self.note_activity()
-
-    def abort(self) -> None:
-        self.flush()
-        if self._transport is not None:
-            self._transport.abort()
 
     def _check_idle(self) -> None:
         """Close the connection if it has been idle for too long, or schedule the next check."""
@@ -340,7 +327,7 @@ class HttpConnection(asyncio.Protocol):
         else:
             self.close()
 
-    # Requests
+    # Receiving input, and deferring it
 
     def data_received(self, data: bytes) -> None:
         """Keep the data until the event loop has read from all sockets that are ready.
@@ -383,15 +370,17 @@ class HttpConnection(asyncio.Protocol):
 
     def _defer(self) -> None:
         """Schedule ``_continue`` for a later slice, unless it is already scheduled."""
-        if not self._is_deferred:
-            self._is_deferred = True
-            account = self._account()
-            self._waiting_account = account
-            # A valid token changes the connection's ``idle_group``, so the eviction order must be
-            # updated. That is already pending for a connection in ``changed``.
-            if account and self not in self._connections.changed and not is_address(account):
-                self.note_activity()
-            self._scheduler.defer(self._continue, self._priority(), account)
+        if self._is_deferred:
+            return
+        self._is_deferred = True
+        account = self._account()
+        self._waiting_account = account
+
+        # The account of a valid token changes the ``idle_group``. Report that change, unless one
+        # has been reported already.
+        if account and self not in self._connections.changed and not is_address(account):
+            self.note_activity()
+        self._scheduler.defer(self._continue, self._priority(), account)
 
     def _account(self) -> str:
         """Return the account of the next request, judging by the token in that request."""
@@ -421,20 +410,23 @@ class HttpConnection(asyncio.Protocol):
         if self._requests:
             self._process_pending()
 
+        # Parse until a second request has to wait. A closing connection discards all its input.
         while self._unparsed and (len(self._requests) < 2 or self._is_discarding):
             self._parse(self._unparsed.popleft())
             if not self._scheduler.has_time():
                 break
 
-        needs_follow_up = self._unparsed or self._is_paused or self._held_bytes
+        needs_follow_up = self._unparsed or self._is_reading_paused or self._held_bytes
         if not needs_follow_up:
             return  # There is nothing to resume, and ``_parse`` has counted the input.
 
         has_backlog = len(self._requests) > 1
-        has_full_body = self._reading is not None and self._reading.is_full
+        has_full_body = self._receiving is not None and self._receiving.is_full
         if self._is_discarding or not (has_backlog or has_full_body):
             self.resume_reading()
         self._count_input()
+
+    # Parsing
 
     def _parse(self, data: bytes) -> None:
         """Turn input into requests, from the cache of repeated requests if possible.
@@ -449,17 +441,17 @@ class HttpConnection(asyncio.Protocol):
 
         parser = self._parser
         # The cache is only used for input that starts a request on an otherwise quiet connection.
-        # If the method is unknown, ``data`` has been rewritten with a substitute method, so it must
-        # not be mistaken for a real request with that method.
+        # It is skipped if the parser has replaced an unknown method in ``data`` with a known one,
+        # because ``data`` then looks like a different request.
         is_between_requests = not (
-            parser.is_in_request or self._requests or self._drained or parser.unknown_method
+            parser.is_in_request or self._requests or self.output.is_full or parser.unknown_method
         )
         repeated = self._connections.repeated.find(data) if is_between_requests else None
         if repeated is not None:
             head, body = repeated
             self._requests.append(Request.of(self, self._client, head, body))
             self._process_pending()
-            if self._requests and self._requests[0].held_bytes > _FREE_BYTES:
+            if self._requests and self._requests[0].held_bytes > _UNCOUNTED_BYTES:
                 self._count_input()
             return
 
@@ -470,114 +462,49 @@ class HttpConnection(asyncio.Protocol):
             self._refuse(405, str(error))
             return
         except MalformedRequest as error:
-            if self._requests and self._reading is None:
+            if self._requests and self._receiving is None:
                 # The earlier requests are valid, so respond to them and close after the last one.
-                self._requests[-1].keeps = False
+                self._requests[-1].keeps_alive = False
             else:
                 self._refuse(400, str(error))
         else:
-            if rewritten is not None:  # The head had an unknown method or offered an upgrade.
+            # llhttp stops at an unknown method or an offer to upgrade the protocol. The parser then
+            # returns the input without them, to be parsed again.
+            if rewritten is not None:
                 self._parse(rewritten)
                 return
 
         self._request_start = b""
 
-        if self._reading is not None:  # Authenticate the client before it sends the whole body.
+        if self._receiving is not None:  # Authenticate the client before it sends the whole body.
             self._process_pending()
         if self._parser.is_in_request and not self._is_discarding:
             self._check_head(len(data))
         if self._parser.is_in_request or self._requests or self._held_bytes:
             self._count_input()
 
-    def _check_head(self, received: int) -> None:
-        """Limit the size of an unfinished head or of trailers, and the time to receive a head."""
-        parser = self._parser
-        parser.unfinished_bytes += received
-        is_too_long = parser.unfinished_bytes > _UNFINISHED_HEAD_BYTES_MAX
-        if is_too_long or parser.header_count > HEADER_FIELDS_MAX:
-            self._refuse(
-                431,
-                f"The request headers exceed the limit of {HEAD_BYTES_MAX} bytes or "
-                f"{HEADER_FIELDS_MAX} fields. Send fewer headers.",
-            )
-        elif self._reading is None and self._head_timer is None:
-            self._head_timer = self._loop.call_later(HEAD_TIMEOUT_S, self._head_timed_out)
-
-    def _head_timed_out(self) -> None:
-        is_server_delaying = self._requests or self._unparsed or self._drained
-        if is_server_delaying:  # The client may have sent the rest, so give it more time.
-            self._head_timer = self._loop.call_later(HEAD_TIMEOUT_S, self._head_timed_out)
-        else:
-            self._refuse(408, f"The request headers did not arrive within {HEAD_TIMEOUT_S:g} s.")
-
-    def _stop_head_timer(self) -> None:
-        if self._head_timer is not None:
-            self._head_timer.cancel()
-            self._head_timer = None
-
-    def _count_input(self) -> None:
-        """Count the requests that are unfinished or waiting toward the client's limit."""
-        size = 0
-        if self._head_timer is not None:  # A head is incomplete.
-            size = self._parser.unfinished_bytes + HEADER_BYTES * self._parser.header_count
-        if self._requests:
-            first = self._requests[0]
-            size += max(first.held_bytes - _FREE_BYTES, 0)
-
-            # Later input only counts if it waits for the first request, and not for a time slice.
-            is_blocked = first.task is not None or self._drained is not None
-            has_backlog = len(self._requests) > 1
-            if is_blocked and has_backlog:
-                size += _QUEUED_BYTES * len(self._requests) + self._requests[1].held_bytes
-            if is_blocked and (has_backlog or first.is_full):
-                size += _PARSED_AT_ONCE * len(self._unparsed)
-
-        if size == self._held_bytes or self._is_discarding or self._operator is not None:
-            return
-        try:
-            self._hold(size)
-        except Overloaded as error:
-            self._refuse_input(error.message)
-
-    def _hold(self, size: int) -> None:
-        """Set the bytes that count toward the client's limit, or raise ``Overloaded``."""
-        self._client.info.hold(UNFINISHED, size)
-        self._held_bytes = size
-
-    def _refuse_input(self, why: str = _DISPLACED) -> bool:
-        """Refuse the input that is unfinished or waiting, and close the connection.
-
-        Return False, and do nothing, if the only input is a request that is past refusing. For
-        example, a write that has arrived completely is already running, and needs its response.
-        """
-        if self._is_discarding:
-            return True
-
-        has_only_one_request = len(self._requests) == 1 and not self._head_timer
-        if not has_only_one_request or self._requests[0].can_be_refused:
-            self._refuse(429, why)
-        return self._is_discarding
-
     def head_received(self, head: RequestHead) -> None:
         if self._head_timer is not None:
             self._stop_head_timer()
-        self._reading = Request.of(self, self._client, head)
-        self._requests.append(self._reading)
+        self._receiving = Request.of(self, self._client, head)
+        self._requests.append(self._receiving)
         if self._request_start:
             self._connections.repeated.keep(self._request_start, head)
             self._request_start = b""
 
     def body_received(self, body: bytes) -> None:
-        if self._reading is not None:
-            self._reading.feed(body)
+        if self._receiving is not None:
+            self._receiving.feed(body)
 
     def message_ended(self) -> None:
-        if self._reading is None:  # The head offers an upgrade, and will be parsed again.
+        if self._receiving is None:  # The head offers an upgrade, and will be parsed again.
             self._stop_head_timer()
         else:
-            self._reading.complete()
-            self._reading = None
+            self._receiving.complete()
+            self._receiving = None
         self._process_pending()
+
+    # Handling requests
 
     def _process_pending(self) -> None:
         """Handle pending requests in order until a request cannot finish immediately.
@@ -589,8 +516,9 @@ class HttpConnection(asyncio.Protocol):
             return
 
         self._is_processing = True
+        self.output.is_batching = True
         try:
-            while self._requests and self._drained is None and not self._is_discarding:
+            while self._requests and not self.output.is_full and not self._is_discarding:
                 request = self._requests[0]
                 if request.task is not None:
                     break
@@ -600,9 +528,10 @@ class HttpConnection(asyncio.Protocol):
                 self._process(request)
         finally:
             self._is_processing = False
+            self.output.is_batching = False
 
         if self._requests:
-            self._count_lasting()
+            self._count_toward_principal()  # The first request has to wait for something.
             if len(self._requests) > 1:
                 self.pause_reading()
                 self._count_input()
@@ -610,13 +539,14 @@ class HttpConnection(asyncio.Protocol):
     def _process(self, request: Request) -> None:
         """Respond to a request from a cache, or start its task, or wait for a future."""
         was_holding = self._held_bytes > 0
-        if was_holding:  # The request may count toward someone else from now on.
-            self._hold(0)
+        if was_holding:
+            # Authentication may change whose limit applies, so count the input again afterward.
+            self._set_held_bytes(0)
 
         response = None if request.head.has_body else self._dispatcher.at_once(request)
         if response is None:
             serving = self._dispatcher.serve(request)
-            task = EagerTask(self._loop, serving, partial(self._served, request))
+            task = EagerTask(self._loop, serving, partial(self._handler_ended, request))
             request.task = task
             task.start()
         elif isinstance(response, BufferedResponse):
@@ -638,37 +568,47 @@ class HttpConnection(asyncio.Protocol):
         self.resume_reading()
         self._process_pending()
 
-    def _served(self, request: Request, error: BaseException | None) -> None:
+    def completed(self, request: Request) -> None:
+        """Finish the current request, and close the connection if it was the last one."""
+        self._requests.popleft()
+        if self._held_bytes:
+            self._set_held_bytes(0)
+        if not self.output.is_full:  # An unread response still counts toward its principal.
+            self._forget_principal()
+        if not request.keeps_alive:
+            self._begin_close()
+
+    def _handler_ended(self, request: Request, error: BaseException | None) -> None:
         """Continue with the next request after a handler has ended."""
         if error is not None and not isinstance(error, ClientGone | asyncio.CancelledError):
             log.error("A request failed with an unexpected error.", exc_info=error)
 
         request.task = None  # This breaks a reference cycle.
         if not request.is_over:
-            self._interrupted(request)
+            self._finish_interrupted(request)
 
-        if self._unparsed or self._is_paused:
+        if self._unparsed or self._is_reading_paused:
             self.resume_reading()
         if self._requests:
             self._process_pending()
 
-    def _interrupted(self, request: Request) -> None:
+    def _finish_interrupted(self, request: Request) -> None:
         """Finish a request whose handler has ended without a complete response.
 
         The request is restarted or gets an error response where that is possible. If the connection
         just closed, nginx would stop using this node for all of its clients.
         """
         if self._is_discarding and not request.is_responding:
-            return  # ``_end`` closes the connection. Aborting it could destroy a refusal.
+            return  # ``_begin_close`` closes the connection. Aborting it could destroy a refusal.
 
         if request.is_revoked and request.can_be_repeated:
             # The client's permissions have changed, so authenticate and handle the request anew.
             again = Request.of(self, self._client, request.head, b"")
             self._requests[0] = again
-            again.keeps = request.keeps
+            again.keeps_alive = request.keeps_alive
             again.is_repeated = True
-            self._hold(0)
-            self._forget_user()
+            self._set_held_bytes(0)
+            self._forget_principal()
         elif request.is_responding or (self._agent is not None and request.is_revoked):
             # An error cannot follow a partial response. An agent needs no error, because it knows
             # which requests it may repeat.
@@ -676,93 +616,122 @@ class HttpConnection(asyncio.Protocol):
             self.abort()
         elif request.can_be_refused:
             self._send_error(503, "The request was interrupted. Try again.")
-            self._end()
+            self._begin_close()
         else:
             self._send_error(
                 504,
                 "The request was interrupted, so its outcome is unknown. Read the current state "
                 "before you retry.",
             )
-            self._end()
+            self._begin_close()
 
-    # Responses
+    # Limits
 
-    def write(self, parts: list[bytes]) -> None:
-        """Send data. With TLS, a small and immediate response waits for those of others.
+    def _count_toward_principal(self) -> None:
+        """Count the connection toward the principal of a request that has not finished at once."""
+        info = self._client.info
+        try:
+            if not info.is_counted:
+                info.count_toward(info.principal)
+        except Overloaded as error:
+            # The dispatcher does not check the limit for a cached read, so it may be exceeded here.
+            if self.output.is_full:
+                self.abort()  # The client is not reading, so an error would not reach it.
+            else:
+                self._refuse_input(error.message)
+        self.note_activity()
 
-        Encrypting and sending such responses together saves about a fifth of their CPU time.
-        """
-        if self._outbox:
-            self._outbox += b"".join(parts)
-        elif self._is_processing and self._scheme == "https":
-            self._outbox = b"".join(parts)
-            self._scheduler.call_together(self.flush)
+    def _forget_principal(self) -> None:
+        """Drop the principal and the forwarded address of the request that has ended."""
+        info = self._client.info
+        info.forget()
+        info.address, info.is_exposed = self._peer
+        self.note_activity()
+
+    def _check_head(self, received: int) -> None:
+        """Limit the size of an unfinished head or of trailers, and the time to receive a head."""
+        parser = self._parser
+        parser.unfinished_bytes += received
+        is_too_long = parser.unfinished_bytes > _UNFINISHED_HEAD_BYTES_MAX
+        if is_too_long or parser.header_count > HEADER_FIELDS_MAX:
+            self._refuse(
+                431,
+                f"The request headers exceed the limit of {HEAD_BYTES_MAX} bytes or "
+                f"{HEADER_FIELDS_MAX} fields. Send fewer headers.",
+            )
+        elif self._receiving is None and self._head_timer is None:
+            self._head_timer = self._loop.call_later(HEAD_TIMEOUT_S, self._head_timed_out)
+
+    def _head_timed_out(self) -> None:
+        is_server_delaying = self._requests or self._unparsed or self.output.is_full
+        if is_server_delaying:  # The client may have sent the rest, so give it more time.
+            self._head_timer = self._loop.call_later(HEAD_TIMEOUT_S, self._head_timed_out)
         else:
-            self._send(parts)
+            self._refuse(408, f"The request headers did not arrive within {HEAD_TIMEOUT_S:g} s.")
+
+    def _stop_head_timer(self) -> None:
+        if self._head_timer is not None:
+            self._head_timer.cancel()
+            self._head_timer = None
+
+    def _count_input(self) -> None:
+        """Count the requests that are unfinished or waiting toward the client's limit."""
+        size = 0
+        if self._head_timer is not None:  # A head is incomplete.
+            size = self._parser.unfinished_bytes + HEADER_BYTES * self._parser.header_count
+        if self._requests:
+            first = self._requests[0]
+            size += max(first.held_bytes - _UNCOUNTED_BYTES, 0)
+
+            # The input behind the first request only counts if that request is blocking it. If it
+            # merely waits for a time slice, the client is not at fault.
+            is_blocked = first.task is not None or self.output.is_full
+            has_backlog = len(self._requests) > 1
+            if is_blocked and has_backlog:
+                size += _QUEUED_BYTES * len(self._requests) + self._requests[1].held_bytes
+            if is_blocked and (has_backlog or first.is_full):
+                size += _PARSED_AT_ONCE * len(self._unparsed)
+
+        if size == self._held_bytes or self._is_discarding or self._operator is not None:
             return
+        try:
+            self._set_held_bytes(size)
+        except Overloaded as error:
+            self._refuse_input(error.message)
 
-        if len(self._outbox) > _OUTBOX_BYTES_MAX:
-            self.flush()
+    def _set_held_bytes(self, size: int) -> None:
+        """Set the bytes that count toward the client's limit, or raise ``Overloaded``."""
+        self._client.info.hold(UNFINISHED, size)
+        self._held_bytes = size
 
-    def flush(self) -> None:
-        """Send the data that ``write`` has buffered."""
-        if self._outbox:
-            data = self._outbox
-            self._outbox = b""
-            self._send([data])
+    def _refuse_input(self, why: str = _DISPLACED) -> bool:
+        """Refuse the input that is unfinished or waiting, and close the connection.
 
-    def _send(self, parts: list[bytes]) -> None:
-        transport = self._transport
-        if transport is None or transport.is_closing():
-            return
-
-        if self._scheme == "https":
-            write_to_tls(transport, b"".join(parts))
-        else:
-            transport.writelines([*filter(None, parts)])  # CPython 3.12 needs nonempty chunks.
-
-        if self._drained is not None:  # The write buffer is full, so count what it holds.
-            self._count_lasting()
-            # Without TLS, the transport keeps the body (the largest part) instead of a copy. Other
-            # connections may be sending the same cached body, so pass its ``id`` to count it once.
-            self._unread = max(parts, key=len, default=b"") if self._scheme == "http" else b""
-            shared = id(self._unread) if self._unread else None
-            self._client.info.note_unread(transport.get_write_buffer_size(), shared)
-
-    async def drained(self, size: int = 0, response: Hashable = None) -> None:
-        """Wait until the write buffer has been flushed to the socket.
-
-        ``size`` is the size of the response that stays in memory meanwhile, and ``response`` is
-        equal for the connections that share it.
+        Return True if the connection is closing. It stays open if its only input is a request that
+        may already have had an effect, such as a running write, which needs its response.
         """
-        self.flush()
-        if self._transport is None or self._transport.is_closing():
-            return
+        if self._is_discarding:
+            return True
 
-        # Use a high-water mark of 1 instead of 0. With a mark of 0, a TLS transport never resumes
-        # writing.
-        self._transport.set_write_buffer_limits(1, 0)
-        if self._drained is not None:
-            if size:
-                self._client.info.note_unread(size, response)
-            await self._drained
+        has_only_one_request = len(self._requests) == 1 and not self._head_timer
+        must_finish = has_only_one_request and not self._requests[0].can_be_refused
+        if not must_finish:
+            self._refuse(429, why)
+        return self._is_discarding
+
+    # Flow control
 
     def pause_writing(self) -> None:
         """Stop handling requests until the client has read the buffered responses."""
-        if self._drained is None:
-            self._drained = self._loop.create_future()
+        self.output.pause(self._loop)
 
     def resume_writing(self) -> None:
         """Resume handling requests now that the write buffer has drained."""
-        if self._drained is not None:
-            if not self._drained.done():
-                self._drained.set_result(None)
-            self._client.info.note_unread(0)
-            if not self._requests or self._requests[0].task is None:
-                self._forget_user()
-
-        self._drained = None
-        self._unread = b""
+        was_full = self.output.is_full
+        self.output.resume()
+        is_handling = self._requests and self._requests[0].task is not None
+        if was_full and not is_handling:
+            self._forget_principal()  # ``completed`` has postponed this.
 
         self._process_pending()
         if len(self._requests) < 2:
@@ -771,26 +740,22 @@ class HttpConnection(asyncio.Protocol):
     def pause_reading(self) -> None:
         """Stop reading from the socket."""
         if self._transport is not None:
-            self._is_paused = True
+            self._is_reading_paused = True
             self._transport.pause_reading()
 
     def resume_reading(self) -> None:
         """Continue with the unparsed input, or read from the socket if there is none."""
         if self._unparsed:
             self._defer()
-        elif self._is_paused and self._transport is not None and not self._transport.is_closing():
-            self._is_paused = False
+        elif (
+            self._is_reading_paused
+            and self._transport is not None
+            and not self._transport.is_closing()
+        ):
+            self._is_reading_paused = False
             self._transport.resume_reading()
 
-    def completed(self, request: Request) -> None:
-        """Finish the current request, and close the connection if it was the last one."""
-        self._requests.popleft()
-        if self._held_bytes:
-            self._hold(0)
-        if self._drained is None:  # Otherwise the unread response still counts.
-            self._forget_user()
-        if not request.keeps:
-            self._end()
+    # Errors and closing
 
     def _refuse(self, status: int, why: str) -> None:
         """Send a plain-text error response and close the connection.
@@ -798,29 +763,30 @@ class HttpConnection(asyncio.Protocol):
         The error is omitted if the client could mistake it for the outcome of an earlier write, or
         if a response has already begun.
         """
-        # The error concerns the only pending request if a limit refuses it (429), or if its body
-        # is still arriving. Otherwise it concerns later input.
-        is_about_first = len(self._requests) == 1 and (status == 429 or self._reading is not None)
+        # A client takes the next response as that of its oldest pending request. The error is only
+        # about that request if there is no other, and if a limit refuses it (429) or its body is
+        # still arriving.
+        is_about_first = len(self._requests) == 1 and (status == 429 or self._receiving is not None)
         if not self._requests or (is_about_first and self._requests[0].can_be_refused):
             self._send_error(status, why)
-        self._end()
+        self._begin_close()
 
     def _send_error(self, status: int, why: str) -> None:
         body = why.encode("ascii", "replace")
         headers = [(b"content-type", b"text/plain"), (b"content-length", b"%d" % len(body))]
         head = head_of(status, [*headers, (b"connection", b"close")])
         is_head = self._requests and self._requests[0].method == "HEAD"
-        self.write([head] if is_head else [head, body])
+        self.output.write([head] if is_head else [head, body])
 
-    def _end(self, *, is_sending: bool = False) -> None:
+    def _begin_close(self, *, may_be_sending: bool = False) -> None:
         """Close the connection.
 
-        If the client is still sending a request, or may be about to (``is_sending``), first read
+        If the client is still sending a request, or if ``may_be_sending`` is true, first read
         and discard the remaining input for up to ``LINGER_S`` seconds.
         """
         assert self._transport is not None
-        self.flush()
-        expects_input = self._parser.is_in_request or is_sending
+        self.output.flush()
+        expects_input = self._parser.is_in_request or may_be_sending
 
         self._is_discarding = True
         self.note_activity()

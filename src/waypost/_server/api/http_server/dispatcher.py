@@ -3,6 +3,9 @@
 The authentication *mode* is "open" (no token is checked), "mixed" (tokens are checked, but are
 optional) or "enforced" (a token is required). A *principal* is an authenticated client. If its
 grants restrict what it may read, its requests go to a *filtered* copy of the API.
+
+The connection first offers a request to ``at_once``, which answers cached reads without a task. All
+other requests go to ``serve``.
 """
 
 import logging
@@ -37,7 +40,7 @@ log = logging.getLogger("waypost.api.http")
 
 AnyApi = HttpApi[Any]
 _HEALTH_PATHS: Final = ("/healthz", "/readyz")
-SEEN_MAX: Final = 2_048
+FILTERED_APIS_MAX: Final = 2_048
 """The maximum number of cached API objects that are filtered for a specific identity.
 
 The cache is cleared when it is full, so memory use does not grow with the number of identities.
@@ -51,13 +54,15 @@ class _Access(msgspec.Struct, frozen=True):
     grants: Grants | None
     """The principal's grants at the time of authentication."""
     account: str
+    """The name under which the scheduler shares out time to the request's work."""
     namespace: str
     api: AnyApi
     """The API, filtered by the grants."""
     reader: Principal | None
     """The principal whose grants filter ``api``, or None if ``api`` is not filtered.
 
-    It is a copy of ``principal``, because all requests of the identity share the filtered API.
+    All requests of an identity share one filtered API, so that API has its own copy of the
+    principal.
     """
 
 
@@ -84,8 +89,8 @@ class ApiDispatcher:
         self._proxies = proxies or Proxies()
         self.connection_tracker = registry.connection_tracker
 
-        self._requests: dict[Request, _Access] = {}
-        """The requests in progress."""
+        self._in_progress: dict[Request, _Access] = {}
+        """The requests in progress, which are authorized again if an identity changes."""
         self._filtered: dict[tuple[str, AnyApi], tuple[AnyApi, Principal]] = {}
         """Filtered copies of the APIs, keyed by identity name and unfiltered API."""
         self._access_version = 0
@@ -93,7 +98,7 @@ class ApiDispatcher:
         self.mode: AuthMode = "open"
 
     def account_of(self, token: str, address: str) -> str:
-        """Return the account in whose turn a request is parsed and started."""
+        """Return the name under which a request that is not yet authenticated is scheduled."""
         return self.connection_tracker.account_of(token, address)
 
     def at_once(self, request: Request) -> AtOnce:
@@ -111,11 +116,14 @@ class ApiDispatcher:
                 request.namespace = self._namespace_of(request, None)
                 return api.at_once(request)
 
-            if api.has_login or CONSOLE_HEADER in request.headers or request.path in _HEALTH_PATHS:
+            # Checking a login is asynchronous, and health probes have their own rules.
+            has_login = api.has_login or CONSOLE_HEADER in request.headers
+            if has_login or request.path in _HEALTH_PATHS:
                 return None
             if self._proxies.networks:
-                self._unwrap(request)
-            return self._authenticate(request, api).api.at_once(request)
+                self._use_forwarded_address(request)
+            access = self._authenticate(request, api)
+            return access.api.at_once(request)
         except Exception as error:  # ``serve`` tries again, and sends the error if it recurs.
             if not isinstance(error, WaypostError):
                 log.error("A request failed with an unexpected error.", exc_info=error)
@@ -125,12 +133,16 @@ class ApiDispatcher:
         """Authenticate a request, pass it to its API, and send the response."""
         api = self._api_for(request)
         if self._proxies.networks:
-            self._unwrap(request)
+            self._use_forwarded_address(request)
 
         info = request.client.info
         try:
-            has_login = (api.has_login or CONSOLE_HEADER in request.headers) and self.mode != "open"
-            token_hashes = await api.token_hashes_of(request) if has_login else ()
+            # A client may have logged in instead of sending a token, as the web console does.
+            token_hashes: Sequence[bytes] = ()
+            has_login = api.has_login or CONSOLE_HEADER in request.headers
+            if has_login and self.mode != "open":
+                token_hashes = await api.token_hashes_of(request)
+
             access = self._authenticate(request, api, token_hashes)
             principal = access.principal
             info.count_toward(principal)
@@ -143,7 +155,8 @@ class ApiDispatcher:
             request.respond(self._health_response(request.path))
             return
 
-        self._requests[request] = access
+        self._in_progress[request] = access
+        # The handler and the code that it calls read these context variables.
         PRINCIPAL.set(principal)
         PROTOCOL.set(api.name)
         ACCOUNT.set(access.account)
@@ -171,21 +184,23 @@ class ApiDispatcher:
             else:
                 await response.send(request)
         finally:
-            del self._requests[request]
+            del self._in_progress[request]
 
     async def _refusal(
         self, request: Request, api: AnyApi, error: WaypostError
     ) -> BufferedResponse:
         """Return the response to a request that failed authentication or exceeded a limit."""
         if self.mode != "open":
+            # Schedule the rest of the work as that of an anonymous client.
             request.client.info.forget()
             ACCOUNT.set(request.client.info.account)
-            if (public := await api.public_response(request, error)) is not None:
+            public = await api.public_response(request, error)
+            if public is not None:
                 return public
             request.client.info.note_refusal(error)
         return refusal_page(request, error) or api.error_response(error)
 
-    def _unwrap(self, request: Request) -> None:
+    def _use_forwarded_address(self, request: Request) -> None:
         """Replace a trusted proxy's address with that of its client, once per request."""
         if not request.client.is_forwarded:
             self._proxies.unwrap(request)
@@ -204,16 +219,17 @@ class ApiDispatcher:
         client = request.client
         headers = request.headers
         query = request.query_string
-        # Everything that the result depends on, if the credentials are in the headers.
+
+        # The cache key has everything that the result depends on, if only the headers matter.
         key = (
             self._access_version,
             api,
             headers.get("authorization"),
             headers.get(TOKEN_HEADER),
             CONSOLE_HEADER in headers,
-            client.agent and client.agent.default,
+            None if client.agent is None else client.agent.default,
         )
-        has_only_headers = not (
+        only_headers_matter = not (
             token_hashes
             or client.is_forwarded
             or request.path in _HEALTH_PATHS
@@ -221,7 +237,7 @@ class ApiDispatcher:
         )
 
         cached_key, cached_access = client.cached
-        if has_only_headers and key == cached_key:
+        if only_headers_matter and key == cached_key:
             access: _Access = cached_access
             client.info.principal = access.principal
             request.namespace = access.namespace
@@ -234,22 +250,24 @@ class ApiDispatcher:
         filtered_api, reader = self._filtered_for(principal, api)
         access = _Access(principal, grants, account, request.namespace, filtered_api, reader)
 
-        # The exact type excludes an operator's principal. Its token depends on the cluster secret,
-        # and not on an identity.
+        # Do not cache the subclass for operators. An operator's token depends on the cluster
+        # secret, whose changes ``_access_version`` does not track.
         is_cacheable = type(principal) is Principal and principal.has_token
-        if is_cacheable and has_only_headers and not client.info.insecure_reason:
+        if is_cacheable and only_headers_matter and not client.info.insecure_reason:
             client.cached = key, access
         return access
 
     def _principal_of(
         self, request: Request, api: AnyApi, token_hashes: Sequence[bytes]
     ) -> Principal | None:
+        """Check the credentials and the Host header. Return None if no principal is needed."""
         client = request.client
         headers = request.headers
         principal = client.operator
         info = client.info
 
         if principal is None and self.mode != "open" and request.path not in _HEALTH_PATHS:
+            # A relayed request must not get permissions because of the address that it comes from.
             is_direct = sender_of(client.address, headers) and self._hosts.is_fixed(headers)
             info.is_relayed = client.agent is not None or not is_direct
             token = api.token_of(request, is_enforced=self.mode == "enforced")
@@ -270,7 +288,8 @@ class ApiDispatcher:
 
         token = ""
         if principal is None and identities.by_token_hash:
-            # This token grants nothing, so it may come from a place that ``token_of`` refuses.
+            # Without authentication, a token still selects its namespace. It grants nothing here,
+            # so it is accepted in the query as well as in the headers.
             token = query_token(request.query_string) or sent_token(request.headers)
         return default_namespace(identities, principal, token, agent.default if agent else NO_AGENT)
 
@@ -290,14 +309,17 @@ class ApiDispatcher:
     def _filtered_for(
         self, principal: Principal | None, api: AnyApi
     ) -> tuple[AnyApi, Principal | None]:
-        """Return the ``api`` and the ``reader`` of a principal's requests, cached per identity."""
+        """Return the API as a principal may see it, and the copy of the principal that filters it.
+
+        The result is cached per identity. If nothing must be hidden, return ``api`` and None.
+        """
         if principal is None or not principal.is_limited:
             return api, None
 
         key = principal.identity.name, api
         filtered = self._filtered.get(key)
         if filtered is None:
-            if len(self._filtered) >= SEEN_MAX:
+            if len(self._filtered) >= FILTERED_APIS_MAX:
                 self._filtered.clear()
             reader = principal.copy()
             filtered = api.filtered_for(self._registry.view(reader)), reader
@@ -309,7 +331,7 @@ class ApiDispatcher:
         self.mode = mode
         self._access_version += 1
         self._filtered.clear()
-        for request, access in self._requests.items():
+        for request, access in self._in_progress.items():
             if not self._reauthorize(request, access):
                 request.cancel(is_revoked=True)
 
@@ -317,7 +339,7 @@ class ApiDispatcher:
         """Give a request its identity's current grants. Return False if its handler must end."""
         principal = access.principal
         before = access.grants
-        if principal is None or before is None:
+        if principal is None or before is None:  # The request was not authenticated.
             return self.mode != "enforced"
 
         try:
@@ -346,7 +368,7 @@ class ApiDispatcher:
 
     def abandon(self) -> None:
         """Cancel all requests in progress."""
-        for request in self._requests:
+        for request in self._in_progress:
             request.cancel()
 
     def _api_for(self, request: Request) -> AnyApi:

@@ -52,7 +52,9 @@ class Closable(Protocol):
     active_at_s: float
 
     @property
-    def idle_group(self) -> str | None: ...
+    def idle_group(self) -> str | None:
+        """The network or tenant of an idle connection, or None if the connection is in use."""
+        ...
 
     def close(self) -> None: ...
 
@@ -74,7 +76,8 @@ class HttpConnections:
         self.changed: set[Closable] = set()
         """The connections whose state has changed since ``_idle`` was updated.
 
-        Every request changes the order, but only ``make_room`` reads the order.
+        Every request changes the order of ``_idle``, but only ``make_room`` reads it. Updating it
+        in batches is therefore cheaper.
         """
         self.repeated = RepeatedRequests()
         self.is_closing = False
@@ -89,7 +92,7 @@ class HttpConnections:
         """Record that a connection was active, or that its ``idle_group`` is changing."""
         self.changed.add(connection)
         if len(self.changed) == CHANGED_MAX:
-            # The caller may still be changing its state.
+            # Update later, because the connection may be in the middle of changing its state.
             asyncio.get_running_loop().call_soon(self._update_order)
 
     def _update_order(self) -> None:
@@ -108,7 +111,10 @@ class HttpConnections:
         self._update_order()
 
         is_full = len(self.open) >= CONNECTIONS_MAX
-        if tracker.is_enforced and idle.size_of(network) >= tracker.limits.connections:
+        is_network_full = (
+            tracker.is_enforced and idle.size_of(network) >= tracker.limits.connections
+        )
+        if is_network_full:
             idle.pop(network).evict()
         elif idle and (is_full or self._has_too_many_idle()):
             idle.pop().evict()

@@ -30,23 +30,28 @@ _match_line: Final = re.compile(
 
 
 class RepeatedRequests:
-    """The heads of recent requests."""
+    """The heads of recent requests, in two tables.
+
+    An exact repetition of a request without a body needs no parsing at all. If only the headers are
+    the same, they are reused, and the request line is parsed with a regular expression.
+    """
 
     def __init__(self) -> None:
         self._by_request: dict[bytes, RequestHead] = {}
-        """The requests without a body."""
+        """The heads of requests without a body, keyed by the whole request."""
         self._by_headers: dict[bytes, tuple[RequestHead, int]] = {}
-        """A head with each block of headers, and the size of the body that the block announces."""
+        """A head and its Content-Length, keyed by the bytes of its header lines."""
 
     def find(self, data: bytes) -> tuple[RequestHead, bytes] | None:
         """Return the head and the body if ``data`` is exactly one request with known headers."""
-        if (head := self._by_request.get(data)) is not None:
+        head = self._by_request.get(data)
+        if head is not None:
             return head, b""
 
-        start, end, body = data.partition(_HEAD_END)
-        line, _, headers = start.partition(b"\r\n")
+        raw_head, separator, body = data.partition(_HEAD_END)
+        line, _, headers = raw_head.partition(b"\r\n")
         entry = self._by_headers.get(headers)
-        if entry is None or not end:
+        if entry is None or not separator:
             return None
         known, body_bytes = entry
         if body_bytes != len(body):
@@ -66,7 +71,7 @@ class RepeatedRequests:
             known.header_bytes,
             known.has_body,
             "1.1",
-            known.keeps,
+            known.keeps_alive,
             is_ordinary=True,
         )
 
@@ -76,14 +81,18 @@ class RepeatedRequests:
 
     def keep(self, data: bytes, head: RequestHead) -> None:
         """Cache the head of the request with which ``data`` starts."""
-        start, end, rest = data.partition(_HEAD_END)
-        if not end or len(start) > REPEATED_BYTES_MAX or head.header_count > HEADER_FIELDS_MAX:
+        raw_head, separator, rest = data.partition(_HEAD_END)
+        if (
+            not separator
+            or len(raw_head) > REPEATED_BYTES_MAX
+            or head.header_count > HEADER_FIELDS_MAX
+        ):
             return
 
         if not (rest or head.has_body):
             _put(self._by_request, data, head)
 
-        line, _, headers = start.partition(b"\r\n")
+        line, _, headers = raw_head.partition(b"\r\n")
         length = head.headers.get("content-length", "0")
         has_known_length = length.isdecimal() and "transfer-encoding" not in head.headers
         if has_known_length and _match_line(line):

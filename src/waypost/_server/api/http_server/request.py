@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from waypost._server.api.http_server.eager_task import EagerTask
+from waypost._server.api.http_server.output import Output
 from waypost._server.api.http_server.responses import BufferedResponse, Header, framed_head
 from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import ClientInfo
@@ -45,7 +46,7 @@ class HttpClient(msgspec.Struct, kw_only=True):
     is_forwarded: bool = False
     """True if this is a copy for one request from a trusted proxy."""
     cached: tuple[object, Any] = None, None
-    """The latest valid credentials, and their authentication result. See ``ApiDispatcher``."""
+    """The latest valid credentials and their authentication result, cached by ``ApiDispatcher``."""
 
 
 class RequestHead(msgspec.Struct, frozen=True, gc=False):
@@ -62,21 +63,19 @@ class RequestHead(msgspec.Struct, frozen=True, gc=False):
     header_bytes: int = 0
     has_body: bool = False
     http_version: str = "1.1"
-    keeps: bool = True
+    keeps_alive: bool = True
     """True if the client wants to keep the connection open."""
     is_ordinary: bool = False
     """True if the head is known to be short and to have no percent-encoded characters."""
 
 
 class Stream(Protocol):
-    """The methods of ``HttpConnection`` that a request needs."""
+    """The part of ``HttpConnection`` that a request needs."""
+
+    output: Output
 
     @property
     def is_stopping(self) -> bool: ...
-
-    def write(self, parts: list[bytes]) -> None: ...
-
-    async def drained(self, size: int = 0, response: Hashable = None) -> None: ...
 
     def note_activity(self) -> None: ...
 
@@ -88,11 +87,17 @@ class Stream(Protocol):
 
 
 class Request(msgspec.Struct, eq=False):
-    """A request in progress. ``RequestHead`` describes the attributes that come from it.
+    """A request in progress. ``RequestHead`` describes the attributes that are copied from it.
 
-    The connection passes in the body with ``feed`` and ``complete``. The handler responds either
-    with ``respond``, or with ``start_response``, ``write`` and ``end_response``. After ``leave`` or
-    ``cancel``, nothing more is sent.
+    The body and the response advance independently:
+
+    - The connection passes in the body with ``feed``, and then calls ``complete``, which sets
+      ``is_complete``. The handler uses ``body`` if it is set, and otherwise ``read_chunk``.
+    - The handler calls ``respond``, or ``start_response``, ``write`` and ``end_response``. The head
+      of the response sets ``is_responding``, and its end sets ``is_over``.
+
+    A request can end early through ``leave`` (the client has disconnected) or ``cancel``. Both set
+    ``_is_gone``, after which nothing more is sent.
     """
 
     _connection: Stream
@@ -103,7 +108,7 @@ class Request(msgspec.Struct, eq=False):
     query_string: bytes
     headers: dict[str, str]
     """The headers. Replace the dict to change them, because other requests may share it."""
-    keeps: bool
+    keeps_alive: bool
     """True if the connection stays open after the response."""
     body: bytes | None
     """The whole body, or None while ``read_body`` would have to wait for it."""
@@ -111,7 +116,7 @@ class Request(msgspec.Struct, eq=False):
     """True once the whole request has arrived."""
     _buffer: bytes
     """The part of the body that has arrived and that the handler has not read."""
-    _received: int
+    _received_bytes: int
     """The number of body bytes that have arrived."""
     namespace: str = ""
     """The client's default namespace, which the dispatcher sets."""
@@ -120,7 +125,7 @@ class Request(msgspec.Struct, eq=False):
     is_over: bool = False
     """True once the whole response has been written."""
     is_held_back: bool = False
-    """True inside ``held_back``."""
+    """True while the handler waits before it has any effect. See ``held_back``."""
     is_revoked: bool = False
     """True if the handler was canceled because the principal's permissions have changed."""
     is_repeated: bool = False
@@ -131,24 +136,29 @@ class Request(msgspec.Struct, eq=False):
     task: "EagerTask | asyncio.Future[None] | None" = None
     """The task that handles the request, or the future that the request is waiting for."""
     awaited: "asyncio.Future[None] | None" = None
-    """The future that ``at_once`` returned for this request, if any."""
+    """The future that ``HttpApi.at_once`` has asked the connection to wait for, if any."""
     awaited_since: float = 0.0
     """The ``perf_counter`` time at which the wait for that future began, or 0."""
     _is_gone: bool = False
     """True if the client has disconnected or the handler was canceled."""
     _is_chunked: bool = False
-    _waiter: "asyncio.Future[None] | None" = None
+    _body_waiter: "asyncio.Future[None] | None" = None
     """The future on which ``read_chunk`` waits for more of the body."""
-    _gone: "asyncio.Future[None] | None" = None
+    _gone_future: "asyncio.Future[None] | None" = None
     """The future that ``disconnected`` has returned."""
-    _retained: tuple[int, Hashable] = (0, None)
-    """The ``retained`` argument of ``start_response``."""
+    _retained_bytes: int = 0
+    """The size of the body that stays in memory while it is sent. See ``start_response``."""
+    _retained_key: Hashable = None
 
     @staticmethod
     def of(
         connection: Stream, client: HttpClient, head: RequestHead, body: bytes | None = None
     ) -> "Request":
         """Create a request. ``body`` is None unless the whole request has arrived."""
+        known_body = body if head.has_body else b""
+        is_complete = body is not None
+        buffer = body or b""
+        received_bytes = len(body) if body else 0
         return Request(
             connection,
             client,
@@ -157,11 +167,11 @@ class Request(msgspec.Struct, eq=False):
             head.path,
             head.query_string,
             head.headers,
-            head.keeps,
-            body if head.has_body else b"",  # body
-            body is not None,  # is_complete
-            body or b"",  # _buffer
-            len(body) if body else 0,  # _received
+            head.keeps_alive,
+            known_body,
+            is_complete,
+            buffer,
+            received_bytes,
         )
 
     def __repr__(self) -> str:
@@ -177,8 +187,13 @@ class Request(msgspec.Struct, eq=False):
     @property
     def can_be_refused(self) -> bool:
         """True if the request has changed nothing and has no response yet."""
-        has_begun = (self.is_complete or not self.head.has_body) and not self.is_held_back
-        return not self.is_responding and (self.method == "GET" or not has_begun)
+        if self.is_responding:
+            return False
+        if self.method == "GET":
+            return True
+        # A write can only take effect after its body has arrived.
+        awaits_body = self.head.has_body and not self.is_complete
+        return awaits_body or self.is_held_back
 
     @property
     def can_be_repeated(self) -> bool:
@@ -192,34 +207,36 @@ class Request(msgspec.Struct, eq=False):
         path_bytes = 2 * len(head.raw_path)  # The raw path and the decoded one.
         query_bytes = _QUERY_FACTOR * len(head.query_string)
         header_bytes = head.header_bytes + HEADER_BYTES * head.header_count
-        return path_bytes + query_bytes + header_bytes + self._received
+        return path_bytes + query_bytes + header_bytes + self._received_bytes
 
     def feed(self, body: bytes) -> None:
-        if self._gone is not None:
+        """Add a part of the body that has arrived."""
+        if self._gone_future is not None:
             return  # The handler has called ``disconnected``, so it does not need the body.
 
         self._buffer += body
-        self._received += len(body)
-        if self._received > BODY_BYTES_HELD and self.is_full:
+        self._received_bytes += len(body)
+        if self._received_bytes > BODY_BYTES_HELD and self.is_full:
             self._connection.pause_reading()
 
-        if self._waiter is not None:
-            _wake(self._waiter)
+        if self._body_waiter is not None:
+            _wake(self._body_waiter)
 
     def complete(self) -> None:
+        """Record the end of the body. Set ``body`` if it is small and none of it has been read."""
         self.is_complete = True
-        is_all_buffered = len(self._buffer) == self._received
-        if is_all_buffered and self._received <= BODY_BYTES_HELD:
+        is_all_buffered = len(self._buffer) == self._received_bytes
+        if is_all_buffered and self._received_bytes <= BODY_BYTES_HELD:
             self.body = self._buffer
-        if self._waiter is not None:
-            _wake(self._waiter)
+        if self._body_waiter is not None:
+            _wake(self._body_waiter)
 
     def leave(self) -> None:
         """Mark the client as disconnected, and wake the handler."""
         self._is_gone = True
         self._buffer = b""
-        _wake(self._waiter)
-        _wake(self._gone)
+        _wake(self._body_waiter)
+        _wake(self._gone_future)
         if self.is_held_back:
             self.cancel()
 
@@ -249,13 +266,13 @@ class Request(msgspec.Struct, eq=False):
 
     async def read_chunk(self) -> bytes:
         """Return the next part of the body, or b"" at its end. It may raise ``ClientGone``."""
-        is_first = self._waiter is None and not (self._received or self.is_complete)
+        is_first = self._body_waiter is None and not (self._received_bytes or self.is_complete)
         if is_first and self._expects_continue():
-            self._connection.write([b"HTTP/1.1 100 Continue\r\n\r\n"])
+            self._connection.output.write([b"HTTP/1.1 100 Continue\r\n\r\n"])
 
         while not (self._buffer or self.is_complete or self._is_gone):
-            self._waiter = asyncio.get_running_loop().create_future()
-            await self._waiter
+            self._body_waiter = asyncio.get_running_loop().create_future()
+            await self._body_waiter
         if self._is_gone:
             raise ClientGone
 
@@ -272,14 +289,14 @@ class Request(msgspec.Struct, eq=False):
 
     def disconnected(self) -> "asyncio.Future[None]":
         """Discard the rest of the body, and return a future for the client's disconnection."""
-        if self._gone is None or self._gone.cancelled():
-            self._gone = asyncio.get_running_loop().create_future()
+        if self._gone_future is None or self._gone_future.cancelled():
+            self._gone_future = asyncio.get_running_loop().create_future()
         if self._is_gone:
-            _wake(self._gone)
+            _wake(self._gone_future)
         elif not self.is_complete:
             self._buffer = b""
             self._connection.resume_reading()
-        return self._gone
+        return self._gone_future
 
     def respond(self, response: BufferedResponse) -> None:
         """Send a complete response."""
@@ -289,7 +306,7 @@ class Request(msgspec.Struct, eq=False):
         body = response.body
         head = self._begin_response(response.status_code, response.headers, len(body))
         self.is_over = True
-        self._connection.write([head] if self.method == "HEAD" else [head, body])
+        self._connection.output.write([head] if self.method == "HEAD" else [head, body])
         self._connection.completed(self)
 
     def start_response(
@@ -297,24 +314,34 @@ class Request(msgspec.Struct, eq=False):
         status: int,
         headers: Iterable[Header],
         length: int | None = None,
-        retained: tuple[int, Hashable] = (0, None),
+        *,
+        retained_bytes: int = 0,
+        retained_key: Hashable = None,
     ) -> None:
         """Send the head of a response whose body follows through ``write`` and ``end_response``.
 
-        ``retained`` is the size and a unique key of a body that stays in memory until it is sent.
+        If the body stays in memory until it is sent, ``retained_bytes`` is its size, which counts
+        toward the client's limit. Responses that share this memory have the same ``retained_key``.
         """
-        self._retained = retained
+        self._retained_bytes = retained_bytes
+        self._retained_key = retained_key
         if not self._is_gone:
-            self._connection.write([self._begin_response(status, headers, length)])
+            self._connection.output.write([self._begin_response(status, headers, length)])
 
     def _begin_response(self, status: int, headers: Iterable[Header], length: int | None) -> bytes:
         """Decide whether the connection stays open, and return the head that announces it.
 
         A proxy would otherwise send another client's request on a connection that is closing.
         """
-        keeps = self.keeps and self.is_complete and not self._connection.is_stopping
-        head, self.keeps, self._is_chunked = framed_head(
-            status, tuple(headers), length, self.method, self.head.http_version, keeps, int(time())
+        may_stay_open = self.keeps_alive and self.is_complete and not self._connection.is_stopping
+        head, self.keeps_alive, self._is_chunked = framed_head(
+            status,
+            tuple(headers),
+            length,
+            self.method,
+            self.head.http_version,
+            may_stay_open,
+            int(time()),
         )
         self.is_responding = True
         return head
@@ -322,13 +349,13 @@ class Request(msgspec.Struct, eq=False):
     async def write(self, chunk: bytes) -> None:
         """Send a part of the body, and wait until the write buffer has drained."""
         if self._send_chunk(chunk):
-            await self._connection.drained(*self._retained)
+            await self._connection.output.drained(self._retained_bytes, self._retained_key)
 
     def _send_chunk(self, chunk: bytes) -> bool:
         if not chunk or self._is_gone or self.method == "HEAD":
             return False
         framed = [b"%x\r\n" % len(chunk), chunk, b"\r\n"] if self._is_chunked else [chunk]
-        self._connection.write(framed)
+        self._connection.output.write(framed)
         return True
 
     def end_response(self, last_chunk: bytes = b"") -> None:
@@ -338,7 +365,7 @@ class Request(msgspec.Struct, eq=False):
 
         self._send_chunk(last_chunk)
         if self._is_chunked:
-            self._connection.write([b"0\r\n\r\n"])
+            self._connection.output.write([b"0\r\n\r\n"])
         self.is_over = True
         self._connection.completed(self)
 

@@ -17,8 +17,9 @@ Header = tuple[bytes, bytes]
 Headers = list[Header]
 TEXT: Final = b"text/plain; charset=utf-8"
 ECHOED_BYTES_MAX: Final = 1_024
-"""The maximum size of a header value, which only a value that repeats the request can reach.
+"""The size at which a response header's value is cut off.
 
+Only a value that repeats part of the request can be this long.
 nginx treats a node as failed, for all of its clients, if the head of a response exceeds 4 KB.
 """
 _CONTROL_BYTES: Final = bytes([*range(0x20), 0x7F])
@@ -53,28 +54,28 @@ def encode_headers(headers: Mapping[str, str]) -> Headers:
 @functools.lru_cache(256)  # The result is cached, because many responses have identical headers.
 def framed_head(
     status: int,
-    given: tuple[Header, ...],
+    handler_headers: tuple[Header, ...],
     length: int | None,
     method: str,
     http_version: str,
-    keeps: bool,
+    keeps_alive: bool,
     second: int,
 ) -> tuple[bytes, bool, bool]:
     """Add the framing headers and the date, and encode a response head.
 
     Args:
         status: The status code.
-        given: The handler's headers.
+        handler_headers: The handler's headers.
         length: The size of the body, or None if it is unknown.
         method: The request's method.
         http_version: The request's HTTP version.
-        keeps: Whether the connection may stay open.
+        keeps_alive: Whether the connection may stay open.
         second: The Unix time in seconds.
 
     Returns:
         The head, whether the connection stays open, and whether the body is chunked.
     """
-    headers = list(given)
+    headers = list(handler_headers)
     is_chunked = False
     has_length = any(name == b"content-length" for name, _ in headers)
     may_have_body = status >= 200 and status not in (204, 304)
@@ -85,16 +86,16 @@ def framed_head(
             is_chunked = method != "HEAD"
             headers.append((b"transfer-encoding", b"chunked"))
         else:
-            keeps = False  # Without chunks, only closing the connection marks the body's end.
+            keeps_alive = False  # Without chunks, only closing the connection marks the body's end.
 
     if (b"connection", b"close") in headers:
-        keeps = False
-    elif not keeps:
+        keeps_alive = False
+    elif not keeps_alive:
         headers.append((b"connection", b"close"))
     elif http_version == "1.0":
         headers.append((b"connection", b"keep-alive"))
 
-    return _encode_head(status, headers) + _date(second), keeps, is_chunked
+    return _encode_head(status, headers) + _date(second), keeps_alive, is_chunked
 
 
 class _Names(dict[bytes, bytes]):
