@@ -96,7 +96,8 @@ class ListenerContext(msgspec.Struct, frozen=True):
     ) -> AgentReply:
         if not _serves_dns(self.config):
             raise Unavailable("DNS is disabled. Start the nodes without '--without dns'.")
-        return await self.running(DnsListener, "dns").server.answer_agent(request, sender, scope)
+        server = self.running(DnsListener, "dns").server
+        return await server.agent_queries.answer(request, sender, scope)
 
 
 class Listener(ABC):

@@ -12,7 +12,7 @@ from tests.unit.server.api.containers import sizes
 from tests.unit.server.api.test_name_churn import ROUNDS
 from waypost._compat.nacos import cache_budget
 from waypost._protocol.native.commands import Deregister, Register
-from waypost._server.api.dns import replies
+from waypost._server.api.dns import reply_cache
 from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.tables import keys
 from waypost._server.registry import observers
@@ -51,7 +51,7 @@ def short_retention(monkeypatch: pytest.MonkeyPatch) -> None:
         (keys, "TOMBSTONES_MAX", 2),
         (keys, "_FORGOTTEN_SHARE", 2),
         (observers, "_SPARE_NAMES", 0),
-        (replies, "CACHE_S", 0),
+        (reply_cache, "CACHE_S", 0),
         (shared, "RETAINED_S", 0),
         (cache_budget, "SWEEP_MS", 0),
     ]:

@@ -1,8 +1,13 @@
 """The DNS API, which serves the catalog over UDP and TCP.
 
-The lower layers do no I/O. ``message`` parses queries and encodes records, ``names`` interprets
-query names, ``zone`` looks up the records, and ``replies`` truncates, caches and shuffles the
-replies. ``large_queries`` builds the replies for large services in time slices, ``datagrams`` and
-``connection`` implement the transports, ``forwarder`` queries upstream servers, and ``server`` ties
-everything together.
+These modules do no I/O:
+
+- ``message`` parses queries and encodes records, and ``names`` interprets query names.
+- ``zone`` looks up ``answers`` in the ``zone_data``, and ``records`` builds their records.
+- ``replies`` turns an answer into a reply, with the help of ``record_order`` and ``encoding``.
+- ``reply_cache`` keeps each ``cached_reply``.
+
+``large_queries`` builds the replies for large services in time slices. ``datagrams`` and
+``connection`` implement the transports, and ``agent_queries`` answers agents. ``upstream`` resolves
+external names through the ``forwarder``. ``server`` ties everything together.
 """

@@ -8,9 +8,10 @@ from typing import Final
 
 import msgspec
 
+from waypost._server.api.dns.answers import DnsRecord, ZoneAnswer
+from waypost._server.api.dns.encoding import TCP_BYTES_MAX, fit
 from waypost._server.api.dns.message import NOERROR, QUESTION_AT, Question
-from waypost._server.api.dns.replies import TCP_BYTES_MAX, fit, put_in_order
-from waypost._server.api.dns.zone import DnsRecord, ZoneAnswer
+from waypost._server.api.dns.record_order import put_in_order
 
 
 class AnswerCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):

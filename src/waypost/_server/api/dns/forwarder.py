@@ -45,6 +45,7 @@ from waypost._server.tenants import SharedLimit, account_at, tenant_of
 from waypost._server.transport.allowed_addresses import network_of
 
 _RECORD_TAIL: Final = struct.Struct("!HHIH")
+"""The fields after a record's name: type, class, TTL and data length."""
 _ADDRESS_BYTES: Final = {A: 4, AAAA: 16}
 """The data length of each address record type."""
 WAIT_S: Final = 2.0
@@ -69,12 +70,11 @@ class Forwarder:
         self._waiting = SharedLimit(AT_ONCE_MAX)
 
     def reserve(self, sender: str, owner: str = "") -> Callable[[], None] | None:
-        """Count a query, and return the function that ends it, or None if there is no room.
+        """Reserve room for one query. Return a function that frees it, or None if there is no room.
 
-        An ordinary query counts toward the sender's network. If the query resolves the host name of
-        an instance, ``owner`` is the identity that registered it. An owner could choose a name that
-        resolves slowly, so the network has a separate share of the limit for these queries. That
-        share is divided among the owners' tenants (see ``tenants``).
+        An ordinary query counts toward the sender's network. A query for the host name of an
+        instance counts toward the tenant of its ``owner`` (the identity that registered it) in that
+        network. An owner whose names resolve slowly then cannot use up the room of the others.
         """
         network = network_of(sender)
         account = account_at(network, is_tenant=True)
@@ -120,6 +120,7 @@ def has_failed(reply: bytes) -> bool:
     _, flags, _, answers, _, extras = HEADER.unpack_from(reply)
     code = flags & RCODE
     is_empty = not (code or answers or extras)
+    # A server that is not authoritative and offers no recursion can only point to other servers.
     is_referral = is_empty and not flags & (AA | RA)
     return code in _FAILURES or is_referral
 
@@ -148,7 +149,7 @@ def as_ours(reply: bytes) -> bytes:
     return reply[:2] + _LENGTH.pack(flags) + reply[4:]
 
 
-def _answers(reply: bytes, query: bytes, end: int) -> bool:
+def _is_reply_to(reply: bytes, query: bytes, end: int) -> bool:
     """Return True if the reply matches the query's id and question."""
     return (
         len(reply) >= end
@@ -167,7 +168,7 @@ class _UdpQuestion(asyncio.DatagramProtocol):
         self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     def datagram_received(self, data: bytes, addr: object) -> None:  # noqa: ARG002
-        if _answers(data, self._query, self._end) and not self.answer.done():
+        if _is_reply_to(data, self._query, self._end) and not self.answer.done():
             self.answer.set_result(data)
 
     def error_received(self, exc: Exception) -> None:
@@ -193,7 +194,7 @@ async def _by_tcp(host: str, port: int, query: bytes, end: int) -> bytes:
         while True:
             (length,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
             reply = await reader.readexactly(length)
-            if _answers(reply, query, end):
+            if _is_reply_to(reply, query, end):
                 return reply
     finally:
         writer.close()
@@ -246,8 +247,8 @@ def read_records(reply: bytes, end: int) -> list[bytes]:
 def _read_name(reply: bytes, at: int) -> tuple[bytes, int] | None:
     """Return the decompressed name at ``at`` and the offset after it, or None if malformed."""
     name = bytearray()
-    after_first_pointer = 0
-    lowest_offset = at
+    after_first_pointer = 0  # A compressed name ends with its first pointer. 0 means none yet.
+    lowest_offset = at  # Each pointer must lead further back than this.
     while at < len(reply) and len(name) < NAME_BYTES_MAX:
         length = reply[at]
         if length == 0:

@@ -184,6 +184,7 @@ class Names:
             return OfServer()
 
         # The name may end in "SITE" or "SITE.dc". Otherwise, it refers to this site.
+        # ``rest`` is the part of the name before the site.
         has_dc_label = len(parts) > 1 and parts[-1] == b"dc"
         rest = list(parts[:-1] if has_dc_label else parts)
         site = rest.pop()
@@ -192,7 +193,8 @@ class Names:
             site = self._datacenter
 
         match rest:
-            # These names only lead to longer ones, such as "service" to "NAME.service".
+            # These names have no records, but are the ends of longer names: "service" of
+            # "NAME.service", and "NAMESPACE.ns" of "NAME.service.NAMESPACE.ns".
             case [] | [b"service" | b"node" | b"addr"] | [_, b"ns"] | [b"service", _, b"ns"]:
                 return Branch()
             case [_, *_, kind] if kind in _UNSUPPORTED_KINDS:
@@ -220,6 +222,7 @@ class Names:
         suffix = AT_SITE + site if site and self._sites else ""
         valid: list[Candidate] = []
         for name, tag in candidates:
+            # The service of the registry's own nodes is looked up without a site.
             is_own = name == OWN_SERVICE and site.encode() == self._datacenter
             try:
                 service = name if is_own else validate_service(name) + suffix

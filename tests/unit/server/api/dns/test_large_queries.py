@@ -9,7 +9,7 @@ from dnslib import DNSRecord
 from tests.support.dns_client import frame, read_reply, running_dns
 from tests.support.dns_fakes import DnsApi, answer_texts, code, instance, with_instances
 from waypost._protocol.native.agent_wire import AgentQuery
-from waypost._server.api.dns import large_queries, zone
+from waypost._server.api.dns import large_queries, records, zone
 from waypost._server.api.dns.large_queries import LargeQueries
 from waypost._server.api.dns.replies import LargeQuery, Reply
 from waypost._server.listeners import DnsListener
@@ -63,7 +63,7 @@ async def test_queries_over_a_limit_get_servfail(
 
 
 async def test_failed_lookup_fails_only_its_own_queries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(zone, "write_srv", None)
+    monkeypatch.setattr(records, "write_srv", None)
     api = with_instances(2)
 
     replies = await replies_to(api, [large_query(api, kind=kind) for kind in ("SRV", "A")])
@@ -73,7 +73,7 @@ async def test_failed_lookup_fails_only_its_own_queries(monkeypatch: pytest.Monk
 
 @pytest.mark.parametrize(
     "change",
-    [lambda api: api.catalog.put(instance("web", "new")), lambda api: api.replies.forget()],
+    [lambda api: api.catalog.put(instance("web", "new")), lambda api: api.replies.cache.forget()],
     ids=["registration", "grants"],
 )
 def test_reply_is_not_reused_after_a_change_during_its_lookup(
@@ -96,7 +96,7 @@ async def test_agent_gets_the_complete_answer() -> None:
         (listener,) = (each for each in dns.server._listeners if isinstance(each, DnsListener))
         request = AgentQuery("m1", bytes(DNSRecord.question(NAME).pack()), over_tcp=False)
 
-        response = await listener.server.answer_agent(request, "127.0.0.1", None)
+        response = await listener.server.agent_queries.answer(request, "127.0.0.1", None)
 
     assert answer_texts(DNSRecord.parse(response.reply)) == ["127.0.0.2"]
     assert response.digest

@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.dns_fakes import DnsApi, answer_texts, code, instance, with_instances
-from waypost._server.api.dns import replies
-from waypost._server.api.dns.replies import put_in_order
-from waypost._server.api.dns.zone import DnsRecord
+from waypost._server.api.dns import cached_reply, reply_cache
+from waypost._server.api.dns.answers import DnsRecord
+from waypost._server.api.dns.record_order import put_in_order
 
 pytestmark = pytest.mark.slow
 
@@ -126,10 +126,11 @@ def test_reply_cache_is_bounded() -> None:
     api = with_instances(1)
 
     query = bytes(DNSRecord.question("x000000.service.waypost").pack())
-    for at in range(replies.CACHE_ENTRIES_MAX + 10):
+    for at in range(reply_cache.CACHE_ENTRIES_MAX + 10):
         assert api.send(query.replace(b"x000000", b"x%06d" % at))
 
-    assert sum(map(len, api.replies._cache)) <= replies.CACHE_ENTRIES_MAX
+    cache = api.replies.cache
+    assert len(cache._udp_replies) + len(cache._tcp_replies) <= reply_cache.CACHE_ENTRIES_MAX
 
 
 def test_large_service_also_orders_answers_by_weight() -> None:
@@ -157,16 +158,16 @@ def test_consecutive_replies_differ_in_order() -> None:
 
 
 def test_only_large_services_serve_briefly_stale_replies() -> None:
-    many = replies.MANY + 1
+    many = cached_reply.MANY + 1
     api = with_instances(many)
     api.query("web.service.waypost", over_tcp=True)
 
     api.catalog.drop("web", "i0000")
     assert len(api.query("web.service.waypost", over_tcp=True).rr) == many
-    api.now_s += many * replies.STALE_PER_INSTANCE_S
+    api.now_s += many * reply_cache.STALE_PER_INSTANCE_S
     assert len(api.query("web.service.waypost", over_tcp=True).rr) == many - 1
     api.catalog.drop("web", "i0001")  # The service now counts as small.
-    api.now_s += many * replies.STALE_PER_INSTANCE_S
+    api.now_s += many * reply_cache.STALE_PER_INSTANCE_S
     api.query("web.service.waypost", over_tcp=True)
 
     api.catalog.drop("web", "i0002")
@@ -186,10 +187,10 @@ def test_cache_key_does_not_fold_the_case_of_the_edns_size() -> None:
 def test_replaced_cache_entry_is_counted_once() -> None:
     api = with_instances(20)
     api.query("web.service.waypost")
-    size = api.replies._cache_bytes
+    size = api.replies.cache._bytes
 
     for version in range(50):
         api.catalog.put(instance("web", "i0000", "10.0.0.0", version=str(version)))
         api.query("web.service.waypost")
 
-    assert api.replies._cache_bytes == size
+    assert api.replies.cache._bytes == size

@@ -48,7 +48,7 @@ def test_addresses_follow_the_shares_of_the_split() -> None:
 
     firsts = Counter[str]()
     for _ in range(300):
-        api.replies.forget()
+        api.replies.cache.forget()
         versions = [str(record.rdata).split(".")[1] for record in api.query(NAME).rr]
         assert sorted(versions) == ["1", "2", "2", "2"]
         firsts[versions[0]] += 1

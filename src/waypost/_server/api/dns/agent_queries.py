@@ -1,0 +1,126 @@
+"""Answer the DNS queries that agents pass on from the clients on their machines.
+
+A reply may hold only some records of the complete *answer*, and has no weights. To keep serving DNS
+during an outage, an agent therefore keeps an ``AnswerCopy``. It sends the digest of its copy with
+each query, and gets a new copy if the answer has changed.
+"""
+
+import asyncio
+from collections.abc import Callable
+
+import msgspec
+
+from waypost._protocol.native.agent_wire import AgentQuery, AgentReply
+from waypost._server.api.dns.answer_copy import AnswerCopy
+from waypost._server.api.dns.answers import ZoneAnswer, digest_of
+from waypost._server.api.dns.large_queries import LargeQueries
+from waypost._server.api.dns.message import (
+    NOERROR,
+    NXDOMAIN,
+    RCODE,
+    Question,
+)
+from waypost._server.api.dns.metrics import DnsMetrics
+from waypost._server.api.dns.replies import (
+    Alias,
+    LargeQuery,
+    Replies,
+    Reply,
+)
+from waypost._server.api.dns.upstream import Upstream
+from waypost._server.registry.namespaces import DnsScope
+from waypost._server.registry.operations.services import NodeRegistry
+
+
+class AgentQueries:
+    """Builds a node's responses to the DNS queries of agents."""
+
+    def __init__(
+        self,
+        registry: NodeRegistry,
+        replies: Replies,
+        large: LargeQueries,
+        upstream: Upstream,
+        counts: DnsMetrics,
+        owner_of: Callable[[tuple[str, ...]], str],
+    ) -> None:
+        """``owner_of`` returns the identity that has registered some services."""
+        self._registry = registry
+        self._replies = replies
+        self._large = large
+        self._upstream = upstream
+        self._counts = counts
+        self._owner_of = owner_of
+
+    async def answer(self, request: AgentQuery, sender: str, scope: DnsScope | None) -> AgentReply:
+        """Return the reply to an agent's query, and the complete answer if the agent lacks it.
+
+        The reply is empty if the query should be ignored.
+        """
+        revision = self._registry.node.revision
+        lookup = await self._look_up(request, scope)
+
+        reply: bytes | None
+        if isinstance(lookup, Question | Alias):
+            if not request.may_forward and self._upstream.forwarder_for(lookup, sender):
+                owner = self._upstream.owner_of_target(lookup)
+                return AgentReply(b"", owner=owner, needs_upstream=True)
+            reply = await self._resolve_upstream(request, lookup, sender)
+        else:
+            reply = lookup
+        if not reply:
+            return AgentReply(b"")
+
+        counts = self._counts.by_tcp if request.over_tcp else self._counts.by_udp
+        counts.count(reply)
+
+        source = self._source_of(reply, lookup, request, scope)
+        if source is None:
+            return AgentReply(reply, revision)
+        answer, digest = source
+        if digest == request.digest:  # The agent's copy is up to date.
+            return AgentReply(reply, revision, digest)
+
+        targets: dict[bytes, list[bytes]] = {}
+        if isinstance(lookup, Alias):
+            # The copy also needs the addresses to which its CNAME records point.
+            targets = await self._upstream.resolve_targets(lookup, sender)
+            if not targets:
+                return AgentReply(reply, revision, digest)
+
+        copy = msgspec.msgpack.encode(AnswerCopy(answer, self._replies.recursion, targets))
+        return AgentReply(reply, revision, digest, copy, self._owner_of(answer.services))
+
+    async def _look_up(self, request: AgentQuery, scope: DnsScope | None) -> Reply:
+        """Return the encoded reply, a name to resolve upstream, or None to ignore the query."""
+        lookup = self._replies.reply(request.query, request.over_tcp, scope)
+        if not isinstance(lookup, LargeQuery):
+            return lookup
+
+        built = asyncio.Queue[Reply]()
+        self._large.add(lookup, built.put_nowait)
+        return await built.get()
+
+    async def _resolve_upstream(
+        self, request: AgentQuery, lookup: Question | Alias, sender: str
+    ) -> bytes:
+        replies = asyncio.Queue[bytes]()
+        self._upstream.answer(
+            request.query, lookup, sender, replies.put_nowait, over_tcp=request.over_tcp
+        )
+        return await replies.get()
+
+    def _source_of(
+        self, reply: bytes, lookup: Reply, request: AgentQuery, scope: DnsScope | None
+    ) -> tuple[ZoneAnswer, bytes] | None:
+        """Return the answer behind a reply and its digest, or None if an agent may not keep it."""
+        was_forwarded = isinstance(lookup, Question)
+        if was_forwarded:
+            return None
+        code = reply[3] & RCODE  # The fourth byte is the lower half of the flags.
+        if code not in (NOERROR, NXDOMAIN):
+            return None
+
+        if isinstance(lookup, Alias):
+            return lookup.answer, digest_of(lookup.answer)
+        return self._replies.source_of(request.query, request.over_tcp, scope)
