@@ -49,7 +49,13 @@ def directory_beside(connection_file: Path) -> Path:
 
 
 def directory_default(connection_file: Path | None = None) -> Path | None:
-    """Return the directory beside a connection file, or else that of XDG or systemd."""
+    """Return the first of these cache directories that applies, or None if none does.
+
+    1. The directory beside the connection file, if it exists and belongs to this user.
+    2. ``waypost`` in ``$XDG_CACHE_HOME``, or in systemd's ``$CACHE_DIRECTORY``.
+    3. ``~/.cache/waypost``, if this user can write or create it.
+    4. This user's temporary directory.
+    """
     if connection_file is not None:
         with suppress(OSError):
             beside = directory_beside(connection_file)
@@ -76,5 +82,5 @@ def directory_default(connection_file: Path | None = None) -> Path | None:
 def temporary_directory() -> Path | None:
     """Return the directory for a user without a home. Another user may have taken its name."""
     base = Path(os.environ.get("TMPDIR") or "/tmp")
-    user = getattr(os, "geteuid", None)
-    return base / f"waypost-{user()}" if user else None
+    get_user_id = getattr(os, "geteuid", None)  # Windows has no user ids.
+    return base / f"waypost-{get_user_id()}" if get_user_id else None

@@ -53,7 +53,7 @@ class ClientLoop:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self._lock = OsLock()
-        self._why_not = ""
+        self._end_reason = ""
         """The reason why the loop rejects new work, or "" while it accepts work."""
 
     @property
@@ -64,21 +64,21 @@ class ClientLoop:
         except RuntimeError:  # This thread has no running loop.
             return False
 
-    async def run(self, what: Coroutine[Any, Any, _T]) -> _T:
+    async def run(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
         """Run a coroutine on this loop and await its result. Cancellation is propagated."""
         if self.is_here:
-            return await what
-        return await asyncio.wrap_future(self.submit(what))
+            return await coroutine
+        return await asyncio.wrap_future(self.submit(coroutine))
 
-    def wait(self, what: Coroutine[Any, Any, _T]) -> _T:
+    def wait(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
         """Run a coroutine on this loop, and block until it finishes. An interrupt cancels it."""
         try:
             refuse_eventlet()  # Eventlet may have patched the process after the client was opened.
         except Invalid:
-            what.close()
+            coroutine.close()
             raise
 
-        future = self.submit(what)
+        future = self.submit(coroutine)
         try:
             if has_greenlets():  # Unlike ``result``, this lets the other greenlets run.
                 future.wait()
@@ -86,40 +86,40 @@ class ClientLoop:
         finally:
             future.cancel()  # This has an effect only if the wait was interrupted.
 
-    def call(self, what: Callable[[], _T]) -> _T:
+    def call(self, function: Callable[[], _T]) -> _T:
         """Call a non-blocking function on this loop, and return its result."""
         if self.is_here:
-            return what()
+            return function()
 
         async def call() -> _T:
-            return what()
+            return function()
 
         return self.wait(call())
 
-    def soon(self, what: Callable[[], object]) -> None:
+    def soon(self, function: Callable[[], object]) -> None:
         """Call a function on this loop without waiting, after any work submitted earlier."""
         if self.is_here:
-            what()
+            function()
             return
         with self._lock:
-            if self._why_not:
-                raise Unavailable(self._why_not)
-            self.loop.call_soon_threadsafe(what)
+            if self._end_reason:
+                raise Unavailable(self._end_reason)
+            self.loop.call_soon_threadsafe(function)
 
-    def submit(self, what: Coroutine[Any, Any, _T]) -> OsFuture[_T]:
+    def submit(self, coroutine: Coroutine[Any, Any, _T]) -> OsFuture[_T]:
         """Start a coroutine on this loop, or raise ``Unavailable`` if the loop has stopped."""
         with self._lock:
-            if not self._why_not:
+            if not self._end_reason:
                 future: OsFuture[_T] = OsFuture()
-                self.loop.call_soon_threadsafe(_start, what, future)
+                self.loop.call_soon_threadsafe(_start, coroutine, future)
                 return future
-        what.close()
-        raise Unavailable(self._why_not)
+        coroutine.close()
+        raise Unavailable(self._end_reason)
 
     def end(self, why: str) -> None:
         """Reject all further work, with ``why`` as the error message."""
         with self._lock:
-            self._why_not = self._why_not or why
+            self._end_reason = self._end_reason or why
 
     def end_in_child(self) -> None:
         """Reject all further work. This is called in a forked child, which has no client thread."""
@@ -127,9 +127,9 @@ class ClientLoop:
         self.end(INHERITED)
 
 
-def _start(what: Coroutine[Any, Any, _T], future: OsFuture[_T]) -> None:
+def _start(coroutine: Coroutine[Any, Any, _T], future: OsFuture[_T]) -> None:
     """Run a coroutine as a task of the running loop, and link the task with a future."""
-    task = asyncio.create_task(what)
+    task = asyncio.create_task(coroutine)
 
     def finish(_: object) -> None:
         if task.cancelled():
@@ -192,7 +192,8 @@ class ClientThread(ClientLoop):
     def __init__(self) -> None:
         # Use the standard event loop even if uvloop is installed. A forked child process inherits
         # this loop and then abandons it, and abandoning a uvloop loop is not safe.
-        super().__init__(asyncio.SelectorEventLoop(unpatched("selectors", "DefaultSelector")()))
+        selector_class = unpatched("selectors", "DefaultSelector")
+        super().__init__(asyncio.SelectorEventLoop(selector_class()))
         self.loop.set_exception_handler(
             lambda _, context: log.error(context["message"], exc_info=context.get("exception"))
         )
@@ -211,8 +212,9 @@ class ClientThread(ClientLoop):
         asyncio.set_event_loop(self.loop)
         self.loop.run_forever()
 
-        if left := asyncio.all_tasks(self.loop):  # Let the tasks of closed clients finish.
-            self.loop.run_until_complete(asyncio.wait(left, timeout=SHUTDOWN_TIMEOUT_S))
+        unfinished = asyncio.all_tasks(self.loop)
+        if unfinished:  # Let the tasks of closed clients finish.
+            self.loop.run_until_complete(asyncio.wait(unfinished, timeout=SHUTDOWN_TIMEOUT_S))
         for task in asyncio.all_tasks(self.loop):
             task.cancel()
         self.loop.run_until_complete(asyncio.sleep(0))  # Let the tasks handle their cancellation.
@@ -262,11 +264,11 @@ class _Threads:
                 future.wait(max(0.0, ends_s - monotonic()))
         thread.has_ended.wait(SHUTDOWN_TIMEOUT_S)
 
-    def run_soon(self, what: Callable[[], object]) -> bool:
+    def run_soon(self, function: Callable[[], object]) -> bool:
         """Call a function on the thread without waiting. Return False if no thread is running."""
         with suppress(Unavailable):
             if (thread := self._thread) is not None:
-                thread.soon(what)
+                thread.soon(function)
                 return True
         return False
 
@@ -286,13 +288,13 @@ after_fork(_threads.leave_behind)
 pause_during_forks(_threads.run_soon)
 
 
-def open_client(open_it: Callable[[ClientLoop], _C]) -> _C:
+def open_client(create_client: Callable[[ClientLoop], _C]) -> _C:
     """Open a client on the shared client thread."""
     refuse_eventlet()
     thread = _threads.enter()
 
     def begin() -> _C:
-        client = open_it(thread)
+        client = create_client(thread)
         thread.clients.add(client)
         return client
 

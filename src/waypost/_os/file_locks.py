@@ -28,11 +28,16 @@ if sys.platform == "win32":
         )
 
     def _call(function: str, file: int, byte: int, *flags: int) -> bool:
+        """Call ``LockFileEx`` or ``UnlockFileEx`` for one byte. Return False after a conflict."""
         handle = wintypes.HANDLE(msvcrt.get_osfhandle(file))
         place = _Overlapped(offset=byte)
-        if getattr(_kernel, function)(handle, *flags, 0, 1, 0, ctypes.byref(place)):
+        reserved = 0
+        length = (1, 0)  # The low and the high 32 bits.
+        if getattr(_kernel, function)(handle, *flags, reserved, *length, ctypes.byref(place)):
             return True
-        if (number := ctypes.get_last_error()) != _LOCK_VIOLATION:
+
+        number = ctypes.get_last_error()
+        if number != _LOCK_VIOLATION:
             raise ctypes.WinError(number)
         return False
 
@@ -42,6 +47,7 @@ if sys.platform == "win32":
         return _call("LockFileEx", file, _WHOLE_FILE, kind | _FAIL_IMMEDIATELY)
 
     def _lock(file: int, byte: int, is_exclusive: bool) -> bool:
+        """Wait for a shared lock on a byte, or try for an exclusive one without waiting."""
         flags = _EXCLUSIVE | _FAIL_IMMEDIATELY if is_exclusive else 0
         return _call("LockFileEx", file, byte, flags)
 
@@ -61,6 +67,7 @@ else:
         return True
 
     def _lock(file: int, byte: int, is_exclusive: bool) -> bool:
+        """Wait for a shared lock on a byte, or try for an exclusive one without waiting."""
         try:
             kind = fcntl.LOCK_EX | fcntl.LOCK_NB if is_exclusive else fcntl.LOCK_SH
             fcntl.lockf(file, kind, 1, byte)

@@ -23,16 +23,24 @@ class ForkSafeClient(Generic[_C]):
     def __init__(self, open_client: Callable[[], _C]) -> None:
         self._open_client = open_client
         self._locks: dict[bool, LockType] = {}
+        """The lock for a process that gevent has patched (True), and for any other (False)."""
         self._client: _C | None = None
         self._is_closed = False
         _open_holders.add(self)
 
     @property
     def _lock(self) -> LockType:
-        # Opening a client yields to other greenlets, so a lock from before gevent's patch would
-        # block all of them.
-        is_green = has_greenlets()
-        return self._locks.get(is_green) or self._locks.setdefault(is_green, threading.Lock())
+        """The lock that guards the client, which is a new one after gevent has patched.
+
+        Opening a client yields to other greenlets, so a lock from before the patch would block all
+        of them.
+        """
+        is_patched = has_greenlets()
+        lock = self._locks.get(is_patched)
+        if lock is None:
+            # If two threads get here together, ``setdefault`` gives both the same lock.
+            lock = self._locks.setdefault(is_patched, threading.Lock())
+        return lock
 
     def close(self) -> None:
         """Close the client of this process, if one was opened."""

@@ -12,6 +12,7 @@ from importlib import import_module
 from typing import Any, Final
 
 from waypost._os.threads import hub_cleanups, unpatched
+from waypost._os.uwsgi_fork_pause import UwsgiForkPause
 
 PAUSE_S: Final = 2.0
 """How long a fork and a paused thread wait for each other.
@@ -19,8 +20,13 @@ PAUSE_S: Final = 2.0
 Each normally takes milliseconds. The limit ends a deadlock if the forking thread holds a lock that
 the other thread needs.
 """
-_OVERFLOW_BYTES: Final = 2 << 20
-"""More bytes than a pipe holds, which is 1 MiB on systems with large pages."""
+
+_private_sockets: Final[set[Any]] = set()
+"""The sockets that were passed to ``close_in_children``."""
+_callbacks: list[Callable[[], object]] = []
+"""The functions that were passed to ``after_fork``."""
+_pid = os.getpid()
+"""The process that has imported this module, or the latest child that has run the callbacks."""
 
 
 def running_uwsgi() -> Any:
@@ -40,11 +46,11 @@ def after_uwsgi_fork(callback: Callable[[], object]) -> None:
         import_module("uwsgidecorators")
 
     uwsgi = running_uwsgi()
-    earlier = getattr(uwsgi, "post_fork_hook", lambda: None)
+    earlier_hook = getattr(uwsgi, "post_fork_hook", lambda: None)
 
     def hook() -> None:
         _run_callbacks()  # The application's own hooks may use a client.
-        earlier()
+        earlier_hook()
         callback()
 
     uwsgi.post_fork_hook = hook
@@ -62,89 +68,38 @@ def pause_during_forks(run_on_thread: Callable[[Callable[[], object]], bool]) ->
     new_lock = unpatched("_thread", "allocate_lock")
     thread_id = unpatched("_thread", "get_ident")
     # For each thread that is forking, the lock whose release lets the paused thread continue.
-    resumes: dict[int, Any] = {}
+    resume_locks: dict[int, Any] = {}
 
     def pause() -> None:
+        """Make the other thread run ``wait``, and block the forking thread until it does."""
         forker = thread_id()
         # Both locks start out held, and the release of each one is a signal to the other thread.
         paused = new_lock()
         resumed = new_lock()
         paused.acquire()
         resumed.acquire()
-        resumes[forker] = resumed
+        resume_locks[forker] = resumed
 
         def wait() -> None:
             paused.release()
             if thread_id() != forker:  # A thread must not wait for its own fork.
-                resumed.acquire(True, PAUSE_S)
+                resumed.acquire(timeout=PAUSE_S)
 
         if run_on_thread(wait):
-            paused.acquire(True, PAUSE_S)
+            paused.acquire(timeout=PAUSE_S)
 
     def resume() -> None:
-        if (resumed := resumes.pop(thread_id(), None)) is not None:
+        resumed = resume_locks.pop(thread_id(), None)
+        if resumed is not None:
             resumed.release()
 
     if hasattr(os, "register_at_fork"):
-        os.register_at_fork(before=pause, after_in_parent=resume, after_in_child=resumes.clear)
-    _pause_during_uwsgi_forks(run_on_thread)
+        os.register_at_fork(before=pause, after_in_parent=resume, after_in_child=resume_locks.clear)
 
-
-def _pause_during_uwsgi_forks(run_on_thread: Callable[[Callable[[], object]], bool]) -> None:
-    """Keep a thread away from the GIL while the uWSGI master forks.
-
-    By default, the master forks without taking the GIL. If another thread holds the GIL at that
-    moment, the new worker hangs forever. uWSGI has no hook that runs before a fork, so this
-    function uses that of the C library.
-
-    Before the fork, the thread starts to write more bytes than a pipe holds, so it blocks without
-    the GIL. After the fork, the master empties the pipe, which lets the thread continue.
-    """
     uwsgi = running_uwsgi()
-    if not uwsgi or uwsgi.worker_id():  # The master has the id 0.
-        return
-    import ctypes
-
-    reader, writer = os.pipe()
-    master = os.getpid()
-    unread = 0  # The bytes that the master must still read to unblock the thread.
-    holds_gil = False  # True during a fork by Python, which holds the GIL and needs no pause.
-
-    def note_python_fork() -> None:
-        nonlocal holds_gil
-        holds_gil = True
-
-    def pause() -> None:
-        nonlocal unread
-        if holds_gil or os.getpid() != master:
-            return
-        # The first byte of a blocking write proves that the thread has released the GIL.
-        if run_on_thread(lambda: _write_all(writer, bytes(_OVERFLOW_BYTES))):
-            unread = _OVERFLOW_BYTES - len(os.read(reader, 1))
-
-    def resume() -> None:
-        nonlocal unread, holds_gil
-        holds_gil = False
-        while unread and os.getpid() == master:
-            unread -= len(os.read(reader, unread))
-
-    os.register_at_fork(before=note_python_fork)
-
-    c_function = ctypes.CFUNCTYPE(None)
-    before_fork = c_function(pause)
-    after_fork_in_parent = c_function(resume)
-    _c_callbacks.extend((before_fork, after_fork_in_parent))
-
-    libc = ctypes.CDLL(None)
-    # Glibc exports the function only under its internal name, which takes one more argument.
-    register = getattr(libc, "__register_atfork", None) or libc.pthread_atfork
-    register(before_fork, after_fork_in_parent, None, None)
-
-
-def _write_all(descriptor: int, data: bytes) -> None:
-    while data:
-        written = os.write(descriptor, data)
-        data = data[written:]
+    is_uwsgi_master = uwsgi and not uwsgi.worker_id()  # The master has the id 0.
+    if is_uwsgi_master:
+        UwsgiForkPause(run_on_thread).install()
 
 
 def after_fork(callback: Callable[[], object]) -> None:
@@ -182,11 +137,6 @@ def _run_callbacks() -> None:
             callback()
 
 
-_private_sockets: Final[set[Any]] = set()
-_callbacks: list[Callable[[], object]] = []
-_c_callbacks: list[object] = []
-"""References that keep callbacks alive while the C library may call them."""
-_pid = os.getpid()
 after_fork(hub_cleanups.clear)
 after_fork(_release_sockets)
 if hasattr(os, "register_at_fork"):

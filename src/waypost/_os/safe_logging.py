@@ -4,7 +4,8 @@ Gevent's locks can lose a wakeup if two real threads contend for them, which sto
 forever. Under gevent, Waypost's threads therefore take no lock of ``logging`` and run no handler,
 filter or record factory. They queue their records, and a greenlet of the application logs them.
 
-A record that the application cannot log is written to standard error.
+A record that the application cannot log is written to standard error. A *fault* is an unexpected
+exception in Waypost's own code. The *hub* is gevent's event loop, which runs the greenlets.
 """
 
 import atexit
@@ -43,14 +44,22 @@ class _Line(NamedTuple):
     emit: Callable[[], object]
 
     def deliver(self) -> None:
+        """Pass the message to the application, or write it to standard error if that fails."""
         try:
             self.emit()
         except Exception:  # noqa: BLE001
-            self.write()
+            self.write_to_stderr()
 
-    def write(self) -> None:
+    def write_to_stderr(self) -> None:
         with suppress(OSError):  # Celery replaces sys.stderr with an object that logs.
             os.write(2, f"{self.text}\n".encode(errors="replace"))
+
+
+class _QueuedLine(NamedTuple):
+    line: _Line
+    pid: int
+    """The process that has queued the line. A forked child inherits the lines of its parent."""
+    deadline_s: float
 
 
 class _HubQueue:
@@ -62,31 +71,33 @@ class _HubQueue:
 
     def __init__(self) -> None:
         self.hub: Any = None
-        self._lines = deque[tuple[int, float, _Line]]()
-        """Each line with the id of its process, which a fork changes, and its deadline."""
-        self._timed_pid = 0
-        """The process in which ``_expire`` is running, or 0."""
+        """Gevent's main hub, or None until ``note_hub`` has found it."""
+        self._lines = deque[_QueuedLine]()
+        self._fallback_pid = 0
+        """The process in which a thread runs ``_write_overdue``, or 0 if there is none."""
 
     def put(self, line: _Line) -> None:
         gevent = sys.modules["gevent"]
         pid = os.getpid()
-        self._lines.append((pid, monotonic() + HUB_WAIT_S, line))
+        self._lines.append(_QueuedLine(line, pid, deadline_s=monotonic() + HUB_WAIT_S))
         with suppress(Exception):  # The hub may be unknown or destroyed.
             # A handler may block, which is not allowed in the hub itself.
             self.hub.loop.run_callback_threadsafe(gevent.spawn, self.flush)
-        if self._timed_pid != pid:
-            gevent.monkey.get_original("_thread", "start_new_thread")(self._expire, ())
-            self._timed_pid = pid
+
+        if self._fallback_pid != pid:
+            start_real_thread = gevent.monkey.get_original("_thread", "start_new_thread")
+            start_real_thread(self._write_overdue, ())
+            self._fallback_pid = pid
 
     def flush(self, handle: Callable[[_Line], None] = _Line.deliver) -> None:
         """Empty the queue. Lines from before a fork are dropped, because the parent logs them."""
         with suppress(IndexError):  # Another thread may take the last line at any time.
             while True:
-                pid, _, line = self._lines.popleft()
-                if pid == os.getpid():
-                    handle(line)
+                queued = self._lines.popleft()
+                if queued.pid == os.getpid():
+                    handle(queued.line)
 
-    def _expire(self) -> None:
+    def _write_overdue(self) -> None:
         """Write all lines to standard error whenever the oldest is overdue, until none waits."""
         while True:
             sleep = sys.modules["gevent.monkey"].get_original("time", "sleep")
@@ -94,14 +105,14 @@ class _HubQueue:
 
             # Mark this thread as ended before looking at the queue. A line that arrives just after
             # the queue was found empty then starts a new thread.
-            self._timed_pid = 0
+            self._fallback_pid = 0
             try:
-                _, deadline_s, _ = self._lines[0]
-                if deadline_s <= monotonic():
-                    self.flush(_Line.write)
+                oldest = self._lines[0]
+                if oldest.deadline_s <= monotonic():
+                    self.flush(_Line.write_to_stderr)
             except IndexError:  # The queue is empty.
                 return
-            self._timed_pid = os.getpid()
+            self._fallback_pid = os.getpid()
 
 
 def _is_patched() -> bool:
@@ -124,7 +135,7 @@ def note_hub() -> None:
         _queue.hub = hub
 
 
-def _hand_over(line: _Line) -> None:
+def _deliver_or_queue(line: _Line) -> None:
     if _must_queue():
         _queue.put(line)
     else:
@@ -147,20 +158,23 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
     def announce(self, text: str) -> None:
         """Log a line at INFO level, even if Python's default configuration would hide it.
 
+        The line is hidden only if the user has chosen a level above INFO: on this logger, on the
+        "waypost" logger, or on the root logger, whose default WARNING does not count as a choice.
+        Handlers say nothing about that choice, because Waitress adds one to the root logger.
+
         Most servers configure only their own loggers, so the line goes to standard error if there
-        is no handler. A handler alone does not show that the user has chosen a level, because
-        Waitress adds one to the root logger. Only an explicit level hides the line.
+        is no handler.
         """
         has_level = self.logger.level or _package_logger.level
-        is_default = not has_level and logging.root.level == logging.WARNING
-        if not (is_default or self._allows(logging.INFO)):
+        is_unconfigured = not has_level and logging.root.level == logging.WARNING
+        if not (is_unconfigured or self._allows(logging.INFO)):
             return
 
         if self.logger.hasHandlers():
             self._send(logging.INFO, text, (), None)
         else:
             with suppress(Exception):
-                _hand_over(_Line(text, lambda: sys.stderr.write(f"{text}\n")))
+                _deliver_or_queue(_Line(text, lambda: sys.stderr.write(f"{text}\n")))
 
     def _allows(self, level: int) -> bool:
         # ``isEnabledFor`` can take the lock of the logging module.
@@ -169,6 +183,7 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
     def _send(
         self, level: int, msg: object, args: tuple[object, ...], error: BaseException | None
     ) -> None:
+        """Prepare a message on this thread. Its record is created where it is delivered."""
         logger = self.logger
         with suppress(Exception):
             # Skip this method and the one that called it, to name the code that logs.
@@ -184,13 +199,14 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
             text = str(msg) % args if args else str(msg)
             if error is not None:
                 text += "\n" + "".join(format_exception(error))
-            _hand_over(_Line(text, emit))
+            _deliver_or_queue(_Line(text, emit))
 
 
 def report_fault(place: str) -> None:
     """Log the exception that is being handled, which must not reach the application."""
     now_s = monotonic()
-    if now_s >= faults.get(place, now_s):
+    allowed_from_s = faults.get(place, now_s)
+    if now_s >= allowed_from_s:
         faults[place] = now_s + FAULT_PAUSE_S
         text = "Waypost continues after an unexpected error in %s."
         log.error(text, place, exc_info=sys.exception())

@@ -7,6 +7,9 @@ The *wrapper* is the ``waypost run`` process, and the *program* is the command t
 wrapper sends signal numbers over a socket, one per byte, and the supervisor reports the program's
 end on that socket. The supervisor is in the wrapper's process group. The program has its own group,
 whose id is the program's process id.
+
+On Linux, the supervisor adopts the program's orphaned descendants, so they become its children.
+On other systems, the supervisor reaches them by signaling the program's process group.
 """
 
 # ruff: noqa: PTH123, PTH208 - pathlib alone would add a third to the memory
@@ -54,24 +57,24 @@ class Supervision:
 
         # Make SIGCHLD end the ``select`` below. Python writes a byte to the pipe for each signal
         # that has a handler, even if the handler does nothing.
-        woken, waking = os.pipe()
-        os.set_blocking(waking, False)
-        signal.set_wakeup_fd(waking, warn_on_full_buffer=False)
+        wakeup_reader, wakeup_writer = os.pipe()
+        os.set_blocking(wakeup_writer, False)
+        signal.set_wakeup_fd(wakeup_writer, warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
 
         while self._reap():
-            sources = [woken, self._wrapper] if self._has_wrapper else [woken]
+            sources = [wakeup_reader, self._wrapper] if self._has_wrapper else [wakeup_reader]
             ready, _, _ = select.select(sources, [], [], self._time_left())
-            if woken in ready:
-                os.read(woken, 4096)
+            if wakeup_reader in ready:
+                os.read(wakeup_reader, 4096)
             if self._wrapper in ready:
-                self._receive()
+                self._read_from_wrapper()
 
             if self._kill_at is not None and time.monotonic() >= self._kill_at:
                 # Send SIGKILL on every iteration of the loop. Killing a process orphans its
                 # children, which the supervisor then adopts and must kill too.
-                self._send_to_all(signal.SIGKILL)
+                self._signal_remaining(signal.SIGKILL)
 
         if sys.platform != "linux":
             send_signal(os.killpg, self._program, signal.SIGTERM)
@@ -83,7 +86,7 @@ class Supervision:
         left = self._kill_at - time.monotonic()
         return left if left > 0 else None
 
-    def _receive(self) -> None:
+    def _read_from_wrapper(self) -> None:
         """Forward the signals that the wrapper has sent, or stop the program if it has died."""
         try:
             received = os.read(self._wrapper, 64)
@@ -96,13 +99,13 @@ class Supervision:
             elif self._is_for_group(byte):
                 send_signal(os.killpg, self._program, byte)
             else:
-                self._send(byte)
+                self._signal_program(byte)
 
         if not received:
             self._has_wrapper = False
-            self._send(signal.SIGTERM)
+            self._signal_program(signal.SIGTERM)
             # Also send SIGCONT, because a suspended process cannot handle SIGTERM.
-            self._send(signal.SIGCONT)
+            self._signal_program(signal.SIGCONT)
             self._kill_at = time.monotonic() + END_S_MAX
 
     def _is_for_group(self, number: int) -> bool:
@@ -114,7 +117,7 @@ class Supervision:
             return self._is_running and self._has_terminal(os.getpgrp())
         return number in (signal.SIGTSTP, signal.SIGCONT)
 
-    def _send(self, number: int) -> None:
+    def _signal_program(self, number: int) -> None:
         """Send a signal to the program's main process.
 
         If the main process has exited, send the signal to its remaining descendants instead.
@@ -122,16 +125,20 @@ class Supervision:
         if self._is_running:
             send_signal(os.kill, self._program, number)
         else:
-            self._send_to_all(number)
+            self._signal_remaining(number)
 
-    def _send_to_all(self, number: int) -> None:
+    def _signal_remaining(self, number: int) -> None:
         for pid in children():
             send_signal(os.kill, pid, number)
         if sys.platform != "linux":
             send_signal(os.killpg, self._program, number)
 
     def _reap(self) -> bool:
-        """Reap exited children, and return True if any children are still running."""
+        """Reap exited children, and return True if any children are still running.
+
+        If the program is among them, report "ended STATUS LEFT" to the wrapper. LEFT is 1 if other
+        children remain, and otherwise 0.
+        """
         status = None
         are_any_left = True
         while are_any_left:
@@ -157,22 +164,25 @@ class Supervision:
             if not self._has_wrapper:
                 # The program may have been a shell, which does not forward SIGTERM to its children.
                 # Send SIGTERM to the remaining children directly.
-                self._send_to_all(signal.SIGTERM)
+                self._signal_remaining(signal.SIGTERM)
         return are_any_left
 
     def _on_suspended(self, program: int, number: int) -> None:
         """Give the program the terminal if it needs it, or suspend the wrapper along with it."""
-        wrapper = os.getpgrp()
+        wrapper_group = os.getpgrp()
         # These two signals suspend a process that uses the terminal from the background.
-        if number in (signal.SIGTTIN, signal.SIGTTOU) and self._terminal >= 0:
-            if self._pass_terminal(wrapper, program) or self._has_terminal(program):
+        needs_terminal = number in (signal.SIGTTIN, signal.SIGTTOU) and self._terminal >= 0
+        if needs_terminal:
+            if self._pass_terminal(wrapper_group, program) or self._has_terminal(program):
                 send_signal(os.killpg, program, signal.SIGCONT)
             else:  # The shell runs the command in the background.
-                send_signal(os.killpg, wrapper, number)
-        elif number == signal.SIGTSTP and self._pass_terminal(program, wrapper):
-            send_signal(os.killpg, wrapper, number)
+                send_signal(os.killpg, wrapper_group, number)
+        elif number == signal.SIGTSTP and self._pass_terminal(program, wrapper_group):
+            # Ctrl-Z has reached only the program. The shell waits for the wrapper to be suspended.
+            send_signal(os.killpg, wrapper_group, number)
 
     def _has_terminal(self, group: int) -> bool:
+        """Return True if a process group is in the foreground of the terminal."""
         try:
             return os.tcgetpgrp(self._terminal) == group
         except OSError:
@@ -196,6 +206,7 @@ class Supervision:
 
 
 def send_signal(kill: "Callable[[int, int], None]", pid: int, number: int) -> None:
+    """Call ``os.kill`` or ``os.killpg``, and ignore a target that is gone or out of reach."""
     try:
         kill(pid, number)
     except (ProcessLookupError, PermissionError):

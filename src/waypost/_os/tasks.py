@@ -30,7 +30,9 @@ async def supervise(name: str, work: Callable[[], Awaitable[_T]]) -> _T:
             return await work()
         except Exception:  # noqa: BLE001
             report_fault(f"the {name} task")
-        if (task := asyncio.current_task()) is not None and task.cancelling():
+
+        task = asyncio.current_task()
+        if task is not None and task.cancelling():
             raise asyncio.CancelledError  # The exception has replaced the cancellation.
         await asyncio.sleep(RESTART_S)
 
@@ -40,7 +42,7 @@ async def cancel_and_wait(task: "asyncio.Task[Any]") -> None:
     task.cancel()
     await asyncio.wait([task])
     if not task.cancelled():
-        task.exception()
+        task.exception()  # Asyncio would log an exception that is never retrieved.
 
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float) -> None:
@@ -57,7 +59,8 @@ def _repair_cancellation() -> None:
     If gevent is installed, ``ddtrace-run`` imports asyncio and unloads it. On Python 3.11, the C
     futures keep the class from that import, so every timeout would end its task without a message.
     """
-    loop: Any = SimpleNamespace(get_debug=bool)
+    # Cancel a future to see which class it raises. It needs only ``get_debug`` from its loop.
+    loop: Any = SimpleNamespace(get_debug=lambda: False)
     future: asyncio.Future[None] = asyncio.Future(loop=loop)
     future.cancel()
     try:

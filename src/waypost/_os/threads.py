@@ -81,6 +81,7 @@ class Flag:
             return True
 
         with ExitStack() as stack:
+            # ``block`` waits until ``set`` calls ``wake``, which it may do on any thread.
             wake, block = _greenlet_waiter(stack) or _thread_waiter()
             with self._lock:
                 self._wakers.append(wake)
@@ -104,7 +105,10 @@ def _thread_waiter() -> _Waiter:
     lock.acquire()
 
     def block(timeout_s: float | None) -> None:
-        lock.acquire(timeout=-1 if timeout_s is None else timeout_s)
+        if timeout_s is None:
+            lock.acquire()
+        else:
+            lock.acquire(timeout=timeout_s)
 
     return lock.release, block
 
@@ -193,10 +197,12 @@ def start_thread(target: Callable[[], object], name: str, *, keeps_hub: bool = F
             if has_greenlets() and not keeps_hub:
                 _destroy_hub()
 
-    # Gevent cannot fully patch a process in which the threading module knows of a second thread.
-    # uWSGI imports gevent only after it has loaded the application.
+    # Gevent cannot fully patch a process in which the threading module knows of a second thread,
+    # so bypass that module if gevent may still patch. Under uWSGI that is always possible, because
+    # it imports gevent only after it has loaded the application.
     if "gevent" in sys.modules or "uwsgi" in sys.modules:
-        unpatched("_thread", "start_new_thread")(run, ())
+        start_real_thread = unpatched("_thread", "start_new_thread")
+        start_real_thread(run, ())
     else:
         threading.Thread(target=run, name=name, daemon=True).start()
     return has_ended
