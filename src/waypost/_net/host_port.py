@@ -51,7 +51,8 @@ def parse_host_port(text: str, default_port: int | None = None) -> tuple[str, in
         is_valid = _IPV6.fullmatch(host) is not None
     else:
         host, colon, port = text.rpartition(":")
-        if not colon or (":" in host and default_port is not None):
+        is_all_ipv6_host = ":" in host and default_port is not None
+        if not colon or is_all_ipv6_host:
             host = text
             colon = ""
         # The split above turns an IPv6 address without a port, such as "fe80::1", into the host

@@ -24,25 +24,47 @@ SILENCE_S: Final = 27
 """How long a peer may acknowledge nothing. With the kernel's delays, the limit stays below 30 s."""
 _UNANSWERED_MIN: Final = 2
 """One unanswered packet proves nothing, because it may have just been sent."""
-_TCP_INFO: Final = struct.Struct("=2xBB4xI40xII")
-"""The retransmissions, the probes, the microseconds until the next retransmission, and the
-milliseconds since the last data and the last acknowledgment."""
+_TCP_INFO: Final = struct.Struct(
+    "=2x"
+    "B"  # tcpi_retransmits: the unanswered retransmissions
+    "B"  # tcpi_probes: the unanswered probes
+    "4x"
+    "I"  # tcpi_rto: the retransmission timeout, in microseconds
+    "40x"
+    "I"  # tcpi_last_data_recv: the milliseconds since the peer's last data
+    "I"  # tcpi_last_ack_recv: the milliseconds since the peer's last acknowledgment
+)
+"""The fields of ``struct tcp_info`` that this module reads. An "x" skips a byte."""
 UNACKNOWLEDGED_S: Final = 5
 """The silence that shows a dead machine, if the registry has lost contact with it too."""
 _TCP_RTO_MAX_MS: Final = 44 if sys.platform == "linux" else None
-"""An option of Linux 6.15. Without it, the probes of a full window are up to 120 s apart."""
+"""The option that limits the retransmission timeout, from Linux 6.15.
+
+Without it, the probes of a peer that has stopped reading are up to 120 s apart.
+"""
 _RTO_MAX_MS_DEFAULT: Final = 120_000
 _TCP_KEEPIDLE: Final = getattr(socket, "TCP_KEEPIDLE", None) or getattr(
     socket, "TCP_KEEPALIVE", None
 )
-"""The idle time before the first probe. macOS has the second name."""
+"""The idle time before the first probe. macOS calls the option ``TCP_KEEPALIVE``."""
+
+
+class _TcpOption(NamedTuple):
+    """A socket option, with its values for a usual and for a patient connection."""
+
+    number: int | None
+    """None if this system lacks the option."""
+    usual: int
+    patient: int
+
+
 _OPTIONS: Final = (
-    (_TCP_KEEPIDLE, 5, 15),
-    (getattr(socket, "TCP_KEEPINTVL", None), 2, 60),
-    (getattr(socket, "TCP_KEEPCNT", None), 12, 120),
-    (_TCP_RTO_MAX_MS, 5_000, _RTO_MAX_MS_DEFAULT),
+    _TcpOption(_TCP_KEEPIDLE, usual=5, patient=15),
+    _TcpOption(getattr(socket, "TCP_KEEPINTVL", None), usual=2, patient=60),
+    _TcpOption(getattr(socket, "TCP_KEEPCNT", None), usual=12, patient=120),
+    _TcpOption(_TCP_RTO_MAX_MS, usual=5_000, patient=_RTO_MAX_MS_DEFAULT),
 )
-"""Each option with its usual and its patient value. Probes give up after 29 s, or two hours.
+"""With these options, probes give up after 29 s, or after two hours for a patient connection.
 
 The silence counts from the last acknowledgment, so frequent probes let a connection survive a
 longer interruption.
@@ -66,7 +88,7 @@ class Keepalive:
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
         self._wait_s = 0
-        """The seconds until the silence could reach ``SILENCE_S``, when the counters are read."""
+        """The seconds until the counters are read again. No peer can expire before then."""
         self._is_patient: bool | None = None
         """The mode for which the socket's options are set, or None before the first check."""
 
@@ -88,15 +110,17 @@ class Keepalive:
         return self._wait_s <= 0 and unanswered >= _UNANSWERED_MIN
 
     def _set_options(self, *, is_patient: bool) -> None:
-        if not (sock := self._transport.get_extra_info("socket")):
+        sock = self._transport.get_extra_info("socket")
+        if not sock:
             return
 
         with suppress(*SOCKET_ERRORS):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for option, usual, patient in _OPTIONS:
-            if option is not None:
+        for option in _OPTIONS:
+            if option.number is not None:
+                value = option.patient if is_patient else option.usual
                 with suppress(*SOCKET_ERRORS):  # The kernel may be older than the option.
-                    sock.setsockopt(socket.IPPROTO_TCP, option, patient if is_patient else usual)
+                    sock.setsockopt(socket.IPPROTO_TCP, option.number, value)
 
 
 def _counters_of(transport: asyncio.BaseTransport) -> _Counters | None:
@@ -104,7 +128,9 @@ def _counters_of(transport: asyncio.BaseTransport) -> _Counters | None:
         with suppress(*SOCKET_ERRORS):  # The connection may have just ended.
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             retransmissions, probes, timeout_us, *silent_ms = _TCP_INFO.unpack(info)
-            return _Counters(retransmissions, probes, timeout_us // 10**6, min(silent_ms) // 1000)
+            timeout_s = timeout_us // 1_000_000
+            silent_s = min(silent_ms) // 1000
+            return _Counters(retransmissions, probes, timeout_s, silent_s)
     return None
 
 
@@ -122,7 +148,8 @@ def is_unacknowledged(transport: asyncio.BaseTransport) -> bool:
 def prepare_close(transport: asyncio.BaseTransport) -> None:
     """Let the kernel deliver the remaining output after a close, even if the peer pauses.
 
-    Linux discards a closed socket once the time between its probes has reached the maximum.
+    Linux discards a closed socket once the time between its probes has reached the maximum. This
+    function therefore restores the default maximum, which ``_OPTIONS`` may have lowered.
     """
     if sys.platform == "linux" and (sock := transport.get_extra_info("socket")):
         with suppress(*SOCKET_ERRORS):

@@ -109,6 +109,9 @@ _buffer: Final = _ReadBuffer()
 class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
     """The protocol of a TCP connection, and the transport of the protocol that runs inside TLS.
 
+    TLS runs on two memory buffers. Bytes from TCP go into ``_incoming``, from which ``_tls``
+    decrypts them. ``_tls`` encrypts into ``_outgoing``, whose content is written to TCP.
+
     Wait for ``handshake``, check the certificate, and then call ``start``. The protocol must write
     first, because the last message of the handshake waits for that write. The server then reads
     both together.
@@ -188,7 +191,7 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         if not self._has_sent_eof:
             self._has_sent_eof = True
             with suppress(ssl.SSLError):
-                self._tls.unwrap()
+                self._tls.unwrap()  # This produces ``close_notify``.
             self._send()
 
     def abort(self) -> None:
@@ -249,7 +252,7 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
                     raise ssl.SSLZeroReturnError
                 records.append(record)
         except ssl.SSLWantReadError:
-            pass
+            pass  # The rest of a record has yet to arrive.
         except ssl.SSLZeroReturnError:  # The peer has sent close_notify.
             self._has_received_eof = True
         except ssl.SSLError as error:
@@ -276,11 +279,11 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
             self._send()
         except ssl.SSLError as error:
             self._send()
-            self._fail(error)
+            self._fail_handshake(error)
         else:
             self.handshake.set_result(self._tls.getpeercert(binary_form=True) or b"")
 
-    def _fail(self, error: ssl.SSLError) -> None:
+    def _fail_handshake(self, error: ssl.SSLError) -> None:
         """End a failed handshake. On a client, ``connection_lost`` then fails ``handshake``."""
         self._error = error
         if self._is_server:
@@ -303,8 +306,8 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
 
         # Anyone on the network can end the TCP connection without a ``close_notify``. HTTP notices
         # a truncated message itself. A tunnel would see a normal end, so it gets a reset instead.
-        is_cut = self._is_mutual and not (self._has_received_eof or self._has_closed)
-        if error is None and is_cut and self.protocol_name not in ("http/1.1", "h2"):
+        may_be_truncated = self._is_mutual and not (self._has_received_eof or self._has_closed)
+        if error is None and may_be_truncated and self.protocol_name not in ("http/1.1", "h2"):
             error = ConnectionResetError()
         protocol.connection_lost(error)
 

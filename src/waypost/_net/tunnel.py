@@ -11,7 +11,7 @@ class TunnelEnd(Connection):
     Attributes:
         is_lost: Whether the connection has closed.
         is_broken: Whether it has ended with a reset or another error.
-        on_input: A function to call for the input and its end, until a tunnel takes over.
+        on_input: A function to call when input arrives or ends, until a tunnel takes over.
     """
 
     on_input: Callable[[], None] | None = None
@@ -20,9 +20,10 @@ class TunnelEnd(Connection):
         super().__init__(open_connections)
         self.tunnel: Tunnel | None = None
         self.input = b""
-        self.is_lost = self.is_broken = False
+        self.is_lost = False
+        self.is_broken = False
         self.sink: TunnelEnd | None = None
-        """The other end, if no tunnel has to observe the input."""
+        """The other end, to which input is written directly, or None if it must be observed."""
 
     @staticmethod
     def taking_over(old: Connection, unparsed: bytes) -> "TunnelEnd":
@@ -56,12 +57,14 @@ class TunnelEnd(Connection):
         if exc is not None and not self.has_eof:
             self.is_broken = True
         self._notify()
-        self.tunnel = self.sink = None
+        self.tunnel = None
+        self.sink = None
 
     def on_writable(self) -> None:
         self._notify()
 
     def _notify(self) -> None:
+        """Let the tunnel copy. Without one, pause while input waits, and call ``on_input``."""
         if self.tunnel is None:
             self.set_reading(not self.input)
             if self.on_input is not None:
@@ -78,7 +81,8 @@ class Tunnel:
         self._server = server
 
     def start(self) -> None:
-        self._client.tunnel = self._server.tunnel = self
+        self._client.tunnel = self
+        self._server.tunnel = self
         self.copy()
 
     def start_unobserved(self) -> None:
@@ -98,6 +102,7 @@ class Tunnel:
             sink.close()
 
     def copy(self) -> None:
+        """Write the input of each end to the other end, and then pass on how it has ended."""
         self.observe(self._client, self._server)
         for source, sink in (self._client, self._server), (self._server, self._client):
             data = source.input

@@ -25,8 +25,8 @@ CODES: Final = (
     "ALREADY_EXISTS", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED", "FAILED_PRECONDITION", "ABORTED",
     "OUT_OF_RANGE", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS", "UNAUTHENTICATED",
 )  # fmt: skip
-_NAMES: Final = {b"%d" % number: name for number, name in enumerate(CODES)}
-_RESETS: Final = {
+_CODE_BY_NUMBER: Final = {b"%d" % number: name for number, name in enumerate(CODES)}
+_CODE_BY_RESET: Final = {
     "CANCEL": "CANCELLED",
     "ENHANCE_YOUR_CALM": "RESOURCE_EXHAUSTED",
     "INADEQUATE_SECURITY": "PERMISSION_DENIED",
@@ -42,6 +42,7 @@ TRAILERS_FLAG: Final = 0x80
 """The flag of the frame that ends a response of gRPC-Web."""
 _COMPRESSED_FLAG: Final = 0x01
 _BASE64_RUN: Final = re.compile(rb"[^=]+=*")
+"""A piece of base64 up to the end of its padding, which can be decoded on its own."""
 
 
 class Status(NamedTuple):
@@ -71,7 +72,7 @@ def status_in(fields: Mapping[bytes, bytes]) -> Status | None:
     if number == b"0":
         return OK
     message = unquote(fields.get(b"grpc-message", b""))
-    return Status(_NAMES.get(number, "UNKNOWN"), message, fields)
+    return Status(_CODE_BY_NUMBER.get(number, "UNKNOWN"), message, fields)
 
 
 def encode_status(code: str, message: str) -> list[Header]:
@@ -82,7 +83,7 @@ def encode_status(code: str, message: str) -> list[Header]:
 def code_of(error: StreamError) -> str:
     """Return the code that a client reports if its stream ends with this error."""
     if error.kind == "reset":
-        return _RESETS.get(error.detail, "INTERNAL")
+        return _CODE_BY_RESET.get(error.detail, "INTERNAL")
     if error.kind == "invalid":
         return "INTERNAL"
     if error.kind == "too large":
@@ -120,6 +121,9 @@ def status_in_web_trailers(frame: bytes) -> Status | None:
 class LastFrame:
     """Finds the frame with the status, which ends a response of gRPC-Web or Connect.
 
+    The body is a sequence of frames, each with a prefix that holds its flags and its length. The
+    class skips the frames that carry messages, and keeps only the one that has ``flag`` set.
+
     Attributes:
         content: The frame without its prefix. It stays empty if the body cannot be read.
     """
@@ -128,13 +132,13 @@ class LastFrame:
         self.content = b""
         self._flag = flag
         """The flag that marks the last frame."""
-        self._is_text = response.by_name[b"content-type"].startswith(b"application/grpc-web-text")
+        self._is_base64 = response.by_name[b"content-type"].startswith(b"application/grpc-web-text")
         """Whether the body is encoded as base64."""
         self._is_done = response.by_name.get(b"content-encoding", b"identity") != b"identity"
         """True once the last frame has been read, or if the body cannot be read."""
-        self._text = b""
+        self._partial_base64 = b""
         """The incomplete group of base64 characters at the end of the data so far."""
-        self._frame: bytes = b""
+        self._partial_frame: bytes = b""
         """The bytes so far of an incomplete prefix, or of the incomplete last frame."""
         self._bytes_to_skip = 0
         """The number of bytes of an ordinary frame that have yet to arrive and be skipped."""
@@ -144,9 +148,9 @@ class LastFrame:
         if self._is_done:
             return
 
-        if self._is_text:
-            data = self._decode(data)
-        data = self._frame + data
+        if self._is_base64:
+            data = self._decode_base64(data)
+        data = self._partial_frame + data
         start = self._bytes_to_skip
         while start + _PREFIX_BYTES <= len(data):
             flags = data[start]
@@ -164,14 +168,15 @@ class LastFrame:
                 self.content = _inflated(content) if flags & _COMPRESSED_FLAG else content
             break
 
-        self._frame = data[start:]
+        # ``start`` lies beyond the data if a skipped frame continues in the next part.
+        self._partial_frame = data[start:]
         self._bytes_to_skip = max(start - len(data), 0)
 
-    def _decode(self, data: bytes) -> bytes:
+    def _decode_base64(self, data: bytes) -> bytes:
         """Decode the complete groups of base64. A server may pad each of its writes."""
-        text = self._text + data
+        text = self._partial_base64 + data
         end = len(text) - len(text) % 4
-        self._text = text[end:]
+        self._partial_base64 = text[end:]
         try:
             return b"".join(map(binascii.a2b_base64, _BASE64_RUN.findall(text, 0, end)))
         except binascii.Error:

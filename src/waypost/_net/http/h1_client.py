@@ -1,5 +1,8 @@
 """The client's side of an HTTP/1.1 connection, which carries one stream at a time.
 
+A *stream* is one request with its response. Both travel in *parts*, each of which holds the data of
+one read, and the stream's *receiver* handles the parts of the response (see ``stream``).
+
 A connection is reusable only if its request and its response have both ended, and no further byte
 has arrived.
 """
@@ -9,13 +12,8 @@ from collections import deque
 from time import monotonic
 
 from waypost._net.connection import BatchedConnection, Connections
-from waypost._net.http.h1_codec import (
-    Framing,
-    Http1Response,
-    ResponseReader,
-    encode_chunk,
-    encode_request,
-)
+from waypost._net.http.h1_codec import Framing, Http1Response, encode_chunk, encode_request
+from waypost._net.http.h1_responses import ResponseReader
 from waypost._net.http.stream import (
     CLOSED,
     ClientStream,
@@ -69,6 +67,7 @@ class Http1Client(BatchedConnection):
             part = self._parts.popleft()
             receiver = stream.receiver
             response = part.head
+            # An interim response, such as "100 Continue", is passed on but not recorded.
             if response is not None and (response.status >= 200 or response.upgrade):
                 stream.response = response
 
@@ -88,13 +87,12 @@ class Http1Client(BatchedConnection):
         self._detach()
 
         # A server that has not read a body may take it for another request, and respond again.
-        # The body may be unread if the response came before its end, if the request was refused
-        # or redirected, if the method normally has no body, or if some output is still buffered.
-        may_be_unread = stream.body_sent_s and (
-            stream.body_sent_s > self.received_s
-            or response.status >= 300
-            or stream.method in (b"GET", b"HEAD")
-            or self.transport.get_write_buffer_size()
+        has_request_body = stream.body_sent_s != 0
+        may_be_unread = has_request_body and (
+            stream.body_sent_s > self.received_s  # The response came before the end of the body.
+            or response.status >= 300  # The request was redirected or refused.
+            or stream.method in (b"GET", b"HEAD")  # The server expects no body.
+            or self.transport.get_write_buffer_size() > 0
         )
         has_unsent_output = self._postponed
         is_unusable = has_unsent_output or self.reader.error or stream.is_half_closed
@@ -118,7 +116,9 @@ class Http1Client(BatchedConnection):
             self._parts.append(Part(is_last=True))
             self.deliver()
 
-        if self.stream is None:  # Unlike an abort, this leaves a mutual TLS connection reusable.
+        # Without a request in progress, close normally before ``fail`` aborts the transport. An
+        # abort would also end a reusable TLS connection below it (see ``reusable_tls``).
+        if self.stream is None:
             self.close()
         self.fail(CLOSED)
 
@@ -130,7 +130,8 @@ class Http1Client(BatchedConnection):
 
     def fail(self, error: StreamError) -> None:
         """Close the connection, and pass the reason to its stream."""
-        if (stream := self.stream) is None:
+        stream = self.stream
+        if stream is None:
             self.abort()
             return
 
@@ -147,6 +148,7 @@ class Http1Client(BatchedConnection):
             self.transport.abort()
 
     def take_over(self) -> TunnelEnd:
+        """Hand the transport and the undelivered input to a tunnel, after the status 101."""
         self._detach()
         self.reader.close()
         return TunnelEnd.taking_over(self, b"".join(part.data for part in self._parts))
@@ -195,7 +197,7 @@ class _Stream:
             connection.reader.expect(request.method, bool(request.upgrade))
 
         data += encode_chunk(part) if self._framing == "chunks" else part.data
-        if part.data or self.body_sent_s:
+        if part.data or self.body_sent_s:  # An empty last part counts too, if a body precedes it.
             self.body_sent_s = monotonic()
         self.is_sent = part.is_last
         if part.is_last:

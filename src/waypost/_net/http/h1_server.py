@@ -1,4 +1,9 @@
-"""The server's side of an HTTP/1.1 connection, whose requests become streams one after another."""
+"""The server's side of an HTTP/1.1 connection, whose requests become streams one after another.
+
+A *stream* is one request with its response. Both travel in *parts*, each of which holds the data of
+one read, and the stream's *receiver* handles the parts of the request (see ``stream``). A client
+*half-closes* if it ends its output but still waits for the response.
+"""
 
 import asyncio
 from abc import abstractmethod
@@ -10,11 +15,11 @@ from waypost._net.connection import BUFFER_BYTES, BatchedConnection, Connections
 from waypost._net.http.h1_codec import (
     Framing,
     Http1Request,
-    RequestReader,
     encode_chunk,
     encode_response,
     has_no_body,
 )
+from waypost._net.http.h1_requests import RequestReader
 from waypost._net.http.stream import (
     CLOSED,
     Part,
@@ -70,7 +75,7 @@ class Http1Server(BatchedConnection):
         """The timer for ``_LINGER_S`` or ``_HALF_CLOSED_S_MAX``."""
         self._received_s = 0.0
         """The time of the latest input, or of the latest pause or resumption of reading."""
-        self._head_s = 0
+        self._incomplete_head_s = 0
         """The seconds for which the head of the next request has been incomplete."""
 
     @abstractmethod
@@ -101,17 +106,12 @@ class Http1Server(BatchedConnection):
         can_start = stream is None and not self.is_full and not self.is_finished
         if can_start and (parts or error):
             request = parts[0].head if parts else None
-            if request is None:  # The head is invalid, but the error response needs a stream.
-                request = Http1Request(
-                    headers=[],
-                    by_name={},
-                    method=self._reader.rejected_method,
-                    target=b"",
-                    authority=None,
-                )
-            stream = self.stream = _Stream(self, request)
+            if request is None:
+                request = self._placeholder_request()
+            stream = _Stream(self, request)
+            self.stream = stream
             self.open_connections.requests += 1
-            self._head_s = 0
+            self._incomplete_head_s = 0
             self.accept(stream)
 
         while parts or error:
@@ -122,9 +122,7 @@ class Http1Server(BatchedConnection):
             # Report invalid input once no part is left. If the only remaining part does not end
             # its request, that request is the invalid one, so the part is dropped.
             if error and (not parts or (len(parts) == 1 and not parts[0].is_last)):
-                stream.keeps_alive = False
-                stream.receiver.on_error(StreamError("invalid", error))
-                stream.abort()
+                stream.reject(error)
                 break
 
             part = parts.popleft()
@@ -133,9 +131,14 @@ class Http1Server(BatchedConnection):
             if stream.is_sent and stream.is_received and self.stream is stream:
                 self.end_stream(stream)
 
-        self.regulate()
+        self.pause_or_resume_reading()
 
-    def regulate(self) -> None:
+    def _placeholder_request(self) -> Http1Request:
+        """Return a request that stands for an invalid head, whose error response needs a stream."""
+        method = self._reader.rejected_method
+        return Http1Request(headers=[], by_name={}, method=method, target=b"", authority=None)
+
+    def pause_or_resume_reading(self) -> None:
         """Read while the stream wants input and no earlier input waits. Otherwise, pause.
 
         Reading also continues after a complete request, in order to notice a client that leaves.
@@ -143,9 +146,9 @@ class Http1Server(BatchedConnection):
         stream = self.stream
         reader = self._reader
         is_wanted = stream is None or stream.is_received or stream.is_reading
-        has_room = is_wanted and not (self._parts or reader.unparsed or reader.error)
-        if has_room != self.is_reading and not self.is_finished:
-            self.set_reading(has_room)
+        should_read = is_wanted and not (self._parts or reader.unparsed or reader.error)
+        if should_read != self.is_reading and not self.is_finished:
+            self.set_reading(should_read)
             # An end of input that arrived during a pause is seen only now. Restarting the time
             # lets ``eof_received`` still treat it as a half-close.
             self._received_s = monotonic()
@@ -163,18 +166,21 @@ class Http1Server(BatchedConnection):
         self._detach(stream)
 
         if stream.keeps_alive and stream.is_received and not self.has_eof:
-            if request.upgrade:
+            if request.upgrade:  # The response did not switch protocols, so HTTP continues.
                 self._parts += reader.decline_upgrade()
             if self._parts or reader.error or not self.is_reading:
                 self.loop.call_soon(self.deliver)  # Other connections get a turn first.
-            return
+        else:
+            self._close_after_response(stream)
 
+    def _close_after_response(self, stream: "_Stream") -> None:
+        """Close at once, or after ``_LINGER_S`` if the client may still be sending."""
         self.is_finished = True
-        may_send_more = not stream.is_received or request.keeps_alive or self._parts or reader.error
+        has_more_input = self._parts or self._reader.error
+        may_send_more = not stream.is_received or stream.request.keeps_alive or has_more_input
         if may_send_more and not self.has_eof:
-            # Discard the client's further input for a while. See ``_LINGER_S``.
             self.write_eof()
-            self.set_reading(True)
+            self.set_reading(True)  # ``data_received`` discards the input from now on.
             self._timer = self.loop.call_later(_LINGER_S, self.close)
         else:
             self.close()
@@ -200,13 +206,15 @@ class Http1Server(BatchedConnection):
         del stream.receiver  # The receiver refers to its stream.
 
     def eof_received(self) -> bool:
+        """Treat the end of the input as a half-close, or as a client that has left."""
         self.deliver()
         self.has_eof = True
 
-        if (stream := self.stream) is None:
+        stream = self.stream
+        if stream is None:
             self.close()
         elif stream.is_received and monotonic() - self._received_s < _HALF_CLOSE_S:
-            self._timer = self.loop.call_later(_HALF_CLOSED_S_MAX, self._give_up)
+            self._timer = self.loop.call_later(_HALF_CLOSED_S_MAX, self._end_half_closed_wait)
             stream.receiver.on_half_close()
         else:
             receiver = stream.receiver
@@ -214,7 +222,7 @@ class Http1Server(BatchedConnection):
             receiver.on_error(CLOSED)
         return True  # Tell asyncio not to close the transport itself.
 
-    def _give_up(self) -> None:
+    def _end_half_closed_wait(self) -> None:
         """Disconnect a half-closed client whose response has still not started."""
         if self.awaits_response:
             self.transport.abort()
@@ -223,7 +231,8 @@ class Http1Server(BatchedConnection):
         self.is_finished = True
         super().connection_lost(exc)
 
-        if (stream := self.stream) is not None:
+        stream = self.stream
+        if stream is not None:
             receiver = stream.receiver
             self._detach(stream)
             receiver.on_error(CLOSED)
@@ -233,20 +242,21 @@ class Http1Server(BatchedConnection):
 
     @property
     def awaits_response(self) -> bool:
+        """Whether a request is in progress whose response has not started."""
         return self.stream is not None and self.stream.framing is None
 
     def close_if_unused(self) -> None:
-        """Fail a request whose head takes too long to arrive. Each call counts as a second."""
+        """Fail a request whose head takes too long to arrive. Call this method every second."""
         if self.stream is None and self.is_reading and self._reader.is_in_request:
-            self._head_s += 1
-            if self._head_s > HEAD_S_MAX:
+            self._incomplete_head_s += 1
+            if self._incomplete_head_s > HEAD_S_MAX:
                 self._reader.time_out(HEAD_S_MAX)
                 self.deliver()
 
     def close_if_abandoned(self, paused_s: float) -> None:
         """Notice a client that has left, if reading has been paused for this long."""
-        is_stuck = not self.is_reading and monotonic() - self._received_s > paused_s
-        if is_stuck and self.awaits_response and self.has_hung_up():
+        is_long_paused = not self.is_reading and monotonic() - self._received_s > paused_s
+        if is_long_paused and self.awaits_response and self.has_hung_up():
             self.transport.abort()
 
     @property
@@ -280,6 +290,7 @@ class _Stream:
         return self._connection.is_full
 
     def send(self, part: Part[Response]) -> None:
+        """Write a part of the response, unless the stream has ended."""
         connection = self._connection
         response = part.head
         data = b""
@@ -287,8 +298,9 @@ class _Stream:
             return
 
         if response is not None:
+            # Comparing the status first saves the call of a property for most responses.
             if response.status < 200 and response.is_interim:
-                if not self.request.is_http_10:
+                if not self.request.is_http_10:  # HTTP/1.0 has no interim responses.
                     connection.write(encode_response(response))
                 return
             data = self._start(response)
@@ -310,7 +322,7 @@ class _Stream:
         """Decide how the response ends and whether the connection stays open. Return the head."""
         request = self.request
         if response.upgrade:
-            self.framing = "length"  # The new protocol delimits its own messages.
+            self.framing = "length"  # This passes on the new protocol's bytes unchanged.
         elif has_no_body(request.method, response.status):
             self.framing = "none"
         elif b"content-length" in response.by_name:
@@ -324,17 +336,17 @@ class _Stream:
             self.keeps_alive = False
 
         if not self.keeps_alive:
-            option = b"close"
+            connection_header = b"close"
         elif request.is_http_10:
-            option = b"keep-alive"
+            connection_header = b"keep-alive"
         else:
-            option = b""
-        return encode_response(response, self.framing, option)
+            connection_header = b""
+        return encode_response(response, self.framing, connection_header)
 
     def set_reading(self, is_wanted: bool) -> None:
         if is_wanted != self.is_reading and self._connection.stream is self:
             self.is_reading = is_wanted
-            self._connection.regulate()
+            self._connection.pause_or_resume_reading()
 
     def half_close(self) -> None:
         """Do nothing, because the connection closes by itself after its last response."""
@@ -348,6 +360,12 @@ class _Stream:
             connection.end_stream(self)
         else:
             connection.break_off(self)
+
+    def reject(self, reason: str) -> None:
+        """End the stream because its request is invalid. The receiver may first send a response."""
+        self.keeps_alive = False
+        self.receiver.on_error(StreamError("invalid", reason))
+        self.abort()
 
     def refuse(self) -> bool:
         return False

@@ -1,15 +1,13 @@
 """The client's side of an HTTP/2 connection, which carries many streams at a time.
 
-To notice a dead server, the client sends an empty SETTINGS frame, which the server must
-acknowledge. A PING would serve as well, but a gRPC server disconnects a client that pings it more
-often than every five minutes (gRFC A8). Tomcat 10 disconnects after about ten frames of either kind
-without a request in between. The SETTINGS frame is called a *probe*. If no request has been sent
-since the latest probe, the client first opens a new connection, which is called a *test*. It sends
-another probe only if that test fails.
+While streams are open, the client has two ways to find out whether a silent server is alive:
 
-``waypost run`` assumes that a request is in flight if a connection's client has sent the last data.
-After a response to another stream or to a probe, the server has sent the last data, although a
-request may still wait. The client then sends a window update of one byte, to be the last again.
+- A *probe* is an empty SETTINGS frame, which the server must acknowledge. If it does not, the
+  connection fails. The client sends no PING, because a gRPC server disconnects a client that pings
+  it more often than every five minutes (gRFC A8).
+- A *trial connection* is a second connection to the server, which is closed again at once. If it
+  succeeds, the next probe is postponed. It is tried only if no request has been sent since the
+  latest probe, because Tomcat 10 disconnects after about ten probes without a request in between.
 """
 
 import asyncio
@@ -22,12 +20,9 @@ import ngh2
 from ngh2 import ErrorCode, NGH2Error, Setting
 
 from waypost._net.connection import Connections
-from waypost._net.http.h2_connection import (
-    STREAMS_MAX,
-    Http2Connection,
-    Http2Stream,
-)
+from waypost._net.http.h2_connection import STREAMS_MAX, Http2Connection
 from waypost._net.http.h2_headers import has_too_long
+from waypost._net.http.h2_stream import Http2Stream
 from waypost._net.http.stream import (
     ClientStream,
     Header,
@@ -44,8 +39,8 @@ PROBE_AFTER_S: Final = 5
 """The silence after which a connection with streams probes its server. A probe has nine bytes."""
 PROBE_REQUEST_AFTER_S: Final = 25
 """The silence before a probe while a request waits, whose handler may block the whole server."""
-_TEST_S: Final = 5
-"""How long a new connection has to show that the server is alive, before a probe follows."""
+_TRIAL_S: Final = 5
+"""How long before a probe the trial connection starts, and how long it may take."""
 PROBE_TIMEOUT_S: Final = 20
 """How long a server may take to acknowledge a probe, as for gRPC's keepalive by default."""
 
@@ -76,16 +71,15 @@ class Http2Client(Http2Connection):
         self.ready: asyncio.Future[None] = self.loop.create_future()
         self.streams_max = STREAMS_MAX
         self._silent_s = 0
-        """The seconds since the server last sent data or passed a test."""
-        self._unanswered_s = 0
-        """The age of the probe that waits for its acknowledgment, or 0 if there is none."""
-        self._updates = 0
-        """The number of window updates that ``_show_request`` has sent."""
+        """The seconds since the server last sent data or accepted a trial connection."""
+        self._probe_age_s = 0
+        """The age of the unacknowledged probe, counted from 1, or 0 if there is no such probe."""
+        self._signal_count = 0
+        """The number of window updates that ``_signal_waiting_request`` has sent."""
         self._connect_again = connect_again
-        self._may_probe = False
-        """Whether a request has been sent since the latest probe."""
-        self._test: asyncio.Task[None] | None = None
-        self._waiting: Http2Stream | None = None
+        self._has_request_since_probe = False
+        self._trial: asyncio.Task[None] | None = None
+        self._oldest_unanswered: Http2Stream | None = None
         """The oldest stream that had no response at the latest call of ``close_if_unused``."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -105,14 +99,14 @@ class Http2Client(Http2Connection):
 
         A stream that the server does not read can use up the window of the whole connection.
         """
-        has_stream = len(self.streams) < self.streams_max
-        return has_stream and self.is_usable and self.http2.remote_window_size > 0
+        is_below_limit = len(self.streams) < self.streams_max
+        return is_below_limit and self.is_usable and self.http2.remote_window_size > 0
 
     def open_stream(self) -> ClientStream:
         """Return the stream for a request, which must be sent at once."""
         return Http2Stream(self, 0)  # ``send_head`` assigns the id.
 
-    def send_head(self, stream: Http2Stream, head: Request, is_all: bool) -> None:
+    def send_head(self, stream: Http2Stream, head: Request, ends_message: bool) -> None:
         fields = [
             (b":method", head.method),
             (b":scheme", self._scheme),
@@ -123,9 +117,9 @@ class Http2Client(Http2Connection):
         if head.accepts_trailers:
             fields.append((b"te", b"trailers"))
 
-        stream.id = self.http2.send_request(self.to_send(fields), end_stream=is_all)
+        stream.id = self.http2.send_request(self.fit_to_peer_limit(fields), end_stream=ends_message)
         self.streams[stream.id] = stream
-        self._may_probe = True
+        self._has_request_since_probe = True
 
     def send_abort(self, stream: Http2Stream) -> None:
         if stream.id:
@@ -133,33 +127,40 @@ class Http2Client(Http2Connection):
 
     def data_received(self, data: bytes) -> None:
         self._silent_s = 0
-        self._unanswered_s = 0
+        self._probe_age_s = 0
         super().data_received(data)
-        if self._waiting is not None:
-            self._show_request()
+        if self._oldest_unanswered is not None:
+            self._signal_waiting_request()
 
-    def _show_request(self) -> None:
-        """Send a window update if a request still waits for its response."""
-        stream = self._waiting
+    def _signal_waiting_request(self) -> None:
+        """Send a needless window update of one byte, if a request still waits for its response.
+
+        A server under ``waypost run`` is assumed to have a request in flight if the client was the
+        last to send data on the connection. After a response to another stream or to a probe, the
+        server is the last, although a request may still wait. The update corrects that.
+        """
+        stream = self._oldest_unanswered
         if stream is None or stream.has_response or not stream.is_open:
             return
         with suppress(NGH2Error):
             # Envoy disconnects a client that sends more than two needless updates per stream.
             # A client's ids are 1, 3, 5 and so on, so the limit is twice the streams so far.
-            if self._updates < self.http2.next_stream_id - 1:
-                self._updates += 1
+            if self._signal_count < self.http2.next_stream_id - 1:
+                self._signal_count += 1
                 stream.window_size += 1
                 self.http2.set_local_window_size(stream.window_size, stream_id=stream.id)
                 self.write_soon()
 
     def on_event(self, event: ngh2.Event) -> None:
         if type(event) is ngh2.ResponseReceived:
-            if (stream := self.streams.get(event.stream_id)) is not None:
+            stream = self.streams.get(event.stream_id)
+            if stream is not None:
                 stream.has_response = True
                 self.changed[stream] = None
-                if (fields := self.received(stream, event.headers)) is not None:
+                fields = self.check_lengths(stream, event.headers)
+                if fields is not None:
                     stream.head = _response_of(fields)
-                    stream.has_last = event.end_stream
+                    stream.has_end_arrived = event.end_stream
         elif type(event) is ngh2.InformationalResponseReceived:
             stream = self.streams.get(event.stream_id)
             if stream is not None and not has_too_long(event.headers):
@@ -174,8 +175,8 @@ class Http2Client(Http2Connection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        if self._test is not None:
-            self._test.cancel()
+        if self._trial is not None:
+            self._trial.cancel()
 
         if not self.ready.done():
             is_lost = self.error == error_of_loss(exc)
@@ -183,45 +184,53 @@ class Http2Client(Http2Connection):
             self.ready.set_exception(OSError(errno.EPROTO, why))
 
     def close_if_unused(self) -> None:
-        """Probe or test a silent server, and close the connection if it is dead or unused."""
-        # Counting the calls, unlike a clock, ignores the time for which this process was suspended.
-        self._silent_s += 1
-        self._waiting = next(
-            (stream for stream in self.streams.values() if not stream.has_response), None
-        )
-        if self._silent_s == 1:
-            self._show_request()
+        """Check on a silent server, and close the connection if it is dead or unused.
 
-        may_probe_early = self._may_probe and self._waiting is None
+        Call this method every second. Counting the calls, unlike a clock, ignores the time for
+        which this process was suspended.
+        """
+        self._silent_s += 1
+        unanswered = (stream for stream in self.streams.values() if not stream.has_response)
+        self._oldest_unanswered = next(unanswered, None)
+        if self._silent_s == 1:  # The silence has just begun.
+            self._signal_waiting_request()
+
+        may_probe_early = self._has_request_since_probe and self._oldest_unanswered is None
         probe_after_s = PROBE_AFTER_S if may_probe_early else PROBE_REQUEST_AFTER_S
-        is_test_due = not self._may_probe and self._silent_s == probe_after_s - _TEST_S
+        needs_trial = not self._has_request_since_probe
+        is_trial_due = needs_trial and self._silent_s == probe_after_s - _TRIAL_S
 
         if self.streams and self.open_connections.is_patient:
-            self._unanswered_s = 0
-        elif self._unanswered_s >= PROBE_TIMEOUT_S:
-            self.fail(StreamError("silent", f"{self._silent_s} s"))
-        elif self._unanswered_s:
-            self._unanswered_s += 1
+            self._probe_age_s = 0  # The streams are configured to wait for a silent server.
+        elif self._probe_age_s:
+            self._wait_for_probe()
         elif self.streams and self._silent_s >= probe_after_s:
             self._probe()
-        elif self.streams and is_test_due:
-            self._test = start_task("server test", self._test_server)
+        elif self.streams and is_trial_due:
+            self._trial = start_task("server test", self._try_connection)
         elif self._silent_s > self._unused_s:
             self.close_if_idle()
 
+    def _wait_for_probe(self) -> None:
+        """Count another second without an acknowledgment, or fail if the probe has timed out."""
+        if self._probe_age_s >= PROBE_TIMEOUT_S:
+            self.fail(StreamError("silent", f"{self._silent_s} s"))
+        else:
+            self._probe_age_s += 1
+
     def _probe(self) -> None:
-        self._unanswered_s = 1
-        self._may_probe = False
+        self._probe_age_s = 1
+        self._has_request_since_probe = False
         with suppress(NGH2Error):
             self.http2.update_settings({})
         self.write_soon()
 
-    async def _test_server(self) -> None:
-        """Open and close another connection. If that works, the server's silence starts again."""
+    async def _try_connection(self) -> None:
+        """Open and close a trial connection. If that works, count the silence from the start."""
         # A failure does not prove that the server is dead: one that is stopping refuses new
         # connections, but still serves this one. The probe that follows decides.
         with suppress(Exception):
-            async with asyncio.timeout(_TEST_S):
+            async with asyncio.timeout(_TRIAL_S):
                 connection = await self._connect_again()
                 connection.close_if_idle()
             self._silent_s = min(self._silent_s, 1)

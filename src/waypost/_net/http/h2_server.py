@@ -10,12 +10,8 @@ import ngh2
 from ngh2 import ErrorCode, NGH2Error, Setting
 
 from waypost._net.connection import Connections
-from waypost._net.http.h2_connection import (
-    STREAMS_MAX,
-    UNCOUNTED_STREAMS,
-    Http2Connection,
-    Http2Stream,
-)
+from waypost._net.http.h2_connection import STREAMS_MAX, UNCOUNTED_STREAMS, Http2Connection
+from waypost._net.http.h2_stream import Http2Stream
 from waypost._net.http.stream import (
     CLOSED,
     Header,
@@ -35,7 +31,7 @@ class Http2Server(Http2Connection):
     def __init__(self, open_connections: Connections) -> None:
         super().__init__(open_connections, ngh2.Role.SERVER)
         self._is_going_away = False
-        self._answered: list[int] = []
+        self._answered_early: list[int] = []
         """The ids of the streams whose response is complete, and whose request is unwanted."""
 
     @abstractmethod
@@ -50,21 +46,23 @@ class Http2Server(Http2Connection):
         if type(event) is not ngh2.RequestReceived:
             return
 
-        stream = self.streams[event.stream_id] = Http2Stream(self, event.stream_id)
+        stream = Http2Stream(self, event.stream_id)
+        self.streams[event.stream_id] = stream
         self.accept(stream)
         self.changed[stream] = None  # The dict is an ordered set of the streams to deliver.
 
-        fields = self.received(stream, event.headers)
+        fields = self.check_lengths(stream, event.headers)
         if fields is not None:
             request = _request_of(fields, not event.end_stream)
             stream.head = request
-            stream.has_last = event.end_stream
+            stream.has_end_arrived = event.end_stream
             stream.may_send_body = request.method != b"HEAD"
 
         if len(self.streams) > UNCOUNTED_STREAMS:
             self.count_head(stream, event.headers)
 
     def deliver(self) -> None:
+        """Drop the input of the streams that have failed, and deliver the rest."""
         affected = self.changed if self.error is None else self.streams.values()
         for stream in affected:
             if self.error or stream.error:
@@ -73,11 +71,11 @@ class Http2Server(Http2Connection):
                 stream.error = CLOSED
         super().deliver()
 
-    def send_head(self, stream: Http2Stream, head: Response, is_all: bool) -> None:
-        fields = self.to_send(((b":status", b"%d" % head.status), *head.headers))
+    def send_head(self, stream: Http2Stream, head: Response, ends_message: bool) -> None:
+        fields = self.fit_to_peer_limit(((b":status", b"%d" % head.status), *head.headers))
         if head.status >= 200:
             stream.has_response = True
-            self.http2.send_response(stream.id, fields, end_stream=is_all)
+            self.http2.send_response(stream.id, fields, end_stream=ends_message)
         elif not self.is_full:
             # Flow control does not limit interim responses, so a full connection drops them.
             self.http2.send_informational_response(stream.id, fields)
@@ -85,22 +83,22 @@ class Http2Server(Http2Connection):
     def send_abort(self, stream: Http2Stream) -> None:
         if stream.is_sent:
             # A reset now could drop the queued response, so ``_stop_uploads`` sends it later.
-            self._answered.append(stream.id)
+            self._answered_early.append(stream.id)
         else:
             self.http2.reset_stream(stream.id, stream.reset_code)
 
     def write(self, data: bytes = b"") -> None:
         super().write(data)
-        if self._answered and not (self.is_full or self.error):
+        if self._answered_early and not (self.is_full or self.error):
             self._stop_uploads()
 
     def _stop_uploads(self) -> None:
-        """Reset the streams in ``_answered`` (section 8.1), unless that would drop a response."""
-        answered = self._answered
-        self._answered = []
+        """Reset each stream in ``_answered_early`` whose response has left (section 8.1)."""
+        answered = self._answered_early
+        self._answered_early = []
         for stream_id in answered:
             if self.http2.queued_body_size(stream_id):
-                self._answered.append(stream_id)
+                self._answered_early.append(stream_id)
             else:
                 with suppress(NGH2Error):  # The client may have ended the stream.
                     self.http2.reset_stream(stream_id, ErrorCode.NO_ERROR)
@@ -122,7 +120,7 @@ class Http2Server(Http2Connection):
 def _request_of(fields: Sequence[Header], has_body: bool) -> Request:
     """Convert the fields, whose pseudo-headers nghttp2 has checked to be unique and first."""
     by_name = dict(fields)
-    if len(by_name) != len(fields):
+    if len(by_name) != len(fields):  # A name is repeated.
         by_name = index_of(fields)
 
     # The pseudo-headers come first, so their number shows where the ordinary headers begin.
@@ -137,7 +135,9 @@ def _request_of(fields: Sequence[Header], has_body: bool) -> Request:
     accepts_trailers = b"te" in by_name
     request = Request(headers, by_name, method, target, authority, has_body, accepts_trailers)
 
-    if by_name.get(b"te") == b"trailers":  # This is a faster ``remove``, for every gRPC call.
+    # Remove the hop-by-hop headers. Every gRPC call has "te: trailers", so that header is removed
+    # in place, which is faster than ``request.remove``.
+    if by_name.get(b"te") == b"trailers":
         headers.remove((b"te", by_name.pop(b"te")))
     if not _PER_HOP.isdisjoint(by_name):
         request.remove(_PER_HOP)

@@ -12,6 +12,7 @@ from typing import Final
 import httptools
 
 _UNKNOWN_METHOD: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) /")
+"""The start of a request line. The group is the method, which can be any token (RFC 9110)."""
 
 
 class MalformedRequest(Exception):

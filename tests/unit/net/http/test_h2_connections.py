@@ -20,8 +20,9 @@ from waypost._net.http.h2_client import (
     PROBE_TIMEOUT_S,
     Http2Client,
 )
-from waypost._net.http.h2_connection import UNCOUNTED_STREAMS, WINDOW_BYTES
+from waypost._net.http.h2_connection import UNCOUNTED_STREAMS
 from waypost._net.http.h2_server import Http2Server
+from waypost._net.http.h2_stream import WINDOW_BYTES
 from waypost._net.http.stream import CLOSED, REFUSED, Part, ServerStream, StreamError
 
 OK = [(b":status", b"200")]

@@ -15,7 +15,7 @@ from urllib.parse import SplitResult, quote, unquote_to_bytes, urldefrag, urljoi
 
 from msgspec import structs
 
-from waypost._net.http.h1_codec import ResponseReader
+from waypost._net.http.h1_responses import ResponseReader
 from waypost._net.http.stream import Response
 from waypost._protocol.calls.call_target import PROBE_HEADER
 from waypost._protocol.health_checks import Check, CheckStatus, validate_check
