@@ -2,7 +2,13 @@
 
 A glob consists of *segments*, which ':' and '/' separate. A wildcard stays inside its segment, so
 that a value cannot imitate the segments that follow. The only exception is a last segment ``*``,
-which matches the rest of the value.
+which matches the rest of the value. The placeholders are:
+
+    *         any characters in one segment, or none
+    {any}     at least one character in one segment
+    {name}    a name, which the match captures
+
+For example, ``repo:acme/{name}:*`` matches ``repo:acme/shop:ref:main`` with the name ``shop``.
 
 Invariant: a valid glob matches a value in at most one way. ``{name}`` is therefore unambiguous,
 and a match takes linear time. That matters because claims are matched before a JWT is verified.
@@ -20,8 +26,12 @@ from waypost.model._limits import ITEMS_MAX, PATTERN_CHARS_MAX
 NAME: Final = "{name}"
 _WILDCARDS: Final = {"*": "[^:/]*", "{any}": "[^:/]+"}
 _PLACEHOLDERS: Final = re.compile(r"(\*|\{any\}|\{name\})")
-_AMBIGUOUS: Final = re.compile(r"\*[^:/]*\*|\*[\w.-]*\{name\}|\{name\}[\w.-]*\*", re.ASCII)
-"""Two wildcards in one segment, or a wildcard that could take a part of the name."""
+_AMBIGUOUS: Final = re.compile(
+    r"\*[^:/]*\*"  # Two wildcards in one segment.
+    r"|\*[\w.-]*\{name\}"  # A wildcard that could take the start of the name.
+    r"|\{name\}[\w.-]*\*",  # A wildcard that could take the end of the name.
+    re.ASCII,
+)
 _COMPILED_MAX: Final = 512
 """The number of cached globs, which is ``RULES_MAX`` times ``CLAIMS_MAX``."""
 

@@ -3,10 +3,17 @@
 The registry stores only the SHA-256 hash of a token. A token has at least 120 random bits, so it
 cannot be recovered from its hash, and failed attempts need no rate limit.
 
-Grants refer to services by their canonical catalog names. A pattern that ends in ``*`` matches
-the names with that prefix in one namespace. That is the identity's own, unless a pattern for
-services starts with ``NAMESPACE/``, or with ``/`` for none. Only a pattern that starts with ``*/``
-applies to every namespace.
+Grants refer to services by their canonical catalog names. A pattern that ends in ``*`` matches the
+names with that prefix. For an identity whose default namespace is ``shop``, an admin can write:
+
+    pay*         the services "shop/pay..."
+    bank/pay*    the services "bank/pay..."
+    /pay*        the services "pay..." that have no namespace
+    */pay*       the services "pay..." of every namespace
+
+``identity_validation`` adds the default namespace before a pattern is stored, so the first one is
+matched as ``shop/pay*``. A pattern for keys applies to the identity's own namespace, unless it
+starts with ``*/``.
 
 A *workload* is an identity that a trust rule has created (see ``trust_rules``). A *holder* is a
 machine that has its own token for a program's identity, so that one machine's token can be replaced
@@ -14,9 +21,7 @@ without affecting the others. *Cluster time* is the clock of the replicated log,
 corrections of the wall clock.
 """
 
-import re
-from collections.abc import Callable, Collection
-from functools import partial
+from collections.abc import Collection
 from hashlib import sha256
 from typing import Final
 
@@ -26,19 +31,13 @@ from waypost._protocol.access.claims import Claims
 from waypost._protocol.access.credentials import (
     DNS,
     TOKEN_PREFIX,
-    WITHOUT_TOKEN,
     AuthMode,
     secret_text,
 )
 from waypost._protocol.access.key_names import full_key
-from waypost.errors import Invalid, shortened
 from waypost.model import (
     namespace_of,
-    qualified,
-    validate_namespace,
-    validate_service,
 )
-from waypost.model._limits import PATTERN_CHARS_MAX, PATTERNS_MAX
 
 IDENTITIES_MAX: Final = 16_000
 """The maximum number of identities.
@@ -59,7 +58,6 @@ ANY_NAMESPACE: Final = "*/"
 """The prefix of a pattern that applies to every namespace."""
 EVERYTHING: Final = "*/*"
 """The pattern for all services or keys of all namespaces."""
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
 class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -99,8 +97,9 @@ class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Downtime(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A record of how the registry's downtime has brought a token's expiry forward.
 
-    Only the wall clock can measure a downtime. If that clock turns out to have been wrong, these
-    times allow the token's deadline to be restored.
+    After all nodes were down, only the wall clock can tell how much time has passed, so a clock
+    that is far ahead expires a token too early. If the clock is then set back, these times allow
+    the token's deadline to be restored.
     """
 
     latest_ms: int
@@ -220,6 +219,7 @@ def covers_service(patterns: Collection[str], name: str) -> bool:
 
 def covers_namespace(patterns: Collection[str], namespace: str) -> bool:
     """Return True if one of the patterns matches every service of a namespace, which may be ""."""
+    # The services without a namespace have two spellings, "/*" and "*".
     is_named = f"{namespace}/*" in patterns or (not namespace and "*" in patterns)
     return is_named or EVERYTHING in patterns
 
@@ -275,122 +275,6 @@ def grants_text(grants: Grants) -> str:
 
     text = "; ".join(phrases) or "do nothing"
     return f"{text} (default namespace {grants.namespace})" if grants.namespace else text
-
-
-def validate_identity_name(name: str) -> None:
-    """Raise ``Invalid`` unless the text is a valid identity name."""
-    if not _NAME.fullmatch(name):
-        raise Invalid(
-            f"{shortened(name, 80)!r} is not a valid identity name. Use 1 to 64 letters, digits, "
-            "'.', '_' or '-', starting with a letter or a digit.",
-            field="name",
-        )
-    if name == OPERATOR:
-        raise Invalid(
-            f"The name {name!r} is reserved for holders of the cluster secret. Choose another "
-            "name.",
-            field="name",
-        )
-
-
-def validate_holder(name: str) -> None:
-    """Raise ``Invalid`` unless the text can name the holder of a token."""
-    if not _NAME.fullmatch(name):
-        raise Invalid(
-            f"{shortened(name, 80)!r} is not a valid name for a machine. Use a host name of 1 to "
-            "64 letters, digits, '.', '_' or '-'.",
-            field="holder",
-        )
-
-
-def validate_identity(name: str, grants: Grants) -> Grants:
-    """Validate an identity that an admin defines, and return its canonical grants."""
-    validate_identity_name(name)
-    if name in WITHOUT_TOKEN and grants.admin:
-        raise Invalid("An identity without a token cannot be an admin.", field="admin")
-    if name in WITHOUT_TOKEN and grants.deploy:
-        raise Invalid(
-            "An identity without a token cannot obtain tokens. Give each machine its own identity.",
-            field="deploy",
-        )
-    return validate_grants(grants)
-
-
-def validate_grants(grants: Grants) -> Grants:
-    """Validate grants and return them with canonical, sorted names.
-
-    Raises:
-        Invalid: There are too many patterns, or a pattern is malformed.
-    """
-    services = (*grants.register, *grants.lookups, *grants.operate)
-    others = (*grants.keys, *grants.keys_read, *grants.agent, *grants.nomad, *grants.deploy)
-    if len(services) + len(others) > PATTERNS_MAX:
-        raise Invalid(
-            f"The grants contain more than {PATTERNS_MAX} names. Give related services a common "
-            "prefix, and grant that prefix followed by '*'.",
-            field="grants",
-        )
-    if grants.nomad and not grants.resolve:
-        raise Invalid(
-            "Nomad removes only the services that it can see. Add --resolve '*' to --nomad.",
-            field="grants",
-        )
-
-    namespace = validate_namespace(grants.namespace) if grants.namespace else ""
-    of_service = partial(_of_service, namespace)
-    return msgspec.structs.replace(
-        grants,
-        namespace=namespace,
-        register=_canonical(grants.register, of_service),
-        resolve=_canonical(grants.resolve, of_service),
-        calls=_canonical(grants.calls, of_service),
-        operate=_canonical(grants.operate, of_service),
-        keys=_canonical(grants.keys, _of_key),
-        keys_read=_canonical(grants.keys_read, _of_key),
-        agent=_canonical(grants.agent, str),
-        nomad=_canonical(grants.nomad, str),
-        deploy=_canonical(grants.deploy, _of_identity),
-    )
-
-
-def _of_identity(name: str) -> str:
-    """Return a name in the grant ``deploy`` unchanged, or raise ``Invalid``."""
-    if not _NAME.fullmatch(name) or name in (OPERATOR, *WITHOUT_TOKEN):
-        raise Invalid(
-            f"The tokens of {shortened(name, 80)!r} cannot be granted. Use the exact name of a "
-            "program's identity, without '*'.",
-            field="deploy",
-        )
-    return name
-
-
-def _of_service(namespace: str, pattern: str) -> str:
-    """Return the canonical form of a service pattern, for an identity's default namespace."""
-    full = qualified(pattern, namespace)
-    full = full.lower() if full.endswith("*") else validate_service(full)
-    # A name without a namespace keeps its leading slash if the identity has a default namespace.
-    # Otherwise, validating the result again would move the name into that namespace.
-    return full if qualified(full, namespace) == full else f"/{full}"
-
-
-def _of_key(pattern: str) -> str:
-    """Expand a key pattern with a trailing slash, such as ``ci/``, to match all keys below it."""
-    return pattern + "*" if pattern.endswith("/") else pattern
-
-
-def _canonical(patterns: tuple[str, ...], canonical: Callable[[str], str]) -> tuple[str, ...]:
-    """Check the length of each pattern, convert it with ``canonical``, and drop duplicates."""
-    return tuple(sorted({canonical(_checked(pattern)) for pattern in patterns}))
-
-
-def _checked(pattern: str) -> str:
-    if len(pattern) > PATTERN_CHARS_MAX:
-        raise Invalid(
-            f"The grant {shortened(pattern, 40)!r} is longer than {PATTERN_CHARS_MAX} characters. "
-            "Use a shorter name or a prefix followed by '*'.",
-            field="grants",
-        )
-    return pattern
 
 
 # Tokens

@@ -28,7 +28,8 @@ from waypost._protocol.access.claims import (
     fixes_first_part,
     validate_claim,
 )
-from waypost._protocol.access.identities import Grants, validate_grants
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.access.identity_validation import validate_grants
 from waypost.errors import Invalid
 from waypost.model._limits import NODE_CHARS_MAX
 

@@ -15,10 +15,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from waypost._protocol.access.credentials import WITHOUT_TOKEN
-from waypost._protocol.access.identities import (
-    IMPLIED,
-    Grants,
-    Identity,
+from waypost._protocol.access.identities import IMPLIED, Grants, Identity
+from waypost._protocol.access.identity_validation import (
     validate_holder,
     validate_identity,
     validate_identity_name,
