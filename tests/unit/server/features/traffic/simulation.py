@@ -28,6 +28,7 @@ from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rollouts import RolloutStatus
 from waypost._protocol.routing.rules import Rollout, RolloutState, RoutingRule
 from waypost._server.catalog.rollouts import begun, in_state, started
+from waypost._server.features.traffic.rollouts.decisions import current_status, decide
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.progress import Progress
 from waypost._server.features.traffic.rollouts.verdicts import status_of
@@ -148,7 +149,7 @@ class Run:
     def status(self) -> RolloutStatus:
         if not self.rollout.is_active:
             return status_of("orders", self.rule, self._fleet)
-        return self.progress.status("orders")
+        return current_status(self.progress, "orders")
 
     @property
     def shares(self) -> dict[str, float]:
@@ -185,7 +186,7 @@ class Run:
             self._manage_replicas()
             self._call()
             # A node decides a second after a report, which is the delay of its relay.
-            if (decided := self.progress.decide(self.second * 1000, self._fleet)) is not None:
+            if (decided := decide(self.progress, self.second * 1000, self._fleet)) is not None:
                 self.write(decided)
             if self.rollout.is_active:
                 self._report()

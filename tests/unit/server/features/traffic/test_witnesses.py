@@ -112,7 +112,7 @@ def test_only_named_witnesses_are_heard() -> None:
 def test_identities_above_the_limit_still_count() -> None:
     run = Run(FAILING)
     for number in range(IDENTITIES_MAX):
-        run.progress._witnesses.add(f"idle{number}", [])
+        run.progress.witnesses.add(f"idle{number}", [])
 
     assert run.until(40).rollout.state == "rolled_back"
 

@@ -3,10 +3,12 @@
 ``operations`` handles an operator's requests, and ``controller`` connects the other modules to a
 node. ``external_checks`` and ``notifications`` call the webhooks. The rest performs no I/O:
 
-- ``progress`` decides on the next step and on the verdict, which ``verdicts`` describes.
-- ``fleet`` follows the instances.
+- ``progress`` collects the observations of a canary, and ``waiting`` finds what delays its step.
+- ``decisions`` decides on the next step and on the verdict, which ``verdicts`` describes.
+- ``fleet`` follows the instances, and ``samples`` labels their calls.
 - ``witnesses`` combines the reports of the callers and the providers.
-- ``comparison`` compares the versions for one reporter, with the statistics in ``evidence``.
+- ``comparison`` and ``latency`` test one reporter's calls for the faults in ``signals``, with the
+  statistics in ``evidence``.
 - ``failures`` finds a broken version in too few calls for those statistics.
 
 Every node collects evidence in memory, but only the coordinator writes a decision. That write and

@@ -27,6 +27,7 @@ from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.reports import Traffic
+from waypost._server.features.traffic.rollouts.decisions import current_status, decide
 from waypost._server.features.traffic.rollouts.external_checks import ExternalChecks
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.progress import Progress, has_calls
@@ -52,8 +53,8 @@ class RolloutController:
     """Evaluates the rollouts on one node.
 
     Each service with a canary has a ``Progress``, which collects reports and crashes as they
-    arrive. About once a second, ``_tick`` starts a round of decisions. Each ``Progress`` may then
-    propose a new routing rule, which the coordinator writes.
+    arrive. About once a second, ``_tick`` starts a round of decisions. A decision may result in
+    a new routing rule, which the coordinator writes.
     """
 
     def __init__(
@@ -98,7 +99,7 @@ class RolloutController:
         fleet = yield from self.fleet_of(service)
         if (progress := self._sync_progress(service)) is not None:
             progress.see(fleet)
-            return progress.status(service)
+            return current_status(progress, service)
 
         rule = self._node.catalog.routing_rules.get(service)
         return status_of(service, rule, fleet) if rule and rule.rollout else None
@@ -249,7 +250,7 @@ class RolloutController:
         if progress is None or progress is not self._sync_progress(service):
             return  # The rollout may have ended or restarted while ``fleet_of`` was yielding.
 
-        rule = progress.decide(self.now_ms, fleet)
+        rule = decide(progress, self.now_ms, fleet)
         # When a registration begins a canary, the catalog cannot record the callers, because it
         # sees no reports. Add them to the rule here.
         if progress.rollout.callers is None and self._node.clock() >= self._knows_callers_at_ns:

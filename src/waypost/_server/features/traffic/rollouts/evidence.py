@@ -1,5 +1,8 @@
 """The statistics that show whether a new version is worse than the old one.
 
+If the new version gets a tenth of the calls, it should also have about a tenth of the
+errors. Each error on the new version adds much evidence, and each one on the old removes a little.
+
 The main test looks at each bad call, such as a failed or a slow one, and checks which version
 served it. If the new version is no worse than allowed, the chance that it served the call follows
 from the numbers of calls in the same period. An outage that hits both versions therefore gives no
@@ -20,6 +23,8 @@ from typing import Final, NamedTuple
 
 from waypost._protocol.reports.traffic import BUCKETS_PER_DOUBLING
 
+ERROR_FACTOR: Final = 1.25
+"""The factor by which the new version's rate of any kind of error may exceed the old version's."""
 PROOF: Final = log(100)
 """The strength that proves a fault.
 

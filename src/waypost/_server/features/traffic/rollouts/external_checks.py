@@ -1,7 +1,8 @@
 """Call the external check of each rollout that has one.
 
-Only the coordinator calls a check. It passes each result to the other nodes, so that they show the
-same status, and a new coordinator continues the count of failures.
+An external check is a webhook in the rollout's plan, which can fail the new version. Only one node,
+the *coordinator*, calls it. That node passes each result to the others, so that they show the same
+status, and a new coordinator continues the count of failures.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ import msgspec
 from waypost._protocol.routing.rules import Rollout
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.checks.webhooks import Webhooks
+from waypost._server.features.traffic.rollouts.decisions import current_status
 from waypost._server.features.traffic.rollouts.progress import Progress
 from waypost._server.registry.node import Node
 from waypost._server.runtime.scheduler import ACCOUNT
@@ -26,8 +28,15 @@ INTERVAL_NS: Final = 10_000_000_000
 CALLS_MAX: Final = 128
 """The number of concurrent calls. Even if all time out, a tenant can have 64 rollouts."""
 
-_Stage = tuple[int, int, int]
-"""Identifies a step of a rollout since its start or resumption. A result counts only for it."""
+
+class _Stage(NamedTuple):
+    """Identifies a step of a rollout since its start or resumption. A result counts only for it."""
+
+    started_ms: int
+    resumptions: int
+    step: int
+
+
 _decode_result: Final = msgspec.msgpack.Decoder(tuple[ServiceName, _Stage, str]).decode
 
 
@@ -59,14 +68,15 @@ class ExternalChecks:
         is_needed = progress.rollout.plan.check_url and progress.is_healthy
         if not (is_needed and node.is_coordinator) or node.is_stopping:
             self.cancel(service)
-        elif (
-            latest is None
-            or latest.stage != stage
-            or (latest.task.done() and node.clock() - latest.began_ns >= INTERVAL_NS)
-        ):
+        elif latest is None or self._is_outdated(latest, stage):
             self.cancel(service)
             task = asyncio.create_task(self._call(service, progress, stage), context=Context())
             self._latest[service] = _Call(stage, node.clock(), task)
+
+    def _is_outdated(self, call: _Call, stage: _Stage) -> bool:
+        if call.stage != stage:
+            return True
+        return call.task.done() and self._node.clock() - call.began_ns >= INTERVAL_NS
 
     def cancel(self, service: ServiceName) -> None:
         """Abandon a service's current call, if it has one."""
@@ -83,22 +93,23 @@ class ExternalChecks:
         account = node.catalog.owners.owner_of((ROUTING, service))
         ACCOUNT.set(account)
         async with self._slots.hold(account):
-            status = progress.status(service)
+            status = current_status(progress, service)
             body = msgspec.json.encode(status.anonymous())
             failure = await self._webhooks.post(rollout.plan.check_url, rollout.origin, body)
 
         self._channel.broadcast(msgspec.msgpack.encode((service, stage, failure)))
-        self._note(service, stage, failure)
+        self._record_result(service, stage, failure)
 
     async def _take_relayed(self, body: bytes) -> bytes:
-        self._note(*_decode_result(body))
+        self._record_result(*_decode_result(body))
         return b""
 
-    def _note(self, service: ServiceName, stage: _Stage, failure: str) -> None:
+    def _record_result(self, service: ServiceName, stage: _Stage, failure: str) -> None:
+        """Pass a result to its rollout. ``failure`` is "" if the check has passed."""
         progress = self._progress_of(service)
         if progress is not None and _stage_of(progress.rollout) == stage:
             progress.note_check(failure)
 
 
 def _stage_of(rollout: Rollout) -> _Stage:
-    return rollout.started_ms, rollout.resumptions, rollout.step
+    return _Stage(rollout.started_ms, rollout.resumptions, rollout.step)

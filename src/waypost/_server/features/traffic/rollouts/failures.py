@@ -1,4 +1,8 @@
-"""Find a canary that fails most of its calls, even if they are too few for a statistical proof."""
+"""Find a canary that fails most of its calls, even if they are too few for a statistical proof.
+
+A *canary* is the new version during a rollout. It is not blamed for errors that the old version has
+too, because those probably have a common cause, such as a database that is down.
+"""
 
 from dataclasses import dataclass
 from math import sqrt
@@ -17,7 +21,10 @@ Identical code does so about once in 100 comparisons.
 
 @dataclass(slots=True)
 class Failures:
-    """The calls of one witness since the canary began."""
+    """The calls that one reporter has counted since the canary began.
+
+    ``calls`` and ``errors`` are those of the canary. The other two are those of the old version.
+    """
 
     calls: int = 0
     errors: int = 0
@@ -44,7 +51,7 @@ class Failures:
             self.old_errors += counts.errors
 
     def compare(self, new: Counts, old: Counts) -> None:
-        """Take note of the calls of one period, which have already been added."""
+        """Update ``concurrent`` from the calls of one period, which ``add`` has already counted."""
         # A canary gets most of its calls in the last step, and the old version does not. The totals
         # alone would therefore blame the canary for an outage of both versions in that step.
         if old.errors > old.requests / 2:
@@ -52,7 +59,11 @@ class Failures:
 
     @property
     def shared(self) -> int:
-        """The canary's errors that the old version's errors explain."""
+        """The canary's errors that the old version's errors explain.
+
+        If the old version fails most of its calls, it explains all of them. If it has had only some
+        errors, it explains those that occurred at the same time.
+        """
         if self.old_calls >= _CALLS_MIN and self.has_old_mostly_failed:
             return self.errors
         return self.concurrent if self.old_errors >= _CALLS_MIN else 0
@@ -63,12 +74,12 @@ class Failures:
 
     @property
     def is_suspicious(self) -> bool:
-        """Whether the canary has failed most of its calls, however few, and the old version not."""
+        """Whether only the canary has failed most of its calls, however few they are."""
         return self._has_mostly_failed and not self.has_old_mostly_failed
 
     @property
     def is_fault(self) -> bool:
-        """Whether the canary has failed most of enough calls, and the old version has not."""
+        """Whether the canary has had enough calls, and has failed most, beyond chance."""
         return self.calls >= _CALLS_MIN and self._has_mostly_failed and not self.may_be_chance
 
     @property
@@ -78,6 +89,7 @@ class Failures:
         if not (self.calls and has_old_error_rate):
             return False
 
+        # This is the z-test for the difference between two proportions.
         joint_rate = (self.errors + self.old_errors) / (self.calls + self.old_calls)
         deviation = sqrt(joint_rate * (1 - joint_rate) * (1 / self.calls + 1 / self.old_calls))
         excess = self.errors / self.calls - self.old_errors / self.old_calls
@@ -85,4 +97,5 @@ class Failures:
 
     @property
     def _has_mostly_failed(self) -> bool:
+        """Whether the canary has failed most of its calls, not counting the ``shared`` errors."""
         return self.errors - self.shared > self.calls / 2

@@ -76,7 +76,12 @@ class _Outbox:
 
 
 class Notifications:
-    """The notifications of one node."""
+    """The notifications of one node.
+
+    A change of a rollout is queued in its service's ``_Outbox`` on every node. On the coordinator,
+    which is the one node that acts for the cluster, a task sends the queue. A notification is
+    *finished* once it was delivered or abandoned, and all nodes then remove it from their queues.
+    """
 
     def __init__(self, node: Node, controller: RolloutController, webhooks: Webhooks) -> None:
         self._node = node
@@ -93,8 +98,8 @@ class Notifications:
         self._review_ns = 0
         """The time of the next review of the outboxes."""
 
-        self._note_changes(node.catalog.routing_rules, is_starting=True)
-        node.observers.on_services_changed.append(self._note_changes)
+        self._queue_changes(node.catalog.routing_rules, is_starting=True)
+        node.observers.on_services_changed.append(self._queue_changes)
         node.on_tick.append(self._review)
         node.on_stop.append(self._stop)
 
@@ -110,7 +115,7 @@ class Notifications:
     def _is_sender(self) -> bool:
         return self._node.is_coordinator and not self._node.is_stopping
 
-    def _note_changes(
+    def _queue_changes(
         self, services: Collection[ServiceName], *, is_starting: bool = False
     ) -> None:
         """Queue a notification for each of the services whose rollout has changed."""
@@ -153,7 +158,7 @@ class Notifications:
             self._queued.add(notification.account)
             dropped = self._pop(outbox)
             if self._is_sender:
-                self._count(service, dropped, "Too many notifications are waiting.")
+                self._count_result(service, dropped, "Too many notifications are waiting.")
         self._start(service, outbox)
 
     def _pop(self, outbox: _Outbox) -> _Notification:
@@ -186,27 +191,35 @@ class Notifications:
     async def _send_all(self, service: ServiceName, outbox: _Outbox) -> None:
         try:
             if outbox.queue and outbox.queue[0].is_inherited:
-                # This node may have been away while another one reported its deliveries, so ask all
-                # nodes. Sending the revision 0 finishes nothing on their side.
-                with contextlib.suppress(WaypostError):
-                    for response in await self._channel.call_all(_encode((service, 0))):
-                        _, revision = _decode_finished(response)
-                        self._finish(outbox, revision)
+                await self._drop_finished_elsewhere(service, outbox)
 
             while outbox.queue and self._is_sender:
                 notification = outbox.queue[0]
                 failure = await self._send(service, outbox, notification)
                 if failure is not None:  # The notification was delivered or abandoned.
-                    self._count(service, notification, failure)
+                    self._count_result(service, notification, failure)
                     self._finish(outbox, notification.rule.revision)
                     self._channel.broadcast(_encode((service, outbox.finished)))
         finally:
             outbox.task = None
 
+    async def _drop_finished_elsewhere(self, service: ServiceName, outbox: _Outbox) -> None:
+        """Ask all nodes which notifications are finished, in case this node has missed the news."""
+        question = _encode((service, 0))  # The revision 0 finishes nothing on the other nodes.
+        with contextlib.suppress(WaypostError):
+            for response in await self._channel.call_all(question):
+                _, revision = _decode_finished(response)
+                self._finish(outbox, revision)
+
     async def _send(
         self, service: ServiceName, outbox: _Outbox, notification: _Notification
     ) -> str | None:
-        """Return "" after a delivery, the last failure, or None if this node must not send it."""
+        """Post a notification, with retries.
+
+        Returns:
+            The reason why the notification was abandoned, or "" if it was delivered. The result is
+            None if this node is no longer the sender, or the notification has left the queue.
+        """
         ACCOUNT.set(notification.account)
         fleet = await in_slices(self._controller.fleet_of(service))
         body = _body_of(service, notification, fleet)
@@ -226,7 +239,9 @@ class Notifications:
                 break
         return failure
 
-    def _count(self, service: ServiceName, notification: _Notification, failure: str) -> None:
+    def _count_result(
+        self, service: ServiceName, notification: _Notification, failure: str
+    ) -> None:
         self._results["failed" if failure else "delivered"] += 1
         if failure:
             event = notification.event

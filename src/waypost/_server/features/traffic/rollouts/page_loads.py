@@ -1,7 +1,14 @@
-"""Count each load of a web page as one call. See ``PageRole``.
+"""Count each load of a web page as one call in a rollout.
 
-A page's requests all go to one version. If each of them counted, one visitor's failing page would
-look like many independent failures of that version.
+A page's requests, such as those for its scripts, all go to the version that served the page. If
+each of them counted, one visitor's failing page would look like many independent failures of that
+version. The ``page_role`` of a report's row says how its calls count:
+
+- "" marks ordinary calls. They include the page loads, which usually count as successes.
+- "part" marks the other requests of pages, which are left out.
+- "failure" marks the page loads that have failed because one of those requests did.
+
+A failed load thus appears twice, as a success and as a failure, so one success is removed for it.
 """
 
 from collections import Counter
@@ -17,7 +24,7 @@ class PageLoads:
 
     def __init__(self, new_version: str) -> None:
         self._new_version = new_version
-        self._owed = Counter[tuple[str, bool]]()
+        self._to_omit = Counter[tuple[str, bool]]()
         """The successes to be omitted, by identity and whether they are the canary's.
 
         A page may fail after its load was reported. A later success is then omitted instead.
@@ -27,7 +34,7 @@ class PageLoads:
         """Return the rows of a report that a rollout compares, without changing the report."""
         calls = [row for row in rows if row.page_role == "failure"]
         for row in calls:
-            self._owed[identity, row.version == self._new_version] += row.counts.requests
+            self._to_omit[identity, row.version == self._new_version] += row.counts.requests
 
         for row in rows:
             if row.page_role:
@@ -36,10 +43,11 @@ class PageLoads:
             key = identity, row.version == self._new_version
             counts = row.counts
             successes = counts.requests - counts.errors - counts.client_errors
-            if omitted := min(successes, self._owed[key]):
-                self._owed[key] -= omitted
-                # The latencies and redirects remain, because those pages have loaded. A lower share
-                # of redirects would look like a repair, which excuses client errors.
+            omitted = min(successes, self._to_omit[key])
+            if omitted:
+                self._to_omit[key] -= omitted
+                # Keep the latencies and redirects, because those pages did load. With fewer
+                # redirects, the version would seem to be a repair, and be allowed client errors.
                 counts = replace(counts, requests=counts.requests - omitted)
             calls.append(replace(row, counts=counts))
         return calls

@@ -11,9 +11,10 @@ from waypost._protocol.reports.traffic import OVERDUE_S, upper_bound_s
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rollouts import RolloutStatus, VersionFigures, VersionShare
 from waypost._protocol.routing.rules import RoutingRule
-from waypost._server.features.traffic.rollouts.comparison import NO_ROUTE_STATUSES, Signal
+from waypost._server.features.traffic.rollouts.comparison import NO_ROUTE_STATUSES
 from waypost._server.features.traffic.rollouts.failures import Failures
 from waypost._server.features.traffic.rollouts.fleet import Fleet
+from waypost._server.features.traffic.rollouts.signals import Signal
 from waypost._server.features.traffic.rollouts.witnesses import Witnesses
 from waypost._server.features.traffic.sums import Sums
 from waypost.model._limits import RULE_ITEMS_MAX
@@ -30,6 +31,12 @@ _SUSPICIONS: Final[dict[Signal, str]] = {
 
 def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
     """Return the reason for a rollback, with the figures of the side that has proved the fault."""
+    sources = f" Reported by: {', '.join(new.sources)}." if new.sources else ""
+    return f"Version {version} {_describe_fault(signal, new, old)}{sources}"
+
+
+def _describe_fault(signal: Signal, new: Sums, old: Sums) -> str:
+    """Describe a fault in words that follow the name of the version."""
 
     def against(new_count: float, old_count: float) -> str:
         return (
@@ -38,38 +45,46 @@ def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
         )
 
     if signal == "errors":
-        why = (
-            f"fails more often than the old version. {new.errors:,.0f} of its "
-            f"{new.requests:,.0f} calls failed, against {old.errors:,.0f} of {old.requests:,.0f}."
-        )
-        if new.errors and (status := next(iter(new.by_status()))) != UNKNOWN:
-            why += f" The most frequent status was {status}."
-    elif signal == "no_route":
+        return _describe_errors(new, old)
+    if signal == "no_route":
         status = max(NO_ROUTE_STATUSES, key=lambda label: new.statuses.get(label, 0))
-        counts = new.statuses.get(status, 0), old.statuses.get(status, 0)
-        why = f"may have lost a route, because it responds with {status}. {against(*counts)}"
-    elif signal == "client_errors":
-        why = "returns many more client errors than the old version. "
-        why += against(new.client_errors, old.client_errors)
-    elif signal == "redirects":
-        why = f"responds to most calls with a redirect. {against(new.redirects, old.redirects)}"
-    elif signal == "overdue":
-        why = (
+        figures = against(new.statuses.get(status, 0), old.statuses.get(status, 0))
+        return f"may have lost a route, because it responds with {status}. {figures}"
+    if signal == "client_errors":
+        figures = against(new.client_errors, old.client_errors)
+        return f"returns many more client errors than the old version. {figures}"
+    if signal == "redirects":
+        return f"responds to most calls with a redirect. {against(new.redirects, old.redirects)}"
+    if signal == "overdue":
+        return (
             f"hangs more often than the old version. {new.overdue:,.0f} of its calls "
             f"had no response after {OVERDUE_S} s, against {old.overdue:,.0f}."
         )
-    else:
-        percent = {"tail": 99, "wide_tail": 97}.get(signal, 90)
-        why = "is slower than the old version."
-        new_ms = _quantile_ms(new, percent / 100)
-        old_ms = _quantile_ms(old, percent / 100)
-        if new_ms is not None and old_ms is not None:
-            why += f" Its p{percent} was {new_ms:,g} ms, against {old_ms:,g} ms."
-        if signal == "cold":
-            why += " If it only needs time to warm up, set warm_up in the rollout's plan."
+    return _describe_slowness(signal, new, old)
 
-    sources = f" Reported by: {', '.join(new.sources)}." if new.sources else ""
-    return f"Version {version} {why}{sources}"
+
+def _describe_errors(new: Sums, old: Sums) -> str:
+    why = (
+        f"fails more often than the old version. {new.errors:,.0f} of its "
+        f"{new.requests:,.0f} calls failed, against {old.errors:,.0f} of {old.requests:,.0f}."
+    )
+    if new.errors:
+        most_frequent = next(iter(new.by_status()))
+        if most_frequent != UNKNOWN:
+            why += f" The most frequent status was {most_frequent}."
+    return why
+
+
+def _describe_slowness(signal: Signal, new: Sums, old: Sums) -> str:
+    percentile = {"tail": 99, "wide_tail": 97}.get(signal, 90)
+    why = "is slower than the old version."
+    new_ms = _quantile_ms(new, percentile / 100)
+    old_ms = _quantile_ms(old, percentile / 100)
+    if new_ms is not None and old_ms is not None:
+        why += f" Its p{percentile} was {new_ms:,g} ms, against {old_ms:,g} ms."
+    if signal == "cold":
+        why += " If it only needs time to warm up, set warm_up in the rollout's plan."
+    return why
 
 
 def describe_failures(version: str, failures: Failures) -> str:
@@ -97,12 +112,12 @@ def describe_suspicion(signal: Signal, version: str) -> str:
 def coverage(plan: RolloutPlan, witnesses: Witnesses, seen: Sums) -> str:
     """List the figures that were compared, and those that could not be seen."""
     sources = set(seen.sources)
-    comparisons = witnesses.latency_comparisons
+    latencies = [comparison.latency for comparison in witnesses.latency_comparisons]
     if not witnesses.has_compared_providers:
         sources.discard("provider")
 
-    near = sum(comparison.near for comparison in comparisons)
-    distant = sum(comparison.distant for comparison in comparisons)
+    near = sum(latency.near for latency in latencies)
+    distant = sum(latency.distant for latency in latencies)
     compared = ["errors"]
     unseen = list[str]()
     # Load reports and TCP connections have no statuses.
@@ -117,7 +132,7 @@ def coverage(plan: RolloutPlan, witnesses: Witnesses, seen: Sums) -> str:
         compared.append("latency")
         if distant > near:
             unseen.append("latency within one zone")
-        if any(comparison.warm for comparison in comparisons):
+        if any(latency.warm for latency in latencies):
             compared.append("slowest calls")
         else:
             unseen.append("slowest calls")
@@ -141,7 +156,8 @@ def status_of(service: str, rule: RoutingRule, fleet: Fleet) -> RolloutStatus:
     version = rollout.version
     shares = _listed_shares(rule, fleet)
 
-    waiting = warning = ""
+    waiting = ""
+    warning = ""
     if rollout.state == "running" and not rollout.has_begun:
         waiting = f"Version {version} has not registered. Start it, or check its spelling."
     shares.setdefault(version, 0)

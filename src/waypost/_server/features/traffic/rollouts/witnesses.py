@@ -1,15 +1,19 @@
-"""Combine the comparisons of a rollout's witnesses.
+"""Combine the evidence about a canary, the new version in a rollout, from all of its witnesses.
 
-A *witness* is a tenant that calls the service, or all providers together. Each witness can prove a
-fault alone, and so can all callers together. One witness's successes never refute another's
-failures, because callers use different routes, and providers never see a refused connection.
+A *witness* is a tenant that calls the service, or all providers together. A tenant is either a
+static identity, or a trust rule with all identities that log in through it, which are its
+*subjects*. Each identity has its own ``Comparison`` of the two versions.
 
-Providers also count requests that skip the canary, such as those of a Kubernetes Service, so the
-versions may serve different routes. If a caller reports durations, which all but gRPC's load
-reports do, the providers prove only server errors.
+Each witness can prove a fault alone, and so can all callers together. One witness's successes never
+refute another's failures, because callers use different routes, and providers never see a refused
+connection.
 
-A tenant is either a static identity, or a trust rule with all identities that log in through it,
-which are its *subjects*. ``evidence`` defines the *strength* of evidence and its thresholds.
+Providers also count requests that bypass the rollout, such as those of a Kubernetes Service, so the
+versions may serve different routes. The providers therefore judge only server errors, unless no
+caller reports durations. Among the sources, only gRPC's load reports lack durations.
+
+The *strength* of evidence is a number with three thresholds: ``SUSPICION``, ``DOUBT`` and
+``PROOF``. A *signal* is one kind of fault, such as errors or latency.
 """
 
 from collections import defaultdict
@@ -21,16 +25,20 @@ from typing import Final, NamedTuple
 from waypost._protocol.reports.traffic import REPORT_S
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.features.traffic.rollouts.comparison import (
-    ERROR_FACTOR,
     Comparison,
-    Sample,
-    Signal,
     strength,
     suspected_signals,
 )
-from waypost._server.features.traffic.rollouts.evidence import DOUBT, PROOF, SUSPICION, strength_of
+from waypost._server.features.traffic.rollouts.evidence import (
+    DOUBT,
+    ERROR_FACTOR,
+    PROOF,
+    SUSPICION,
+    strength_of,
+)
 from waypost._server.features.traffic.rollouts.failures import Failures
-from waypost._server.features.traffic.rollouts.fleet import COLD_CALLS
+from waypost._server.features.traffic.rollouts.samples import COLD_CALLS, Sample
+from waypost._server.features.traffic.rollouts.signals import Signal
 from waypost._server.tenants import tenant_of
 from waypost.model._limits import RULE_ITEMS_MAX
 
@@ -53,6 +61,13 @@ class Finding(NamedTuple):
     """The identities whose reports show the fault, beginning with the strongest."""
 
 
+class Testimony(NamedTuple):
+    """The counts of calls and errors that justify a decision, and the witnesses behind them."""
+
+    failures: Failures
+    witnesses: tuple[str, ...]
+
+
 class Witnesses:
     """The comparisons of all witnesses of one rollout."""
 
@@ -62,8 +77,8 @@ class Witnesses:
         """The comparisons by identity."""
         self._tenants: dict[str, list[Comparison]] = {}
         """The same comparisons by tenant."""
-        # The versions report at different times, so the start of an outage that hits both can make
-        # one of them look worse in two intervals.
+        # The providers of the two versions report at different times, so an outage of both can make
+        # one look worse in two report intervals. A proof from them therefore needs three.
         self._providers = Comparison(plan, intervals_min=3)
         self._interval = 0
         """The number of the report interval in which ``update`` was last called."""
@@ -141,8 +156,10 @@ class Witnesses:
 
         comparisons = self.latency_comparisons
         # A slow version looks like a cold one until enough calls have shown its final latency.
-        is_cold = sum(comparison.warm for comparison in comparisons) < COLD_CALLS
-        is_slow = any(comparison.slowdown.factor > ERROR_FACTOR for comparison in comparisons)
+        is_cold = sum(comparison.latency.warm for comparison in comparisons) < COLD_CALLS
+        is_slow = any(
+            comparison.latency.slowdown.factor > ERROR_FACTOR for comparison in comparisons
+        )
         return "cold" if is_cold and is_slow else None
 
     def suspicion(self) -> Signal | None:
@@ -156,14 +173,8 @@ class Witnesses:
 
     def _find(self, threshold: float) -> Finding | None:
         """Return the first signal whose evidence reaches a strength, with its witnesses."""
-        tenants = list(self._tenants.values())
         for signal in suspected_signals(self.comparisons):
-            # A fault may affect only one tenant, so each is also tested alone. More tests give more
-            # false alarms, which subtracting the logarithm of their number makes up for.
-            each_alone = (
-                _own_strength(signal, subjects) - log(len(tenants)) for subjects in tenants
-            )
-            if max([strength(signal, tenants), *each_alone]) >= threshold:
+            if self._callers_strength(signal) >= threshold:
                 own = {name: strength(signal, [[caller]]) for name, caller in self._callers.items()}
                 return Finding(signal, _ranked(own) or self.in_favor())
 
@@ -172,25 +183,39 @@ class Witnesses:
                 return Finding(signal, (PROVIDERS,))
         return None
 
-    def failing(self) -> tuple[Failures, tuple[str, ...]] | None:
+    def _callers_strength(self, signal: Signal) -> float:
+        """Return the strength of the callers' joint evidence, or one tenant's if that is more."""
+        tenants = list(self._tenants.values())
+        strongest = strength(signal, tenants)
+        # A fault may affect only one tenant, so each is also tested alone. More tests give more
+        # false alarms, which subtracting the logarithm of their number makes up for.
+        for subjects in tenants:
+            alone = _own_strength(signal, subjects) - log(len(tenants))
+            strongest = max(strongest, alone)
+        return strongest
+
+    def failing(self) -> Testimony | None:
         """Return the figures and the names of a witness whose calls to the canary mostly fail."""
         by_name = {name: caller.failures for name, caller in self._callers.items()}
         by_tenant = defaultdict[str, list[str]](list)
         for name in by_name:
             by_tenant[tenant_of(name)].append(name)
+
         # Try each identity alone, then each tenant, and then all callers together.
         groups = [[name] for name in by_name]
         groups += by_tenant.values()
         groups.append(list(by_name))
+
         for names in groups:
             total = sum((by_name[name] for name in names), Failures())
             if total.is_fault:
-                return total, _ranked({name: by_name[name].errors for name in names})
+                errors = {name: by_name[name].errors for name in names}
+                return Testimony(total, _ranked(errors))
 
         served = self._served_failures()
-        return (served, (PROVIDERS,)) if served.is_fault else None
+        return Testimony(served, (PROVIDERS,)) if served.is_fault else None
 
-    def failing_overall(self) -> tuple[Failures, tuple[str, ...]] | None:
+    def failing_overall(self) -> Testimony | None:
         """Return the figures and their witnesses if most calls to the canary fail, however few.
 
         Only the total counts, because one of many callers can fail its only call by chance.
@@ -198,11 +223,11 @@ class Witnesses:
         called = _total_failures(self._callers.values())
         if called.is_suspicious and not called.may_be_chance:
             errors = {name: caller.failures.errors for name, caller in self._callers.items()}
-            return called, _ranked(errors)
+            return Testimony(called, _ranked(errors))
 
         served = self._served_failures()
         if served.is_suspicious and not served.may_be_chance:
-            return served, (PROVIDERS,)
+            return Testimony(served, (PROVIDERS,))
         return None
 
     def _served_failures(self) -> Failures:
@@ -213,7 +238,7 @@ class Witnesses:
         shared = sum(caller.failures.shared for caller in self._callers.values())
         return replace(served, concurrent=max(served.concurrent, shared))
 
-    def repaired(self) -> tuple[Failures, tuple[str, ...]] | None:
+    def repaired(self) -> Testimony | None:
         """Return the figures and their witnesses if the canary repairs a mostly failing version."""
         # The tenants that have called the old version decide, or else the providers do.
         tenants = [
@@ -234,7 +259,7 @@ class Witnesses:
             return None
 
         evidence = [[subject.repair for subject in subjects] for subjects in tenants]
-        return (total, names) if strength_of(evidence) >= PROOF else None
+        return Testimony(total, names) if strength_of(evidence) >= PROOF else None
 
     @property
     def good_calls(self) -> int:

@@ -1,0 +1,194 @@
+"""Decide when a canary, the new version in a rollout, takes its next step, passes or fails.
+
+Each step of a plan limits the canary's share of the calls, and has a *hold*, which is the time for
+which it must last. Time moves a rollout forward, and only a fault stops it. Evidence that leans
+against the canary delays it (see ``waiting``), and the proof that it repairs a failing version ends
+it early. The amount of evidence decides whether an accepted version is labeled "passed" or "not
+measured". A *witness* is a reporter whose calls count as evidence.
+
+A decision is a new routing rule, which the caller writes.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._protocol.durations import format_duration
+from waypost._protocol.routing.rollouts import RolloutStatus
+from waypost._protocol.routing.rules import RolloutLabel, RoutingRule
+from waypost._server.catalog.rollouts import in_state
+from waypost._server.features.traffic.rollouts import verdicts
+from waypost._server.features.traffic.rollouts.fleet import Fleet
+from waypost._server.features.traffic.rollouts.progress import Progress
+from waypost._server.features.traffic.rollouts.waiting import (
+    concern_of,
+    hold_left_ms,
+    hold_ms,
+    missing_evidence,
+    obstacle_of,
+    suspicion_of,
+)
+from waypost._server.features.traffic.rollouts.witnesses import PROVIDERS
+
+CHECK_FAILURES_MAX: Final = 3
+"""The consecutive failures of the external check that fail a version. One can be a timeout."""
+
+
+def decide(progress: Progress, now_ms: int, fleet: Fleet) -> RoutingRule | None:
+    """Return the rule that should replace the current one, or None to keep it.
+
+    Call this function about once a second, with the service's current instances. Pass the same
+    object for as long as they do not change.
+    """
+    progress.observe(now_ms, fleet)
+    rule = progress.rule
+    rollout = progress.rollout
+    plan = rollout.plan
+
+    # A decision makes at most one change. The next decision continues from the new rule.
+    if not rollout.has_failed:
+        ended = _after_fault(progress) or _after_absence(progress)
+        if ended:
+            return ended
+
+    limit = progress.share_limit()
+    if limit != rollout.limit:
+        return rule.with_rollout(limit=limit)
+
+    # Store in the rule whether most calls to the canary fail, even before that is proved.
+    is_failing = progress.witnesses.failing() is not None
+    if is_failing != rollout.is_failing:
+        return rule.with_rollout(is_failing=is_failing)
+
+    if rollout.state == "paused":
+        return None
+    if accepted := _after_repair(progress):
+        return accepted
+    if hold_left_ms(progress) or obstacle_of(progress):
+        return None
+
+    step = rollout.step + 1
+    if step < len(plan.steps):
+        limit = max(rollout.limit, plan.steps[step])
+        return rule.with_rollout(step=step, limit=limit, since_ms=now_ms)
+    return _after_holds(progress)
+
+
+def current_status(progress: Progress, service: str) -> RolloutStatus:
+    """Return the rollout with its figures."""
+    is_running = progress.rollout.state == "running"
+    return replace(
+        verdicts.status_of(service, progress.rule, progress.fleet),
+        waiting=concern_of(progress) if is_running else "",
+        step_hold_ms=hold_ms(progress) if is_running else 0,
+        hold_left_ms=hold_left_ms(progress) if is_running else 0,
+        new=verdicts.figures_of(progress.new_calls.merged()),
+        old=verdicts.figures_of(progress.old_calls.merged()),
+    )
+
+
+def _after_fault(progress: Progress) -> RoutingRule | None:
+    """Return the rule that fails the canary if a fault is proved, or else None."""
+    version = progress.rollout.version
+    finding = progress.witnesses.finding
+    if finding is not None:
+        is_served = finding.witnesses[0] == PROVIDERS
+        new = progress.new_calls.served if is_served else progress.new_calls.called
+        old = progress.old_calls.served if is_served else progress.old_calls.called
+        why = verdicts.describe(finding.signal, version, new, old)
+        return _failed(progress, f"{why} {_coverage(progress)}", finding.witnesses)
+
+    if progress.excess_restarts() >= 1:
+        new_count = progress.new_restarts.count
+        old_count = progress.old_restarts.count
+        return _failed(
+            progress,
+            f"The instances of version {version} restarted or failed their health checks "
+            f"{new_count} times, against {old_count} for the old version. Check their logs.",
+        )
+
+    if progress.check.failures >= CHECK_FAILURES_MAX:
+        why = f"The external check failed {progress.check.failures} times in a row."
+        return _failed(progress, f"{why} {progress.check.failure}")
+    return None
+
+
+def _after_absence(progress: Progress) -> RoutingRule | None:
+    """Return the rule for a canary that has been unhealthy for too long, or else None.
+
+    A canary that is gone and has not restarted was stopped on purpose, so its rollout is
+    canceled instead of failed.
+    """
+    version = progress.rollout.version
+    timeout_ms = progress.rollout.plan.stall_timeout_ms
+    if progress.unhealthy_ms < timeout_ms:
+        return None
+
+    has_restarted = progress.new_restarts.count != progress.restarts_when_healthy
+    if version not in progress.fleet.running and not has_restarted:
+        why = f"Version {version} was stopped before its verdict."
+        return in_state(progress.rule, "canceled", why, progress.decided_ms)
+    return _failed(
+        progress,
+        f"Version {version} had no healthy instance for {format_duration(timeout_ms * 10**6)}. "
+        "Check its log. If it starts slowly, raise the stall timeout.",
+    )
+
+
+def _after_repair(progress: Progress) -> RoutingRule | None:
+    """Accept a canary at once if its holds would only keep calls on a failing version."""
+    repaired = progress.witnesses.repaired()
+    if repaired is None or not progress.is_healthy or progress.awaits_check:
+        return None
+    if progress.rollout.is_failing or progress.has_restarted or suspicion_of(progress):
+        return None
+    if progress.new_calls.are_mostly_turned_away:  # Such responses do not show that anything works.
+        return None
+
+    lacks_evidence = bool(missing_evidence(progress))
+    if lacks_evidence and progress.rollout.plan.require_evidence:
+        return None
+
+    failures, names = repaired
+    why = verdicts.describe_repair(progress.rollout.version, failures)
+    label: RolloutLabel = "not measured" if lacks_evidence else "passed"
+    return in_state(
+        progress.rule, "completed", why, progress.decided_ms, label=label, decided_by=names
+    )
+
+
+def _after_holds(progress: Progress) -> RoutingRule:
+    """Return the rule with the verdict at the end of the last step."""
+    rule = progress.rule
+    now_ms = progress.decided_ms
+    failing = progress.witnesses.failing() or progress.witnesses.failing_overall()
+    if failing is not None:
+        failures, names = failing
+        why = verdicts.describe_failures(progress.rollout.version, failures)
+        return _failed(progress, why, names)
+
+    missing = missing_evidence(progress)
+    if not missing:
+        why = f"Every step passed. {_coverage(progress)}"
+        names = progress.witnesses.in_favor()
+        return in_state(rule, "completed", why, now_ms, label="passed", decided_by=names)
+
+    if progress.rollout.plan.require_evidence:
+        return _failed(progress, f"{missing} The plan requires evidence.")
+    if progress.witnesses.has_callers and not progress.rollout.plan.deadline_ms:
+        missing += " To wait for more calls next time, set a deadline in the rollout's plan."
+    return in_state(rule, "completed", missing, now_ms, label="not measured")
+
+
+def _failed(progress: Progress, why: str, witnesses: tuple[str, ...] = ()) -> RoutingRule:
+    """Return the rule that pauses or rolls back the rollout, as its plan says."""
+    rule = progress.rule.with_rollout(has_failed=True)
+    pauses = progress.rollout.plan.on_failure == "pause"
+    return in_state(
+        rule, "paused" if pauses else "rolled_back", why, progress.decided_ms, decided_by=witnesses
+    )
+
+
+def _coverage(progress: Progress) -> str:
+    """Return the sentences that list what was compared, and what could not be seen."""
+    return verdicts.coverage(progress.rollout.plan, progress.witnesses, progress.new_calls.merged())

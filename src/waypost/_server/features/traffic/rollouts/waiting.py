@@ -1,0 +1,130 @@
+"""Find the reasons why the current step of a rollout cannot end yet.
+
+Each step has a *hold*, which is the time for which it must last. An *obstacle* keeps the step from
+ending after its hold. Evidence against the *canary*, which is the new version, has three strengths.
+A *suspicion* extends the steps, a *doubt* keeps the canary from being labeled "passed", and a
+*proof* fails it. A *witness* is a reporter whose calls count as evidence.
+
+The reasons are sentences for the operator, and "" means that there is none.
+"""
+
+from typing import Final
+
+from waypost._protocol.durations import format_duration
+from waypost._protocol.routing.rollouts import HOW_TO_REPORT
+from waypost._server.features.traffic.rollouts import holds, verdicts
+from waypost._server.features.traffic.rollouts.progress import Progress
+
+CALLS_MIN: Final = 50
+"""The number of calls that a canary must serve without an error to be labeled "passed".
+
+A version that fails a fifth of its calls is very unlikely to look good for this many calls.
+"""
+_PROOF_MS: Final = 30_000
+"""The time in which a clear fault is proved. The providers need four reports, 5 s apart."""
+
+
+def hold_ms(progress: Progress) -> int:
+    """Return the current step's hold, which may be shorter if nobody calls the service."""
+    is_silent = progress.decided_ms - progress.called_ms >= holds.SILENCE_MS
+    return holds.hold_of(progress.rollout.plan, progress.rollout.step, is_silent=is_silent)
+
+
+def hold_left_ms(progress: Progress) -> int:
+    return max(0, hold_ms(progress) - progress.step_ms)
+
+
+def concern_of(progress: Progress) -> str:
+    """Return the step's obstacle, or else a suspicion, which may become one after the hold."""
+    if obstacle := obstacle_of(progress):
+        return obstacle
+
+    suspicion = suspicion_of(progress)
+    return f"{suspicion}." if suspicion else ""
+
+
+def obstacle_of(progress: Progress) -> str:
+    """Return the reason why the step cannot end, apart from its hold, or ""."""
+    if not progress.is_healthy:
+        return f"Version {progress.rollout.version} has no healthy instance."
+    if hold_left_ms(progress):
+        return ""
+    if progress.awaits_check:
+        return f"Waiting for the external check to pass. {progress.check.failure}".strip()
+
+    is_last_step = progress.rollout.step + 1 == len(progress.rollout.plan.steps)
+    return _obstacle_to_verdict(progress) if is_last_step else _obstacle_to_next_step(progress)
+
+
+def _obstacle_to_next_step(progress: Progress) -> str:
+    limit_ms = holds.SUSPECTED_STEP_MS
+    if progress.step_ms < limit_ms:
+        suspicion = suspicion_of(progress)
+        if suspicion:
+            return f"{suspicion}, so this step lasts up to {limit_ms // 1000} s."
+    return ""
+
+
+def _obstacle_to_verdict(progress: Progress) -> str:
+    """Return the reason why the last step must continue after its hold, or ""."""
+    version = progress.rollout.version
+    plan = progress.rollout.plan
+    if progress.rollout.is_failing:  # There is nothing to wait for, as the verdict is a failure.
+        return ""
+
+    limit_ms = holds.SUSPECTED_CANARY_MS
+    if progress.healthy_ms < limit_ms:
+        suspicion = suspicion_of(progress)
+        if suspicion:
+            return f"{suspicion}, so its canary lasts up to {limit_ms // 60_000} minutes."
+
+    limit_ms = holds.length_after_restart(plan)
+    if progress.healthy_ms < limit_ms and progress.has_restarted:
+        return (
+            f"An instance of version {version} has restarted, so its canary lasts "
+            f"{format_duration(limit_ms * 10**6)}."
+        )
+
+    signal = progress.witnesses.doubt()
+    may_be_worse = progress.new_calls.merged().errors or signal
+    if may_be_worse and progress.healthy_ms < _PROOF_MS:
+        doubt = verdicts.describe_suspicion(signal or "errors", version)
+        return f"{doubt}, and the holds were too short to tell."
+
+    # Until the plan's deadline, wait for the calls that would let the canary pass.
+    return missing_evidence(progress) if progress.healthy_ms < plan.deadline_ms else ""
+
+
+def suspicion_of(progress: Progress) -> str:
+    """Describe the fault toward which the evidence leans, or return ""."""
+    signal = progress.witnesses.suspicion()
+    return verdicts.describe_suspicion(signal, progress.rollout.version) if signal else ""
+
+
+def missing_evidence(progress: Progress) -> str:
+    """Return the reason why the canary cannot be labeled "passed", or ""."""
+    version = progress.rollout.version
+    good = progress.witnesses.good_calls
+    if not progress.witnesses.has_callers:
+        if progress.has_ignored_reports:
+            return (
+                "No caller that reports is a witness of this rollout. A witness must be named "
+                "in the plan or, by default, have called the service before the canary began."
+            )
+        if not progress.rollout.callers:
+            return f"No caller has reported calls to this service. {HOW_TO_REPORT}"
+
+    if good < CALLS_MIN:
+        calls = progress.new_calls.merged()
+        return (
+            f"There were too few calls to compare. Version {version} has had "
+            f"{calls.requests:,.0f}, of which {calls.errors:,.0f} failed. {good} successful "
+            f"calls of reporting callers could be compared, but {CALLS_MIN} are needed."
+        )
+
+    if suspicion := suspicion_of(progress):
+        return f"{suspicion}, but that was not proved."
+    if signal := progress.witnesses.doubt():
+        doubt = verdicts.describe_suspicion(signal, version)
+        return f"{doubt}, but it has had too few calls to tell."
+    return ""
