@@ -16,7 +16,7 @@ from time import process_time
 from typing import Final
 
 from waypost._compat.xds.streams import STREAMS_MAX
-from waypost._server.features.traffic.reports import INTERVAL_S_MAX
+from waypost._server.features.traffic.report_limits import INTERVAL_S_MAX
 from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.errors import Overloaded
 

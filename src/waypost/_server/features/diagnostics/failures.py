@@ -8,7 +8,7 @@ from waypost._protocol.json_views import reason_of
 from waypost._protocol.native.diagnostics import Failure, ServiceHealth
 from waypost._protocol.reports.statuses import CANCELED, CONNECT, RESET, TIMEOUT
 from waypost._server.catalog.state import Crash
-from waypost._server.features.traffic.instance_calls import InstanceFault
+from waypost._server.features.traffic.instance_faults import InstanceFault
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.problems import listed

@@ -50,7 +50,7 @@ from waypost._server.features.diagnostics.visibility import (
     principal_may_inspect,
 )
 from waypost._server.features.traffic.reports import Traffic
-from waypost._server.features.traffic.store import SLOT_S, SLOTS
+from waypost._server.features.traffic.series import SLOT_S, SLOTS
 from waypost._server.features.traffic.views import service_traffic, traffic_list, traffic_metrics
 from waypost._server.registry.auth.principals import PRINCIPAL, effective_identity, require_request
 from waypost._server.registry.consensus_trace import ConsensusEvent

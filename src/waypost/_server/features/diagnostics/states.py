@@ -30,7 +30,7 @@ from waypost._server.features.diagnostics.instance_summaries import (
 )
 from waypost._server.features.diagnostics.losses import Losses
 from waypost._server.features.diagnostics.missing import MissingServices
-from waypost._server.features.traffic.instance_calls import InstanceFault
+from waypost._server.features.traffic.instance_faults import InstanceFault
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps

@@ -41,7 +41,10 @@ class _Holder(msgspec.Struct, gc=False):
 
 
 class ServiceAddresses:
-    """The current and recent addresses of one service."""
+    """The current and recent addresses of one service.
+
+    Each address has a few *holders*, which are the instances that have it now or had it recently.
+    """
 
     def __init__(self, catalog: Catalog, service: ServiceName, now_ms: int) -> None:
         self.catalog = catalog
@@ -53,7 +56,7 @@ class ServiceAddresses:
         self._by_id: dict[InstanceId, _Holder] = {}
         """The latest state of each instance."""
         self._by_address: dict[_Address, dict[tuple[InstanceId, str], _Holder]] = {}
-        """The holders of each address, by id and version, in the order in which they were noted."""
+        """The holders of each address, by id and version, in the order in which they were added."""
         self.building = _build(self, service)
         """The steps that fill the index. All lookups that wait for it share them."""
 
@@ -86,7 +89,7 @@ class ServiceAddresses:
                 return None
         return best.id, best.version
 
-    def note(self, record: Record, revision: Revision, at_ms: int, *, is_gone: bool) -> None:
+    def apply(self, record: Record, revision: Revision, at_ms: int, *, is_gone: bool) -> None:
         """Apply a change, unless a later change to the instance was already applied."""
         instance = record.instance
         if (before := self._by_id.get(instance.id)) is not None:
@@ -101,6 +104,7 @@ class ServiceAddresses:
         self._by_id[instance.id] = holder
         for port in ports:
             holders = self._by_address.setdefault(_normalized(instance.host, port), {})
+            # Move the holder to the end, and drop the oldest one if there are too many.
             holders.pop((holder.id, holder.version), None)
             holders[holder.id, holder.version] = holder
             if len(holders) > _HOLDERS_MAX:
@@ -121,14 +125,16 @@ class InstanceAddresses:
         catalog = self._catalog()
         now_ms = self._cluster_ms()
         index = self._indexes.get(service)
+        # An index cannot be updated if the catalog was replaced, or its history has been trimmed.
         if index is None or index.catalog is not catalog or index.revision < catalog.history.floor:
             self._indexes.pop(service, None)
-            index = self._indexes[service] = ServiceAddresses(catalog, service, now_ms)
+            index = ServiceAddresses(catalog, service, now_ms)
+            self._indexes[service] = index
 
         # Other lookups share these steps. With "yield from", a canceled lookup would close them.
         for _ in index.building:
             yield
-        if not index and self._indexes.get(service) is index:
+        if len(index) == 0 and self._indexes.get(service) is index:
             # Don't keep an empty index, because clients can invent any number of names.
             del self._indexes[service]
 
@@ -165,14 +171,14 @@ def _build(index: ServiceAddresses, service: ServiceName) -> Steps[None]:
     for entry in reversed(recent):
         yield from _apply(index, entry, service)
     for record in records:
-        index.note(record, index.revision, now_ms, is_gone=False)
+        index.apply(record, index.revision, now_ms, is_gone=False)
         yield
 
 
 def _apply(index: ServiceAddresses, entry: EntryChanges, service: ServiceName) -> Steps[None]:
     for name, kind, _, row in entry.changes:
         if name == service:
-            index.note(unpack(row), entry.revision, entry.at_ms, is_gone=kind == "down")
+            index.apply(unpack(row), entry.revision, entry.at_ms, is_gone=kind == "down")
         yield
 
 

@@ -89,9 +89,11 @@ def _count(
         latency_ns = None if latency_ms is None else round(latency_ms * 1e6)
         tally.add(service, *instance, status, latency_ns, count)
 
+    # A client that cancels quickly has lost interest, so its call has not failed.
     is_impatient = status == CANCELED and latency_ms is not None and latency_ms < PATIENCE_S * 1000
     # A gateway may also have upstreams that are not services, and those raise no alerts.
-    if index and not (attempt.is_retried or is_impatient):
+    is_service = len(index) > 0
+    if is_service and not (attempt.is_retried or is_impatient):
         tally.calls[service, "failed" if status in FAILURES else "answered"] += count
     return instance is not None
 
@@ -99,6 +101,7 @@ def _count(
 def _status_of(attempt: Attempt) -> str:
     """Return an attempt's label in ``STATUSES``, ``REDIRECT``, or "" for a success."""
     status = attempt.status
+    # Access logs often have the HTTP status as a string, such as "503".
     if isinstance(status, str) and len(status) == 3 and status.isdecimal() and status[0] != "0":
         status = int(status)
     if isinstance(status, int):

@@ -2,8 +2,8 @@
 
 The unit is the call and not the attempt, so a retry that succeeds is no failure. Each identity is
 judged alone, so that the successes of one never hide the failures of another. A service is
-*failing* if the calls of any identity fail. It must have existed, because any client can invent a
-name. ``diagnostics/missing.py`` warns about the other names.
+*failing* if the calls of any identity fail. Only a service that has existed can be failing,
+because any client can invent a name. ``diagnostics/missing.py`` warns about the other names.
 
 An identity's state rests on its latest calls, however old they are, and lasts until its next report
 is overdue. A quiet service is therefore judged like a busy one, only later.
@@ -29,6 +29,8 @@ _LATEST_S: Final = 2 * REPORT_S
 """The period whose calls always count. It covers two reports of each of an identity's processes."""
 _PERIODS_MAX: Final = 8
 """The number of periods that are retained, which suffices if each has a single call."""
+_CALLS_MIN: Final = SAMPLE_MIN / FAILING_SHARE
+"""The number of calls in which the lowest failing share amounts to enough failures for a fault."""
 VALID_MIN_S: Final = 20.0
 """How long a state lasts at least, which is more than the longest interval between reports."""
 VALID_MAX_S: Final = 120.0
@@ -73,6 +75,7 @@ class _Caller:
             self.unrouted_s = now_s
         del periods[:-_PERIODS_MAX]
 
+        # The next report is overdue after twice the longest recent gap, within fixed bounds.
         gaps_s = [later.began_s - earlier.began_s for earlier, later in pairwise(periods)]
         gap_s = max(gaps_s, default=0)
         self.until_s = now_s + min(max(VALID_MIN_S, 2 * gap_s), VALID_MAX_S)
@@ -86,7 +89,7 @@ class _Caller:
         answered = 0
         failed = 0
         for period in reversed(self.periods):
-            is_enough = not failed or answered + failed >= SAMPLE_MIN / FAILING_SHARE
+            is_enough = not failed or answered + failed >= _CALLS_MIN
             if is_enough and now_s - period.began_s >= _LATEST_S:
                 break
             answered += period.answered
@@ -114,7 +117,8 @@ class CallHealth:
         if caller is None:
             if not self._limit.take(identity):
                 return
-            caller = self._callers.setdefault(service, {})[identity] = _Caller()
+            caller = _Caller()
+            self._callers.setdefault(service, {})[identity] = caller
         caller.add(counts, now_s)
 
     def judge(

@@ -1,5 +1,9 @@
 """The routes of each service that fail most, in bounded memory.
 
+A *route* is the method and path of a request, such as "GET /orders/*", or a gRPC method. A service
+keeps ``ROUTES_MAX`` of them. Beyond that, the rarest route is merged into a pattern that covers its
+*siblings*, which differ from it in one segment, or else into one entry for all other failures.
+
 Routes are untrusted text that may contain a name. Only ``Diagnostics`` reads them, when a permitted
 principal requests a display. They must not enter a problem, a verdict or a metric, which are
 logged, replicated or sent elsewhere.
@@ -10,14 +14,15 @@ more. Times are in seconds, on a clock that never jumps.
 
 from collections.abc import Callable
 from math import exp2
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from waypost._protocol.native.diagnostics import FailingRoute
 from waypost._protocol.reports.statuses import CONNECT, UNKNOWN
 from waypost._protocol.reports.traffic import InstanceCounts
-from waypost._server.features.traffic.store import ROWS_MAX, Reporter
+from waypost._server.features.traffic.slots import Reporter
+from waypost._server.features.traffic.store import ROWS_MAX
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
 from waypost.model import InstanceId, ServiceName
@@ -34,7 +39,14 @@ _STATUSES_MAX: Final = 4
 """The number of statuses of a route from which further ones count as "unknown"."""
 _SIBLINGS_MIN: Final = 3
 """The number of similar routes from which the segment that differs is probably a name."""
-_OTHERS: Final = "", ""
+
+
+class _Key(NamedTuple):
+    route: str
+    version: str
+
+
+_OTHERS: Final = _Key(route="", version="")
 """The key for the failures that are not listed under a route and a version of their own."""
 
 
@@ -45,10 +57,15 @@ class _Failures(msgspec.Struct, gc=False):
     """The identity whose share of the memory includes this entry."""
     first_s: float
     last_s: float
-    sides: tuple[dict[str, int], dict[str, int]]
-    """The counts by status of the callers, followed by those of the providers."""
+    called: dict[str, int] = {}
+    """The failures that callers have reported, by status."""
+    served: dict[str, int] = {}
+    """The failures that providers have reported, by status."""
     instances: list[InstanceId] = []
-    """The instances that have failed, with the latest one last."""
+    """The instances that have failed, with the latest one last.
+
+    The list keeps one more than ``_INSTANCES_MAX``, which shows that there are further instances.
+    """
     weight: float = 0.0
     """The number of failures at ``last_s``, in which older ones count less."""
 
@@ -56,9 +73,8 @@ class _Failures(msgspec.Struct, gc=False):
         """Return the weight, halved for each ``_HALF_LIFE_S`` since the last failure."""
         return self.weight * exp2(min(0, self.last_s - now_s) / _HALF_LIFE_S)
 
-    def add(self, is_provider: bool, status: str, count: int, now_s: float) -> None:
-        callers, providers = self.sides
-        _count(providers if is_provider else callers, status, count)
+    def add(self, status: str, count: int, now_s: float, *, is_provider: bool) -> None:
+        _count(self.served if is_provider else self.called, status, count)
         self.weight = self.rank(now_s) + count
         self.last_s = max(self.last_s, now_s)
 
@@ -68,9 +84,10 @@ class _Failures(msgspec.Struct, gc=False):
             self.instances = [*earlier[-_INSTANCES_MAX:], instance_id]
 
     def merge(self, other: "_Failures") -> None:
-        for own, side in zip(self.sides, other.sides, strict=True):
-            for status, count in side.items():
-                _count(own, status, count)
+        for status, count in other.called.items():
+            _count(self.called, status, count)
+        for status, count in other.served.items():
+            _count(self.served, status, count)
         for instance_id in other.instances:
             self.note_instance(instance_id)
 
@@ -82,11 +99,11 @@ class _Failures(msgspec.Struct, gc=False):
     @property
     def statuses(self) -> dict[str, int]:
         """The counts of the side that has seen more failures, the most frequent status first."""
-        larger = max(self.sides, key=lambda side: sum(side.values()))
+        larger = max(self.called, self.served, key=lambda side: sum(side.values()))
         return {status: larger[status] for status in sorted(larger, key=lambda name: -larger[name])}
 
 
-_Routes = dict[tuple[str, str], _Failures]
+_Routes = dict[_Key, _Failures]
 """The failures of one service, by route and version."""
 
 
@@ -96,15 +113,17 @@ def _count(statuses: dict[str, int], status: str, count: int) -> None:
     statuses[status] = statuses.get(status, 0) + count
 
 
-def _pattern_for(key: tuple[str, str], routes: _Routes, *, may_add: bool) -> tuple[str, str]:
-    """Return the key with ``*`` for a segment in which many routes differ, or else ``_OTHERS``.
+def _pattern_for(key: _Key, routes: _Routes, *, may_add: bool) -> _Key:
+    """Return the key under which a route's failures continue after the route itself is removed.
 
-    A reporter cannot tell a slug, as in /blog/first-post, from a word. A pattern that is not in
-    ``routes`` yet is returned only if ``may_add`` is true.
+    That is the route with ``*`` for a segment in which many routes differ, or else ``_OTHERS``. For
+    example, "GET /blog/first-post" becomes "GET /blog/*" if three other posts fail too. A pattern
+    that is not in ``routes`` yet is returned only if ``may_add`` is true.
     """
     route, version = key
     segments = route.split("/")
-    if not segments[0]:  # Only an HTTP route begins with a method. A gRPC route has no variables.
+    is_grpc = not segments[0]  # An HTTP route begins with a method, and a gRPC route with "/".
+    if is_grpc:
         return _OTHERS
 
     others = [other.split("/") for other, its_version in routes if its_version == version]
@@ -116,8 +135,9 @@ def _pattern_for(key: tuple[str, str], routes: _Routes, *, may_add: bool) -> tup
             if len(other) > at and other[:at] == before and other[at + 1 :] == after:
                 siblings += 1
 
-        pattern = "/".join([*before, "*", *after]), version
-        if pattern != key and (pattern in routes or (may_add and siblings >= _SIBLINGS_MIN)):
+        pattern = _Key("/".join([*before, "*", *after]), version)
+        is_worth_adding = may_add and siblings >= _SIBLINGS_MIN
+        if pattern != key and (pattern in routes or is_worth_adding):
             return pattern
     return _OTHERS
 
@@ -137,51 +157,56 @@ class FailingRoutes:
         rejected: str | None,
         now_s: float,
     ) -> None:
-        """Add the failed attempts of a validated report. ``rejected`` is the last such version."""
-        if reporter.source == "tcp":
+        """Add the failed attempts in one row of a validated report.
+
+        ``rejected`` is the version that a rollout of the service has rejected most recently.
+        """
+        if reporter.source == "tcp":  # A TCP proxy sees no routes.
             return
 
         routes = self.services.setdefault(name, {})
         is_provider = reporter.source == "provider"
-        # ``others`` ends up as the errors without a route. Failed connections are left out.
-        others = row.counts.errors - row.counts.statuses.get(CONNECT, 0)
+        # ``unrouted`` ends up as the errors without a route. Failed connections are left out.
+        unrouted = row.counts.errors - row.counts.statuses.get(CONNECT, 0)
         for route, status, count in row.routes:
-            if failures := self._entry(routes, (route, row.version), reporter.identity, now_s):
-                others -= count
-                failures.add(is_provider, status, count, now_s)
+            failures = self._entry(routes, _Key(route, row.version), reporter.identity, now_s)
+            if failures is not None:
+                unrouted -= count
+                failures.add(status, count, now_s, is_provider=is_provider)
                 failures.note_instance(row.id)
                 self._trim(routes, rejected, now_s)
 
-        if others > 0 and (failures := self._entry(routes, _OTHERS, reporter.identity, now_s)):
-            failures.add(is_provider, UNKNOWN, others, now_s)
+        if unrouted > 0:
+            failures = self._entry(routes, _OTHERS, reporter.identity, now_s)
+            if failures is not None:
+                failures.add(UNKNOWN, unrouted, now_s, is_provider=is_provider)
 
     def _trim(self, routes: _Routes, rejected: str | None, now_s: float) -> None:
         """Move the rarest routes to a pattern for their siblings, or else to the other routes."""
         # The entries that have received another route's failures are not removed themselves.
-        exempt: set[tuple[str, str]] = {_OTHERS}
+        exempt: set[_Key] = {_OTHERS}
         while len(routes.keys() - {_OTHERS}) > ROUTES_MAX:
             ranks = {key: entry.rank(now_s) for key, entry in routes.items() if key not in exempt}
-            # A rejected version gets no more calls, but its worst route explains the rollback.
-            if of_rejected := [(route, version) for route, version in ranks if version == rejected]:
+            # A rejected version gets no more calls, but keep its worst route to explain why.
+            of_rejected = [key for key in ranks if key.version == rejected]
+            if of_rejected:
                 del ranks[max(of_rejected, key=ranks.__getitem__)]
 
             rarest_key = min(ranks, key=ranks.__getitem__)
             rarest = routes.pop(rarest_key)
             self._limit.add(rarest.owner, -1)
 
-            # One new pattern at a time ensures that the loop ends.
+            # A new pattern takes the place of the removed route. Allow only one, so the loop ends.
             has_used_pattern = len(exempt) > 1
             into = _pattern_for(rarest_key, routes, may_add=not has_used_pattern)
             exempt.add(into)
             if failures := self._entry(routes, into, rarest.owner, rarest.first_s):
                 failures.merge(rarest)
 
-    def _entry(
-        self, routes: _Routes, key: tuple[str, str], identity: str, now_s: float
-    ) -> _Failures | None:
+    def _entry(self, routes: _Routes, key: _Key, identity: str, now_s: float) -> _Failures | None:
         """Find or create a route's entry. Return None if the identity has no room for another."""
         if key not in routes and self._limit.take(identity):
-            routes[key] = _Failures(owner=identity, first_s=now_s, last_s=now_s, sides=({}, {}))
+            routes[key] = _Failures(owner=identity, first_s=now_s, last_s=now_s)
         return routes.get(key)
 
     def of(
@@ -195,7 +220,7 @@ class FailingRoutes:
         listed = list[FailingRoute]()
         ranked = sorted(routes, key=lambda key: (key == _OTHERS, -routes[key].rank(now_s)))
         for route, version in ranked:
-            failures = routes[route, version]
+            failures = routes[_Key(route, version)]
             listed.append(
                 FailingRoute(
                     service=name,
@@ -212,8 +237,8 @@ class FailingRoutes:
         return listed
 
     def rank_of(self, route: FailingRoute, now_s: float) -> float:
-        """Return about the number of recent failures of a result of ``of``."""
-        return self.services[route.service][route.route, route.version].rank(now_s)
+        """Return the approximate number of recent failures of a route that ``of`` has listed."""
+        return self.services[route.service][_Key(route.route, route.version)].rank(now_s)
 
     def expire(self, now_s: float) -> Steps[None]:
         """Forget the routes that have not failed for ``RETAINED_S``."""

@@ -44,6 +44,11 @@ _BYTES_PER_FRAME: Final = 8_192
 
 Large frames take longer to send than small frames.
 """
+_PROCESSES_MAX: Final = 64
+"""The number of processes of one instance that count toward the cost of a round.
+
+The limit keeps a client from delaying the updates by sending fake process ids.
+"""
 _RELAYED_MAX: Final = 1_000
 """The maximum number of load reports in one peer message. The limit keeps the messages small."""
 _NUMBER_MAX: Final = 1e9
@@ -100,10 +105,7 @@ class LoadRounds:
 
     def add(self, load: LoadReport) -> None:
         """Record a report that has already been validated."""
-        # The more processes report, the less often weights are published. Count at most 64
-        # processes per instance, so that a client cannot delay the updates by sending fake process
-        # ids.
-        self._reporters.add((load.id, load.process % 64))
+        self._reporters.add((load.id, load.process % _PROCESSES_MAX))
         if load.service in self._listeners:
             record = self._catalog().find(load.service, load.id)
             weight = record.instance.weight if record else None

@@ -1,10 +1,11 @@
-"""Validates traffic reports, and relays them so that every node knows the traffic of all clients.
+"""Receive traffic reports, and pass them to the parts of a node that store and judge the traffic.
 
-Reports are not written to the log, because losing some does no harm. The more reports arrive, the
-less often clients are asked to send them, which bounds the share of the node's CPU time.
+A report has a client's counts of attempts, with one *row* for each instance that was called. Every
+node relays the reports of its own clients to its peers, so that all nodes know all traffic. Reports
+are not written to the log, because losing some does no harm.
 
-A report has one *row* for each instance that was called. Rows are also the unit in which the cost
-of a report is estimated. A *slot* is a period of ``SLOT_S`` seconds (see ``store``).
+The work that a report causes is estimated as a number of rows too. The more work there is, the less
+often clients are asked to report, which bounds the share of the node's CPU time.
 """
 
 import asyncio
@@ -12,18 +13,13 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol.native import wire
 from waypost._protocol.native.diagnostics import FailingRoute
 from waypost._protocol.reports.levels import FAILURES_MIN
-from waypost._protocol.reports.routes import ROUTE_CHARS_MAX, ROUTES_PER_REPORT_MAX, is_route
-from waypost._protocol.reports.statuses import FAILURES, STATUSES
 from waypost._protocol.reports.traffic import (
-    BUCKETS,
     REPORT_S,
-    ROWS_PER_REPORT_MAX,
     CallCounts,
     Counts,
     InstanceCounts,
@@ -31,45 +27,33 @@ from waypost._protocol.reports.traffic import (
     TrafficSource,
 )
 from waypost._server.catalog.permissions import denied, may_request
-from waypost._server.catalog.rows import by_version as rows_by_version
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.traffic.call_health import CallHealth
 from waypost._server.features.traffic.failing_routes import FailingRoutes
 from waypost._server.features.traffic.instance_calls import InstanceCalls
-from waypost._server.features.traffic.store import SLOT_S, Reporter, TrafficStore
+from waypost._server.features.traffic.known_versions import KnownVersions
+from waypost._server.features.traffic.report_limits import ReportPace, ReportQuota
+from waypost._server.features.traffic.report_relay import RelayedReport, ReportRelay, decode_relayed
+from waypost._server.features.traffic.report_validation import validate_report
+from waypost._server.features.traffic.series import SLOT_S
+from waypost._server.features.traffic.slots import Reporter
+from waypost._server.features.traffic.store import TrafficStore
 from waypost._server.registry.auth.principals import Principal, effective_identity, identity_name
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.runtime.chunking import Steps, at_once, cooperatively, in_slices
-from waypost._server.tenants import SharedLimit, tenant_of
-from waypost.errors import Invalid, Overloaded
-from waypost.model import Revision, ServiceName, validate_service
+from waypost.errors import Overloaded
+from waypost.model import ServiceName, validate_service
 
-ROWS_PER_S: Final = 4_000
-"""The rate of reported instances above which clients report less often. It takes 4% of a core."""
-ROWS_PER_SLOT_MAX: Final = 720_000
-"""The number of rows from a node's own clients that the tenants share in each slot.
-
-The limit protects the peers from clients that ignore the interval. It allows one tenant 20,000
-clients with a few instances each.
-"""
-INTERVAL_S_MAX: Final = 15.0
-"""The longest interval between reports, so that a rollout still sees a failure soon."""
-RELAY_S: Final = 0.5
-"""How long reports are collected before they are relayed in one message."""
 _ROWS_PER_FRAME: Final = 15
 """The number of rows that take as long to process as an empty report."""
+_ROWS_PER_TOTAL: Final = 2
+"""The number of rows that take as long to process as storing the total of one version."""
 _BUCKETS_PER_ROW: Final = 12
 """The number of buckets that take as long to process as an empty row."""
 _ROWS_PER_ROUTE: Final = 3
 """The number of rows that take as long to process as a route that displaces another."""
-_RELAYED_ROWS_MAX: Final = 2_000
-"""The number of rows at which reports are relayed at once, which keeps the messages small."""
 _LATE_S: Final = 2.0
 """How long a slot waits for reports after they are due, to allow for the relay and busy clients."""
-_REQUESTS_MAX: Final = 10**8
-"""The most attempts on one instance in one report. No process is nearly that fast."""
-_RESCAN_S: Final = 0.001
-"""The pause per instance between two scans for a service's versions. A scan takes 0.1% of it."""
 _WORST_ROUTES: Final = 20
 """The number of routes in the list for all services, which then fits on a screen."""
 _ROUTES_PER_SERVICE: Final = 3
@@ -82,14 +66,6 @@ The counts must not be changed. The identity is "" for a client without a token.
 """
 
 
-class _Versions(NamedTuple):
-    """The versions of a service's instances at one revision, and the time of that scan."""
-
-    revision: Revision
-    scanned_s: float
-    names: frozenset[str]
-
-
 class _RankedRoute(NamedTuple):
     place: int
     """The route's position among those of its service."""
@@ -97,20 +73,17 @@ class _RankedRoute(NamedTuple):
     route: FailingRoute
 
 
-class _Relayed(msgspec.Struct, array_like=True, gc=False):
-    """A client's report as it is sent to the peers. ``received_s`` is on the sender's clock."""
-
-    identity: str
-    received_s: float
-    report: TrafficReport
-    machine: str = ""
-
-
-_decode_relayed: Final = msgspec.msgpack.Decoder(tuple[float, list[_Relayed]]).decode
-
-
 class Traffic:
-    """Receives the traffic reports of this node's clients and of its peers."""
+    """Receives the traffic reports of this node's clients and of its peers.
+
+    A client's report passes through ``accept`` and ``report``, and a peer's through
+    ``_take_relayed``. Both end in ``_add``, which updates these parts:
+
+    - ``store`` has the rates and latencies, in *slots* of ten seconds.
+    - ``call_health`` finds the services whose calls fail.
+    - ``instance_calls`` finds the instances that fail or are slow.
+    - ``_routes`` has the routes that fail most.
+    """
 
     def __init__(
         self,
@@ -121,7 +94,7 @@ class Traffic:
     ) -> None:
         self.on_counts: list[OnCounts] = []
         """Callbacks that run for every service in every report of the cluster."""
-        self._channel = peers.channel("traffic", self._take_relayed)
+        channel = peers.channel("traffic", self._take_relayed)
         self.shortest_s = REPORT_S
         """The interval between a client's reports while the node is not busy."""
         self._catalog = catalog
@@ -136,21 +109,10 @@ class Traffic:
         self._routes = FailingRoutes()
         self.since_ms = wall_ms()
 
-        self._slowed_s = 0.0
-        """The interval that the load requires. It applies if it is longer than ``shortest_s``."""
-        self._previous_interval_s = 0.0
-        self._rows = 0
-        """The cost of all reports since ``_paced_s``, in rows."""
-        self._paced_s = self._now_s()
-        """The time at which the interval was last adjusted."""
-        self._own_slot = 0
-        self._own_rows = SharedLimit(ROWS_PER_SLOT_MAX)
-        """The rows that this node's own clients have sent in the slot ``_own_slot``."""
-        self._versions: dict[ServiceName, _Versions] = {}
-
-        self._unrelayed: list[_Relayed] = []
-        self._unrelayed_rows = 0
-        self._timer: asyncio.TimerHandle | None = None
+        self._pace = ReportPace(self._now_s())
+        self._quota = ReportQuota()
+        self._versions = KnownVersions(catalog, self.store, self._now_s)
+        self._relay = ReportRelay(channel.broadcast, self._now_s)
         self._closing: asyncio.Task[None] | None = None
         """The task that closes the store's complete slots."""
 
@@ -188,6 +150,7 @@ class Traffic:
         return notable[:_ROUTES_PER_SERVICE]
 
     def _last_rejected(self, name: ServiceName) -> str | None:
+        """Return the version that a rollout of the service has rejected most recently, if any."""
         rule = self._catalog().routing(name)
         return rule.rejected[-1] if rule is not None and rule.rejected else None
 
@@ -197,7 +160,7 @@ class Traffic:
     @property
     def interval_ms(self) -> int:
         """The time until a client's next report."""
-        return round(max(self.shortest_s, self._slowed_s) * 1000)
+        return round(max(self.shortest_s, self._pace.required_s) * 1000)
 
     def unix_ms(self, slot: int) -> int:
         """Return the time at which a slot begins."""
@@ -205,7 +168,8 @@ class Traffic:
 
     def _unix_ms_at(self, at_s: float) -> int:
         """Convert a time of ``_now_s`` to Unix time, even if the wall clock has been set since."""
-        return round((at_s + round(self._wall_ms() / 1000 - self._now_s())) * 1000)
+        clock_change_s = round(self._wall_ms() / 1000 - self._now_s())
+        return round((at_s + clock_change_s) * 1000)
 
     def accept(self, principal: Principal | None, report: TrafficReport) -> None:
         """Validate and record a report from any API.
@@ -234,7 +198,9 @@ class Traffic:
 
     def report(self, identity: str, report: TrafficReport, *, machine: str = "") -> None:
         """Record a client's report, which has passed ``validate_report``, and relay it."""
-        known = {name: self._known_rows(name, rows) for name, rows in report.services.items()}
+        known = {
+            name: self._versions.known_rows(name, rows) for name, rows in report.services.items()
+        }
         report.services = {name: rows for name, rows in known.items() if rows}
 
         now_s = self._now_s()
@@ -243,26 +209,14 @@ class Traffic:
             identity, report.consumer, is_own=True, source=report.source, machine=machine
         )
         size = self._add(reporter, report, now_s)
-        self._own_rows.add(identity, size)
+        self._quota.rows.add(identity, size)
 
         if report.services or report.calls:
-            self._unrelayed.append(_Relayed(identity, now_s, report, machine))
-            self._unrelayed_rows += size
-            if self._unrelayed_rows >= _RELAYED_ROWS_MAX:
-                self._relay()
-            elif self._timer is None:
-                self._timer = asyncio.get_running_loop().call_later(RELAY_S, self._relay)
+            self._relay.add(RelayedReport(identity, now_s, report, machine), size)
 
     def _admit(self, identity: str, report: TrafficReport, now_s: float) -> None:
         """Raise ``Overloaded`` if an identity has used its share of this slot's rows."""
-        if (slot := int(now_s // SLOT_S)) != self._own_slot:
-            self._own_slot = slot
-            self._own_rows = SharedLimit(ROWS_PER_SLOT_MAX)
-
-        # Rows are counted after a report is admitted, so one large report can use up all the room.
-        # A tenant that has sent nothing in this slot is therefore always admitted.
-        rows = self._own_rows
-        if rows.held_by_tenant(tenant_of(identity)) and not rows.room(identity):
+        if not self._quota.admits(identity, now_s):
             for name in report.services:
                 self.store.note_dropped(name, now_s)
             raise Overloaded(
@@ -270,46 +224,9 @@ class Traffic:
                 "and follow the interval in the responses."
             )
 
-    def _known_rows(self, name: ServiceName, rows: list[InstanceCounts]) -> list[InstanceCounts]:
-        """Drop the rows of unknown versions, and clear the ids of unknown instances.
-
-        A version stays known after its instances are gone, because they may have crashed.
-        """
-        records = self._catalog().service(name) or {}
-        stored = self.store.services.get(name)
-        versions = stored.versions if stored else ()
-
-        known: list[InstanceCounts] = []
-        for row in rows:
-            if row.id not in records:
-                row.id = ""
-            if (
-                row.version in versions
-                or (row.id and records[row.id].instance.version == row.version)
-                or row.version in self._registered_versions(name, len(records))
-            ):
-                known.append(row)
-        return known
-
-    def _registered_versions(self, name: ServiceName, instances: int) -> frozenset[str]:
-        """Return the versions of a service's instances, for the sources that know no instance."""
-        catalog = self._catalog()
-        scan = self._versions.get(name)
-        now_s = self._now_s()
-        if (revision := catalog.service_revision(name)) is None:
-            return frozenset()
-
-        # A scan reads all instances, so a large service that keeps changing is scanned less often.
-        if scan is None or (
-            scan.revision != revision and now_s - scan.scanned_s >= instances * _RESCAN_S
-        ):
-            names = frozenset(rows_by_version(catalog.rows(name)))
-            scan = self._versions[name] = _Versions(revision, now_s, names)
-        return scan.names
-
     async def _take_relayed(self, body: bytes) -> bytes:
         """Record the reports that a peer has received."""
-        sent_s, reports = _decode_relayed(body)
+        sent_s, reports = decode_relayed(body)
         now_s = self._now_s()
         async for relayed in cooperatively(reports):
             reporter = Reporter(
@@ -320,7 +237,8 @@ class Traffic:
                 machine=relayed.machine,
             )
             # The clocks of the nodes differ, so use only the age of the report.
-            self._add(reporter, relayed.report, now_s - (sent_s - relayed.received_s))
+            age_s = sent_s - relayed.received_s
+            self._add(reporter, relayed.report, now_s - age_s)
         return b""
 
     def _add(self, reporter: Reporter, report: TrafficReport, ended_s: float) -> int:
@@ -340,7 +258,7 @@ class Traffic:
                 self.store.note_partial(name, ended_s)
 
         size += len(report.calls)
-        self._rows += size
+        self._pace.rows += size
         return size
 
     def _add_attempts(
@@ -352,11 +270,12 @@ class Traffic:
     ) -> int:
         """Store the attempts on one service, and return their cost in rows."""
         _, ended_s = period
+        # Rows with the role "failure" count failed web pages, not attempts. Only rollouts use them.
         attempts = [row for row in rows if row.page_role != "failure"]
         shown = _without_long_polls(attempts)
         by_version = _by_version(shown)
 
-        size = 2 * len(by_version)
+        size = _ROWS_PER_TOTAL * len(by_version)
         for row in rows:
             size += 1 + (len(row.counts.latency) + len(row.counts.statuses)) // _BUCKETS_PER_ROW
         for row in attempts:
@@ -376,45 +295,31 @@ class Traffic:
     ) -> int:
         """Store a consumer's calls to one service, and return their additional cost in rows."""
         _, ended_s = period
-        # A tunnel hides its calls, so only those that find no instance are known to fail.
-        seen = replace(calls, failed=calls.no_instance) if reporter.source == "tcp" else calls
-        self.call_health.add(reporter.identity, name, seen, ended_s)
+        # A TCP proxy cannot see responses, so only calls that find no instance are known to fail.
+        if reporter.source == "tcp":
+            calls = replace(calls, failed=calls.no_instance)
+        self.call_health.add(reporter.identity, name, calls, ended_s)
         if not calls.no_instance:
             return 0
 
         self.store.add_unrouted(reporter, name, calls.no_instance, period)
-        if name in self.store.services:  # The store limits the names that clients invent.
+        # Record the consumer as a caller, unless the store has had no room for the service's name.
+        if name in self.store.services:
             self.instance_calls.add(reporter, name, [], ended_s)
-        return 2
-
-    def _relay(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        reports = self._unrelayed
-        self._unrelayed = []
-        self._unrelayed_rows = 0
-        self._timer = None
-        if reports:
-            self._channel.broadcast(msgspec.msgpack.encode((self._now_s(), reports)))
+        return _ROWS_PER_TOTAL
 
     def tick(self) -> None:
         """Adjust the interval between reports, and start closing the slots that are complete."""
         now_s = self._now_s()
-        interval_s = max(self.shortest_s, self._slowed_s)
-
-        if now_s - self._paced_s >= 2 * interval_s:
-            load = self._rows / (now_s - self._paced_s) / ROWS_PER_S
-            self._slowed_s = min(interval_s * load, INTERVAL_S_MAX)
-            self._rows = 0
-            self._paced_s = now_s
-            self._previous_interval_s = interval_s
+        interval_s = max(self.shortest_s, self._pace.required_s)
+        self._pace.adjust(now_s, interval_s)
 
         # Clients learn a new interval with their next report, so the previous one still counts.
-        complete_s = now_s - max(interval_s, self._previous_interval_s) - _LATE_S
+        complete_s = now_s - max(interval_s, self._pace.previous_s) - _LATE_S
         is_closing = self._closing is not None and not self._closing.done()
-        if complete_s >= (self.store.end + 1) * SLOT_S and not is_closing:
-            exists = self._catalog().service
-            self._versions = {name: scan for name, scan in self._versions.items() if exists(name)}
+        has_complete_slot = complete_s >= (self.store.end + 1) * SLOT_S
+        if has_complete_slot and not is_closing:
+            self._versions.forget_removed_services()
             steps = self.store.close_until(complete_s)
             if self.store.services:
                 self._closing = asyncio.create_task(in_slices(steps))
@@ -423,13 +328,16 @@ class Traffic:
 
     def close(self) -> None:
         """Relay the remaining reports, and stop working."""
-        self._relay()
+        self._relay.flush()
         if self._closing is not None:
             self._closing.cancel()
 
 
 def _without_long_polls(rows: list[InstanceCounts]) -> list[InstanceCounts]:
-    """Keep only the successes of long polls. Only a rollout uses the rest."""
+    """Return the rows without the errors and overdue attempts of long polls.
+
+    A long poll is expected to wait and to be canceled, so neither shows a fault of the service.
+    """
     kept = [row for row in rows if not row.is_long_poll]
     for row in rows:
         answered = row.counts.requests - row.counts.errors
@@ -458,88 +366,3 @@ def require_report(
     """Raise ``Denied`` unless ``may_report`` returns True."""
     if not may_report(principal, source, service):
         raise denied(effective_identity(principal), f"report the traffic to {service!r}")
-
-
-def _has_valid_routes(row: InstanceCounts) -> bool:
-    return all(
-        is_route(route) and status in FAILURES and 0 < count <= row.counts.errors
-        for route, status, count in row.routes
-    )
-
-
-def _are_valid_calls(calls: CallCounts) -> bool:
-    is_consistent = calls.answered >= 0 and 0 <= calls.no_instance <= calls.failed
-    return is_consistent and 0 < calls.answered + calls.failed <= _REQUESTS_MAX
-
-
-def _are_valid_counts(counts: Counts) -> bool:
-    timed = 0
-    for bucket, attempts in counts.latency.items():
-        if not 0 <= bucket < BUCKETS or attempts <= 0:
-            return False
-        timed += attempts
-
-    return (
-        min(counts.errors, counts.client_errors, counts.overdue, counts.redirects) >= 0
-        and counts.errors + timed <= counts.requests
-        and counts.errors + counts.client_errors + counts.redirects <= counts.requests
-        and 0 < counts.requests + counts.overdue <= _REQUESTS_MAX
-    )
-
-
-def _are_valid_statuses(counts: Counts) -> bool:
-    return (
-        counts.statuses.keys() <= STATUSES
-        and min(counts.statuses.values()) > 0
-        and sum(counts.statuses.values()) <= counts.errors + counts.client_errors
-    )
-
-
-def _validate_routes(rows: list[InstanceCounts]) -> None:
-    count = sum(len(row.routes) for row in rows)
-    if count > ROUTES_PER_REPORT_MAX or not all(map(_has_valid_routes, rows)):
-        raise Invalid(
-            f"The routes are invalid. Send at most {ROUTES_PER_REPORT_MAX}, each with up to "
-            f"{ROUTE_CHARS_MAX} printable ASCII characters, the status of an error and its count.",
-            field="routes",
-        )
-
-
-def validate_report(report: TrafficReport) -> None:
-    """Raise ``Invalid`` if a report is too large or its numbers are inconsistent."""
-    count = sum(len(rows) or 1 for rows in report.services.values())
-    if count > ROWS_PER_REPORT_MAX:
-        raise Invalid(
-            f"The report has {count} instances. Send at most {ROWS_PER_REPORT_MAX} per frame.",
-            field="services",
-        )
-
-    if not 0 <= report.period_ms < 2**32:
-        raise Invalid(
-            f"The period is {report.period_ms} ms. Send the time since the first attempt.",
-            field="period_ms",
-        )
-
-    calls = report.calls.values()
-    if len(calls) > ROWS_PER_REPORT_MAX or not all(map(_are_valid_calls, calls)):
-        raise Invalid(
-            f"The counts of calls are out of range. Report 1 to {_REQUESTS_MAX} calls each for at "
-            f"most {ROWS_PER_REPORT_MAX} services per frame.",
-            field="calls",
-        )
-
-    _validate_routes([row for rows in report.services.values() for row in rows if row.routes])
-    for rows in report.services.values():
-        for row in rows:
-            if not _are_valid_counts(row.counts):
-                raise Invalid(
-                    f"The counts are inconsistent. Report 1 to {_REQUESTS_MAX} requests, which "
-                    f"include the errors and the attempts in the buckets 0 to {BUCKETS - 1}.",
-                    field="counts",
-                )
-            if row.counts.statuses and not _are_valid_statuses(row.counts):
-                raise Invalid(
-                    "The statuses are inconsistent. Count each error and client error at most "
-                    'once, under a label such as "503", "UNAVAILABLE" or "timeout".',
-                    field="statuses",
-                )

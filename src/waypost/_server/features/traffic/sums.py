@@ -51,7 +51,11 @@ class Sums:
 
     def __init__(self, *, is_counter: bool = False) -> None:
         """A counter grows forever, so its histogram needs double precision."""
-        self.requests = self.errors = self.client_errors = self.overdue = self.redirects = 0.0
+        self.requests = 0.0
+        self.errors = 0.0
+        self.client_errors = 0.0
+        self.overdue = 0.0
+        self.redirects = 0.0
         self.provider_requests = 0.0
         """The number of requests that providers have reported. It originates in ``excess``."""
         self.unaccounted = 0.0

@@ -19,14 +19,9 @@ from waypost._protocol.native.diagnostics import (
 )
 from waypost._protocol.reports.traffic import BUCKETS_PER_DOUBLING, upper_bound_s
 from waypost._server.features.traffic.reports import Traffic
-from waypost._server.features.traffic.store import (
-    NO_VERSION,
-    SLOT_S,
-    SLOTS,
-    WINDOW_SLOTS,
-    Series,
-    Window,
-)
+from waypost._server.features.traffic.series import SLOT_S, SLOTS, Series
+from waypost._server.features.traffic.slots import Window
+from waypost._server.features.traffic.store import NO_VERSION, WINDOW_SLOTS
 from waypost._server.features.traffic.sums import Sums, merge, total_of
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively

@@ -17,8 +17,9 @@ from waypost._protocol.reports.traffic import (
     bucket_of,
 )
 from waypost._server.catalog.rows import Row, pack
-from waypost._server.features.traffic import reports, store, views
-from waypost._server.features.traffic.reports import Traffic, validate_report
+from waypost._server.features.traffic import report_limits, store, views
+from waypost._server.features.traffic.report_validation import validate_report
+from waypost._server.features.traffic.reports import Traffic
 from waypost.errors import Invalid, Overloaded
 from waypost.model import Instance, Record
 
@@ -317,7 +318,7 @@ async def test_new_version_replaces_the_oldest_idle_one(monkeypatch: pytest.Monk
 
 
 async def test_reports_slow_down_under_load(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reports, "ROWS_PER_S", 5)
+    monkeypatch.setattr(report_limits, "ROWS_PER_S", 5)
     harness = TrafficHarness()
     await harness.run(3, **dict.fromkeys("abcdefghijklmnop", counts(5)))
     assert harness.traffic.interval_ms == 15_000
@@ -327,7 +328,7 @@ async def test_reports_slow_down_under_load(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 async def test_flood_is_rejected_for_its_identity_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reports, "ROWS_PER_SLOT_MAX", 200)
+    monkeypatch.setattr(report_limits, "ROWS_PER_SLOT_MAX", 200)
     harness = TrafficHarness()
     await harness.wait(5)
     for _ in range(6):

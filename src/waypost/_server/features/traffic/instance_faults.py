@@ -1,0 +1,170 @@
+"""Find the instances of a service that fail their attempts, or are much slower than the others.
+
+Each instance is first judged by its own ``AttemptHistory``, and then compared with the others.
+Latencies are histogram *buckets*, in which a higher number is slower. Times are in seconds, on a
+clock that never jumps.
+"""
+
+from collections import Counter
+from math import inf
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from waypost._protocol.reports.levels import FAILURES_MIN
+from waypost._protocol.reports.statuses import CONNECT, TIMEOUT
+from waypost._protocol.reports.traffic import BUCKETS, Counts, bucket_of, upper_bound_s
+from waypost._server.features.traffic.attempt_history import (
+    OTHERS_MIN,
+    UNANSWERED_MIN,
+    UNANSWERED_STATUSES,
+    AttemptHistory,
+    FailureCount,
+)
+from waypost._server.runtime.chunking import Steps
+from waypost.model import InstanceId
+
+SLOW_BUCKET: Final = bucket_of(100_000_000)
+"""The latency (100 ms) below which no instance is slow, because a busy machine adds that much."""
+_SLOWER_BUCKETS: Final = 7
+"""How much slower than the others a slow instance is. Seven buckets are a factor of five."""
+_UNCONFIRMED_S: Final = 240.0
+"""How long a single attempt without a response counts, which is too short to raise an alert."""
+
+
+class InstanceFault(NamedTuple):
+    """The fault that the attempts on an instance show."""
+
+    kind: Literal["failing", "blocked", "silent", "flaky", "slow"]
+    """The pattern of the attempts.
+
+    - ``failing``: a large share of the latest attempts has failed.
+    - ``blocked``: the instance serves the callers on some machines, but not on others.
+    - ``silent``: the latest attempt had no response, which does not prove a failure yet.
+    - ``flaky``: failures keep occurring among successes.
+    - ``slow``: even the quickest responses are much slower than those of the other instances.
+    """
+    detail: str
+    """The status of the failures, the machines of the blocked callers, or the latency."""
+    stands_out: bool = True
+    """False if the other instances are not known to fail less, so the service may be at fault."""
+
+
+class ServiceAttempts(msgspec.Struct, gc=False):
+    """The attempts on a service that either its callers or its providers report."""
+
+    instances: dict[InstanceId, AttemptHistory] = {}
+    total: int = 0
+    """The number of attempts on all instances so far."""
+    reported_s: float = -inf
+    """The time of the latest report."""
+
+    def faults(self, now_s: float) -> Steps[dict[InstanceId, InstanceFault]]:
+        """Return the fault of each instance that has one."""
+        faults = dict[InstanceId, InstanceFault]()
+        quickest = dict[InstanceId, int | None]()
+        latest = dict[InstanceId, FailureCount]()
+
+        for instance_id, attempts in list(self.instances.items()):
+            latest[instance_id] = attempts.latest()
+            if (fault := self._fault_of(attempts, now_s)) is not None:
+                faults[instance_id] = fault
+            else:
+                quickest[instance_id] = attempts.quickest()
+            yield
+
+        yield from _compare_failures(faults, latest)
+
+        slow = yield from self._slow_instances(quickest)
+        return faults | slow
+
+    def _fault_of(self, attempts: AttemptHistory, now_s: float) -> InstanceFault | None:
+        """Return the fault that an instance's failures show, without a comparison."""
+        failures = attempts.failures_since_success(self.total, self.reported_s)
+        needed = UNANSWERED_MIN if attempts.status in UNANSWERED_STATUSES else FAILURES_MIN
+        if failures >= needed or attempts.is_failing():
+            return InstanceFault("failing", attempts.status)
+        if machines := attempts.blocked_machines(self.reported_s):
+            return InstanceFault("blocked", ", ".join(machines))
+
+        is_recent = now_s - attempts.periods[-1].began_s < _UNCONFIRMED_S
+        if failures and is_recent and attempts.status in (CONNECT, TIMEOUT):
+            # After one timeout, a quiet caller may avoid an instance for minutes.
+            return InstanceFault("silent", attempts.status)
+        if is_recent and attempts.is_flaky():
+            return InstanceFault("flaky", attempts.status)
+        return None
+
+    def _slow_instances(
+        self, quickest: dict[InstanceId, int | None]
+    ) -> Steps[dict[InstanceId, InstanceFault]]:
+        """Find the instances whose quickest responses are much slower than is usual for the others.
+
+        ``quickest`` has the lowest latency bucket of each instance, or None if it is unknown.
+        """
+        timed = {key: bucket for key, bucket in quickest.items() if bucket is not None}
+        best = min(timed.values(), default=BUCKETS)
+        limit = max(SLOW_BUCKET, best + _SLOWER_BUCKETS)
+        slow = {key: bucket for key, bucket in timed.items() if bucket >= limit}
+        if not slow:
+            return {}
+
+        usual = yield from self._usual_latency(quickest.keys() - slow.keys())
+        faults = dict[InstanceId, InstanceFault]()
+        for instance_id, bucket in slow.items():
+            if usual is not None and bucket >= usual + _SLOWER_BUCKETS:
+                latency = f"{upper_bound_s(bucket - 1) * 1000:.0f} ms"
+                faults[instance_id] = InstanceFault("slow", latency)
+        return faults
+
+    def _usual_latency(self, ids: set[InstanceId]) -> Steps[int | None]:
+        """Return a bucket that these instances rarely exceed, or None if they have few calls."""
+        responses = Counter[int]()
+        for instance_id in ids:
+            attempts = self.instances.get(instance_id)
+            if attempts is None:
+                continue
+            for period in attempts.periods:
+                if period.median is not None:
+                    responses[period.median] += period.answered
+            yield
+
+        if responses.total() < OTHERS_MIN:
+            return None
+        # With a lower quantile, a few calls to a slow route would make an instance seem slow.
+        return Counts(latency=responses).quantile_bucket(0.95)
+
+
+def _compare_failures(
+    faults: dict[InstanceId, InstanceFault], latest: dict[InstanceId, FailureCount]
+) -> Steps[None]:
+    """Set ``stands_out`` of the faults by comparing their failures with the other instances'."""
+    if not faults:
+        return
+
+    total = FailureCount(failed=0, attempts=0)
+    faultless = FailureCount(failed=0, attempts=0)
+    for instance_id, own in latest.items():
+        total = _sum_of(total, own)
+        if instance_id not in faults:
+            faultless = _sum_of(faultless, own)
+        yield
+
+    for instance_id, fault in list(faults.items()):
+        # A refused connection concerns one address, whatever the other instances do.
+        if fault.kind in ("failing", "flaky") and fault.detail != CONNECT:
+            own = latest[instance_id]
+            others = FailureCount(total.failed - own.failed, total.attempts - own.attempts)
+            stands_out = _fails_more(own, others) or _fails_more(own, faultless)
+            faults[instance_id] = fault._replace(stands_out=stands_out)
+        yield
+
+
+def _sum_of(first: FailureCount, second: FailureCount) -> FailureCount:
+    return FailureCount(first.failed + second.failed, first.attempts + second.attempts)
+
+
+def _fails_more(own: FailureCount, group: FailureCount) -> bool:
+    """Return True if a group would have had over twice its failures at an instance's rate."""
+    # Both sides are multiplied by ``own.attempts``, which avoids a division by zero.
+    return own.failed * group.attempts >= (2 * group.failed + 1) * own.attempts
