@@ -3,8 +3,11 @@
 ``supervisor`` forks the process that starts the program, and ``child`` controls the program through
 it. ``windows`` takes the place of both on Windows.
 
-For a service, ``program_server`` finds the program's address, ``load`` reads the queue of a model
-server, and ``mtls`` and ``local_checks`` put the inbound proxy in front. For a worker or a job,
-``records`` reports the start and the end to the registry, and ``job_times`` knows when a job should
-have ended. ``standing`` stops a deployed program that a later deploy has superseded.
+For a service, ``program_server`` keeps track of the program's address, which ``address_finder``
+chooses among those from ``program_ports``. ``load`` reads the queue of a model server. ``mtls``,
+``mtls_addresses`` and ``local_checks`` put the inbound proxy in front.
+
+For a worker or a job, ``records`` reports the start and the end to the registry, and ``job_times``
+knows when a job should have ended. ``standing`` stops a deployed program that a later deploy has
+superseded.
 """

@@ -1,8 +1,11 @@
 """Health checks of a program that only its inbound proxy can reach.
 
-A node never presents a certificate, because tenants choose the targets of checks. It requests a
-secret path of the inbound proxy instead. The proxy probes the program with the nodes' own code, and
-responds with only the result. Intervals, thresholds and timeouts therefore work as for any check.
+Registry nodes run the health checks, but they cannot pass the proxy's mutual TLS. A node never
+presents a certificate in a check, because tenants choose the targets of checks.
+
+Each check is therefore replaced with an HTTP check of a secret path on the proxy. When a node
+requests that path, the proxy runs the original check against the program, and responds with only
+the result. Intervals, thresholds and timeouts work as for any check.
 """
 
 import secrets
@@ -30,7 +33,7 @@ _MARGIN_MS: Final = 1_000
 
 
 class LocalChecks:
-    """Replaces the checks whose targets are relative to the instance.
+    """Replaces the checks whose targets are relative to the instance, such as "/health".
 
     Attributes:
         for_nodes: The checks to register.
@@ -56,8 +59,8 @@ class LocalChecks:
     def _relay(self, check: Check, local: CheckDefinition) -> None:
         """Add a secret path that runs ``local``, and a check of that path for the nodes."""
         path = CHECKS_PATH + secrets.token_urlsafe(12)
-        patient = replace(local, timeout_ms=local.probe_timeout_ms + _MARGIN_MS)
-        self.probes[path.encode()] = partial(self._probe, patient)
+        with_margin = replace(local, timeout_ms=local.probe_timeout_ms + _MARGIN_MS)
+        self.probes[path.encode()] = partial(self._probe, with_margin)
 
         relayed = Check(
             http=path,
@@ -71,7 +74,10 @@ class LocalChecks:
         self.for_nodes.append(relayed)
 
     async def _probe(self, check: CheckDefinition) -> bytes:
-        """Probe the program, and return the response for the node, which may be empty."""
+        """Probe the program, and return the HTTP response for the node.
+
+        If the check is critical because the program has not answered, the response is empty.
+        """
         result = await self._prober.probe(check)
 
         has_changed = result.status != self._statuses.get(check.id, "passing")
@@ -92,7 +98,7 @@ def _has_own_host(check: Check) -> bool:
 
 
 def _http_response(result: ProbeResult) -> bytes:
-    # The response is not encrypted, so it must not contain the program's.
+    # The response is not encrypted, so it must not quote the program's response.
     text = result.output
     if result.http_status:
         text = f"The program responded with {result.http_status}. {result.advice}".rstrip()

@@ -1,15 +1,14 @@
 """Puts the inbound proxy in front of the program of ``waypost run --mtls``.
 
+The program listens on loopback. Callers connect to the proxy with mutual TLS, and the proxy
+forwards their requests to the program. The instance is registered with the proxy's address.
+
 The proxy listens only while the program does and a certificate exists. Otherwise, a caller that has
 not heard of a stop would send requests that nobody receives. It has a thread and a registry client
 of its own, so that a flood of handshakes cannot delay the instance's lease.
-
-A *bypass* is a port of the program that other machines can reach directly, without mutual TLS. A
-*route* is the source address and the destination with which the proxy connects to the program.
 """
 
 import asyncio
-import os
 import socket
 import threading
 from collections.abc import Coroutine, Sequence
@@ -18,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.core import ClientCore
 from waypost._client.provider.check import Check
-from waypost._client.provider.own_host import address_towards, may_be_local, own_addresses
+from waypost._client.provider.own_host import address_towards, may_be_local
 from waypost._client.provider.registration import Registration
 from waypost._client.settings.arguments import InboundMeta
 from waypost._client.settings.options import connect_options
@@ -26,30 +25,25 @@ from waypost._lifecycle.connections import is_closed
 from waypost._lifecycle.settings import InstanceSettings
 from waypost._lifecycle.sockets import Listening
 from waypost._net.event_loop import new_event_loop
-from waypost._net.host_names import address_family, is_ip_address
+from waypost._net.host_names import is_ip_address
 from waypost._net.host_port import join_host_port
-from waypost._net.ip import is_loopback
 from waypost._os.open_files import raise_files_max
 from waypost._os.tasks import cancel_and_wait, start_task, wait_for_event
-from waypost._os.terminal import warn
 from waypost._protocol.calls.call_target import target_of
 from waypost._protocol.schemes import TLS_SCHEMES
-from waypost._proxy.inbound.program import LocalRoute, Probe, Program, find_route
+from waypost._proxy.inbound.program import LocalRoute, Probe, Program
 from waypost._proxy.inbound.server import InboundProxy
 from waypost._proxy.loop_errors import LoopErrors
-from waypost._supervisor.program_server import ProgramServer, ports_text, program_addresses
+from waypost._supervisor.mtls_addresses import ProxyPort, report_bypasses, route_to
+from waypost._supervisor.program_server import ProgramServer
 from waypost.errors import Invalid, Rejected, WaypostError
 from waypost.model import MTLS_KEY, Instance
 
 _T = TypeVar("_T")
-_ANY_SOURCE: Final = ""
-"""Lets the system choose a connection's source, which is loopback for a loopback destination."""
 _LOOK_S: Final = 0.5
 """How often to check that the program still listens. Until then, callers are sent elsewhere."""
-_SCAN_S: Final = 60.0
-"""The longest time between two searches for further ports, each of which reads all processes."""
-_BYPASSES_MAX: Final = 100
-"""The number of ports that are reported, which keeps a report small."""
+_SCAN_S_MAX: Final = 60.0
+"""The longest time between two searches for unprotected ports. Each one reads all processes."""
 
 
 class _Inbound(NamedTuple):
@@ -59,16 +53,24 @@ class _Inbound(NamedTuple):
     proxy: InboundProxy
 
 
+class _Setup(NamedTuple):
+    """The facts about the program for which the proxy is set up."""
+
+    address: Listening | None
+    checks: Sequence[Check] | None
+
+
 class ProtectedServer(ProgramServer):
     """A program whose instance has the address of an inbound proxy.
 
-    The task in ``_protecting`` runs on the main event loop, and makes the proxy start and stop
-    listening as the program does. The proxy itself runs on ``_loop`` in another thread, to which
-    ``_on_thread`` sends its coroutines.
+    ``watch`` starts two things. The proxy runs on ``_loop`` in another thread, to which
+    ``_on_thread`` sends its coroutines. The task ``_protect`` runs on the main event loop, and
+    moves the proxy between two states, which ``_is_listening`` tells apart:
 
-    ``_is_listening`` says whether the proxy listens now. Each time that it begins to listen,
-    ``_served`` records the program's address and checks. If either changes, the instance is not
-    registrable until the proxy has stopped and listens again.
+    - The proxy begins to listen when it has a certificate and can connect to the program.
+      ``_setup`` then records the program's address and health checks.
+    - The proxy stops listening if it has an error, if the program closes its socket, or if the
+      address or the checks no longer match ``_setup``.
     """
 
     def __init__(
@@ -87,26 +89,26 @@ class ProtectedServer(ProgramServer):
         program's port. ``open_paths`` are the paths that callers may use without a certificate.
         """
         super().__init__(settings, listener, secret, load_from)
-        self._port = port
+        self._port = ProxyPort(port)
         self._open_paths = open_paths
         self._may_be_bypassed = port is not None
-        """Whether a bypass on the program's main port causes only a warning, and not an error."""
+        """Whether it is only a warning, and no error, if the program's main port is exposed."""
         self._expects_enforcement = expects_enforcement
 
         self._loop = new_event_loop()
         self._loop.set_exception_handler(LoopErrors())
-        self._running: _Inbound | None = None
+        self._inbound: _Inbound | None = None
         """The proxy and its registry client, or None until ``_open`` has created them."""
 
-        self._is_due = asyncio.Event()
-        """Wakes the task that follows the program before its next regular look."""
+        self._wake = asyncio.Event()
+        """Makes ``_protect`` check the program now, instead of after its pause."""
         self._is_listening = False
         self._has_stopped_proxy = False
         """Whether ``stop`` was called, after which the proxy never listens again."""
-        self._served: tuple[Listening, object] | None = None
-        """The program's address and its checks, when the proxy last began to listen."""
-        self._public: dict[str, Any] = {}
-        """The arguments of the registration that lead to the proxy."""
+        self._setup: _Setup | None = None
+        """The setup with which the proxy last began to listen, or None if it never has."""
+        self._proxy_arguments: dict[str, Any] = {}
+        """The host, port and checks that replace those of the program in the registration."""
         self._probes: dict[bytes, Probe] = {}
         """The program's checks that the proxy runs when a node asks for them."""
         self._registration: Registration | None = None
@@ -115,21 +117,22 @@ class ProtectedServer(ProgramServer):
     @property
     def is_registrable(self) -> bool:
         """Whether the proxy was set up for the program's current address and checks."""
-        return self._served == (self.listening, self.settings.get("checks"))
+        return self._setup == _Setup(self.listening, self.settings.get("checks"))
 
     def arguments(self, listening: Listening) -> dict[str, Any]:
-        values = super().arguments(listening) | self._public
+        """Return the arguments of the registration, which lead callers to the proxy."""
+        values = super().arguments(listening) | self._proxy_arguments
         meta = InboundMeta(values["meta"] | {MTLS_KEY: "1"})
         return values | {"meta": meta}
 
     def update(self) -> None:
         super().update()
-        self._is_due.set()
+        self._wake.set()
 
     def report_to(self, core: ClientCore, registration: Registration) -> None:
         super().report_to(core, registration)
         self._registration = registration
-        self._is_due.set()
+        self._wake.set()
 
     async def watch(self) -> None:
         raise_files_max()
@@ -147,8 +150,8 @@ class ProtectedServer(ProgramServer):
         self._has_stopped_proxy = True
         if self._protecting is not None:
             await cancel_and_wait(self._protecting)
-        if self._running is not None:
-            await self._on_thread(self._running.proxy.stop_listening())
+        if self._inbound is not None:
+            await self._on_thread(self._inbound.proxy.stop_listening())
         await super().stop()
 
     def _on_thread(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Future[_T]":
@@ -163,23 +166,23 @@ class ProtectedServer(ProgramServer):
         if not has_registry:
             raise Invalid("--mtls needs a registry. Set $WAYPOST to a connection string.")
 
-        if self._running is None:
+        if self._inbound is None:
             core = ConsumerCore(options)
             proxy = InboundProxy(core, settings.name, expects_enforcement=self._expects_enforcement)
-            self._running = _Inbound(core, proxy)
+            self._inbound = _Inbound(core, proxy)
 
-        await self._running.proxy.settled()
-        return self._running
+        await self._inbound.proxy.settled()
+        return self._inbound
 
     async def _close(self) -> None:
-        if self._running is not None:
-            await self._running.proxy.close()
-            await self._running.core.close()
+        if self._inbound is not None:
+            await self._inbound.proxy.close()
+            await self._inbound.core.close()
 
     async def _protect(self) -> None:
         """Keep the proxy in front of the program, and pass any error to ``on_error``."""
         while self.listening is None:  # A hook in the program can still change the settings.
-            await wait_for_event(self._is_due, _LOOK_S)
+            await wait_for_event(self._wake, _LOOK_S)
 
         loop = asyncio.get_running_loop()
         scan_pause_s = _LOOK_S
@@ -187,13 +190,16 @@ class ProtectedServer(ProgramServer):
         try:
             core, proxy = await self._on_thread(self._open())
             while True:
+                # The search for unprotected ports is slow, so the pauses between searches double.
                 if loop.time() >= next_scan_s or not self.is_registrable:
-                    await self._report_bypasses(proxy)
+                    await report_bypasses(
+                        self.listening, proxy, may_be_bypassed=self._may_be_bypassed
+                    )
                     next_scan_s = loop.time() + scan_pause_s
-                    scan_pause_s = min(2 * scan_pause_s, _SCAN_S)
+                    scan_pause_s = min(2 * scan_pause_s, _SCAN_S_MAX)
 
                 await self._follow_program(core, proxy)
-                await wait_for_event(self._is_due, _LOOK_S)
+                await wait_for_event(self._wake, _LOOK_S)
         except WaypostError as error:
             self.on_error(error)
 
@@ -202,7 +208,7 @@ class ProtectedServer(ProgramServer):
         program = self.listening
         assert program is not None
         error = proxy.error
-        has_never_listened = self._served is None
+        has_never_listened = self._setup is None
         if isinstance(error, Rejected) and has_never_listened:
             raise error
 
@@ -236,46 +242,48 @@ class ProtectedServer(ProgramServer):
         service = proxy.authorizer.full_name
         _require_protectable(settings, program)
 
+        # The proxy listens on the host that the user has chosen, if that is an address of this
+        # machine. Otherwise, it listens on the address that leads to the registry.
         chosen_host = settings.get("host", "")
         towards_registry = await self._on_thread(
             address_towards(core.channel.connection, core.options.addresses)
         )
         can_bind_chosen_host = is_ip_address(chosen_host) and may_be_local(chosen_host)
-        local = chosen_host if can_bind_chosen_host else towards_registry
+        local_host = chosen_host if can_bind_chosen_host else towards_registry
 
-        route = await _route_to(program, local, towards_registry)
+        route = await route_to(program, local_host, towards_registry)
         if route is None:
             self.why_waiting = "its inbound proxy cannot connect to it."
             return
 
-        listener = self._bind(local, program.port)
-        host = chosen_host or local
+        listener = self._port.bind(local_host, program.port)
+        host = chosen_host or local_host
         port = listener.getsockname()[1]
 
         checks = settings.get("checks")
-        served = (program, checks)
-        if served != self._served:
+        setup = _Setup(program, checks)
+        if setup != self._setup:
             self._relay_checks(checks, service, route)
 
-        behind = Program(
-            route,
-            join_host_port(host, port),
-            target_of(service, host, port),
-            {path.encode() for path in self._open_paths},
-            self._probes,
+        upstream = Program(
+            route=route,
+            authority=join_host_port(host, port),
+            target=target_of(service, host, port),
+            open_paths={path.encode() for path in self._open_paths},
+            probes=self._probes,
         )
-        await self._on_thread(proxy.listen(listener, behind))
+        await self._on_thread(proxy.listen(listener, upstream))
 
         self._is_listening = True
-        self._served = served
-        self._public |= {"host": host, "port": port}
+        self._setup = setup
+        self._proxy_arguments |= {"host": host, "port": port}
         self.changed.set()
 
     def _relay_checks(
         self, checks: Sequence[Check] | None, service: str, route: LocalRoute
     ) -> None:
         """Reset the registration's arguments, with checks that lead through the proxy."""
-        self._public = {}
+        self._proxy_arguments = {}
         self._probes = {}
         if not checks:
             return
@@ -284,109 +292,8 @@ class ProtectedServer(ProgramServer):
 
         program = Instance(service, "", route.host, route.port)
         relayed = LocalChecks(checks, program, lambda: self._has_stopped_proxy)
-        self._public = {"checks": relayed.for_nodes}
+        self._proxy_arguments = {"checks": relayed.for_nodes}
         self._probes = relayed.probes
-
-    def _bind(self, host: str, program_port: int) -> socket.socket:
-        """Return the proxy's listening socket, or raise ``Invalid`` if that is impossible."""
-        if self._port is None and is_loopback(host):
-            # The program already uses its port number on loopback, so take any free port.
-            self._port = 0
-        port = program_port if self._port is None else self._port
-
-        try:
-            listener = socket.create_server((host, port), family=address_family(host))
-        except OSError as error:
-            reason = os.strerror(error.errno or 0).lower()
-            raise Invalid(
-                f"Cannot listen on {join_host_port(host, port)} for mutual TLS "
-                f"({reason}). Pass a free port with --mtls-port."
-            ) from None
-
-        if self._port == 0:  # Keep the port that the system chose, for the next time.
-            self._port = listener.getsockname()[1]
-        return listener
-
-    async def _report_bypasses(self, proxy: InboundProxy) -> None:
-        """Warn about new bypasses, and give the list of all to the proxy's authorizer.
-
-        Raise ``Invalid`` if the program's main port is a bypass, unless ``--mtls-port`` was passed.
-        """
-        program = self.listening
-        assert program is not None
-
-        exposed: dict[int, str] = {}
-        for address in {program, *await program_addresses()}:
-            if not address.is_private:
-                exposed[address.port] = address.host or "0.0.0.0"
-
-        if program.port in exposed and not self._may_be_bypassed:
-            raise Invalid(
-                f"The program listens on {join_host_port(exposed[program.port], program.port)}, "
-                "which bypasses --mtls. Make it listen on 127.0.0.1, or pass --mtls-port and close "
-                f"port {program.port} in your firewall."
-            )
-
-        new_ports = sorted(exposed.keys() - proxy.authorizer.bypasses)
-        if new_ports:
-            warn(
-                f"Callers can bypass --mtls on the program's port {ports_text(new_ports)}. "
-                "Close it in your firewall."
-            )
-        proxy.authorizer.bypasses = tuple(sorted(exposed)[:_BYPASSES_MAX])
-
-
-async def _route_to(program: Listening, local: str, towards_registry: str) -> LocalRoute | None:
-    """Return the route from an inbound proxy at ``local``, or None if the program is unreachable.
-
-    A program may trust connections from loopback. A proxy that remote callers can reach therefore
-    connects from ``local``, or else from another address of this machine that is not loopback.
-
-    Raises:
-        Invalid: Remote callers could reach the program only from a loopback address.
-    """
-    port = program.port
-    loopback = "::1" if ":" in local else "127.0.0.1"
-    other_loopback = "127.0.0.1" if ":" in local else "::1"
-    hosts = [program.host] if program.host else [loopback, other_loopback]
-    if is_loopback(local):
-        return await find_route([_ANY_SOURCE], hosts, port)
-
-    route = await find_route([local], hosts, port)
-    if route is not None:
-        return route
-
-    # The program may listen in both versions of IP, or the machine may have addresses of both.
-    await asyncio.sleep(_LOOK_S)  # A program opens its sockets one by one.
-    hosts += await _other_hosts(program, loopback)
-    own_hosts = (towards_registry, *own_addresses())
-    other_sources = [host for host in own_hosts if not is_loopback(host)]
-
-    # The error below needs a route from loopback both before and after the other sources have
-    # failed. Otherwise, a program that starts or stops between the attempts could cause it.
-    loopback_route = await find_route([_ANY_SOURCE], hosts, port)
-    route = await find_route([local, *other_sources], hosts, port)
-    if route is not None:
-        if route.source != local:
-            warn(
-                f"The program does not listen on {loopback}, so it sees callers as {route.source}."
-            )
-        return route
-
-    if loopback_route is not None and await find_route([_ANY_SOURCE], hosts, port):
-        raise Invalid(
-            f"The inbound proxy at {local} can reach the program at "
-            f"{join_host_port(loopback_route.host, port)} only from a loopback address, so remote "
-            f"callers would look like local ones. Make the program listen on {loopback}."
-        )
-    return None
-
-
-async def _other_hosts(program: Listening, loopback: str) -> list[str]:
-    """Return the further hosts on the program's port, with ``loopback`` for a wildcard address."""
-    others = await program_addresses() - {program}
-    on_same_port = [address for address in others if address.port == program.port]
-    return sorted(address.host or loopback for address in on_same_port)
 
 
 def _require_protectable(settings: InstanceSettings, program: Listening) -> None:

@@ -1,7 +1,10 @@
-"""Tell the registry that a worker or a job of a file runs, and how it has ended.
+"""Tell the registry that a worker or a job runs, and how it has ended.
 
-The record of a running program names a session, so the registry notices a killed wrapper or a dead
-machine as it does for an instance.
+An application's file can declare programs that serve no requests. A *worker* runs until it is
+stopped, and a *job* runs to completion. The registry keeps a *record* of each run.
+
+The record of a running program names a session, which expires unless this process stays in contact.
+The registry thus notices a killed ``waypost run`` or a dead machine, as it does for an instance.
 
 Invariant: No error of the registry reaches the caller, and no outage delays the program's start.
 """
@@ -49,9 +52,11 @@ PATIENCE_S: Final = 1.0
 LEASE_MS: Final = 8_000
 """The session's TTL. With the registry's grace of 15 s, a dead machine is reported within 30 s."""
 REVIEW_S: Final = 10.0
-"""How often a running program looks for its record, which a late 'waypost apply' makes possible.
+"""How often a running program checks that the registry has its record.
 
-The interval is shorter than the registry's grace, so a newly declared worker is no problem.
+The registry refuses the record until 'waypost apply' has declared the program, which may happen
+after the start. The interval is shorter than the registry's grace, so the record then arrives
+before the registry would report the worker as missing.
 """
 RETRY_S: Final = 1.0
 """The pause after a temporary error, which leaves several attempts within the lease."""
@@ -86,8 +91,8 @@ class Recorder:
         self._due_in_s = due_in_s
         self._limit = TimeLimit(name, options)
 
-        host = _text(socket.gethostname())
-        version = _text(options.get("version", ""))
+        host = _printable(socket.gethostname())
+        version = _printable(options.get("version", ""))
         self._run = RecordRun(name, secrets.token_hex(8), host, version)
         self._session = secrets.token_urlsafe(16)
 
@@ -102,18 +107,12 @@ class Recorder:
         """The event loop's time at which the link was created."""
 
     async def follow(self, start: Start, stop_signal: int, guard: Guard) -> Program | OSError | int:
-        """Do the work of ``follow_unregistered``, and record the program's start and end.
+        """Run the program until it ends, and record its start and its end.
 
-        Return ``TIMED_OUT`` for a job that has exceeded its timeout, however it has then ended.
+        Return the ended program, or the error that has prevented its start. For a job that has
+        exceeded its timeout, return the exit code ``TIMED_OUT``, however the job has then ended.
         """
-        # Hide the informational messages of this thread's client. The proxy's client, which has its
-        # own thread, already reports its connections.
-        thread = threading.get_ident()
-
-        def is_worth_logging(record: logging.LogRecord) -> bool:
-            return record.thread != thread or record.levelno > logging.INFO
-
-        logging.getLogger("waypost.client").addFilter(is_worth_logging)
+        _hide_info_logs_of_this_thread()
 
         def guard_with_limit(program: Program, stop: Stop) -> Stop:
             self._limit.watch(program, stop)
@@ -122,7 +121,7 @@ class Recorder:
         self.open()
         is_job = self._kind == "job"
         result = await follow_unregistered(
-            start, stop_signal, self._note_stop, guard_with_limit, is_job=is_job
+            start, stop_signal, self._mark_stopping, guard_with_limit, is_job=is_job
         )
 
         if self._limit.failure:
@@ -174,17 +173,17 @@ class Recorder:
         writes.on_unattached = self._abort_connection
         self._link = _Link(channel, writes)
 
-        channel.hurry(LEASE_MS // 3)
+        channel.hurry(LEASE_MS // 3)  # Try to reconnect several times within one lease.
         channel.open(self)
 
     async def end(self, exit_code: int | None, failure: str) -> None:
-        """Record the end of the program, and disconnect."""
+        """Record the end of the program, and disconnect. ``failure`` is "" for a success."""
         if self._link is None:
             return
 
         channel, writes = self._link
         self._has_ended = True
-        self._cancel()
+        self._cancel_task()
 
         # A registry that has not responded since the start is unlikely to respond now. In that
         # case, the wait counts from the start, so it is usually over already.
@@ -193,7 +192,7 @@ class Recorder:
             async with asyncio.timeout_at(since_s + PATIENCE_S):
                 await channel.connected(patient=self._kind == "job")
             async with asyncio.timeout(PATIENCE_S):
-                run = replace(self._run, exit_code=exit_code, failure=_text(failure))
+                run = replace(self._run, exit_code=exit_code, failure=_printable(failure))
                 await _write(writes, run)
         except (TimeoutError, WaypostError) as error:
             expects_registry = channel.has_connected or self._server != ADDRESS_DEFAULT
@@ -212,7 +211,7 @@ class Recorder:
             self._namespace = connection.welcome.namespace
         self._run = replace(self._run, service=qualified(self._name, self._namespace))
 
-        self._cancel()
+        self._cancel_task()
         writes = self._link.writes
         writes.connected(connection)
         writes.open()
@@ -222,7 +221,7 @@ class Recorder:
     def disconnected(self) -> None:
         """Stop recording until the next connection."""
         assert self._link is not None
-        self._cancel()
+        self._cancel_task()
         self._link.writes.disconnected()
 
     async def _keep_recorded(self, connection: NodeConnection, writes: WriteSender) -> None:
@@ -261,9 +260,9 @@ class Recorder:
 
     async def _attach(self, connection: NodeConnection) -> None:
         """Attach the session that the record names to a connection."""
-        attach = provider_wire.AttachSession(self._session, LEASE_MS, LEASE_MS // 4)
+        attach = provider_wire.AttachSession(self._session, ttl_ms=LEASE_MS, grace_ms=LEASE_MS // 4)
         body = await connection.request(wire.ATTACH, wire.encode(attach))
-        _require(provider_wire.decode_attached(body).outcomes[0])
+        _raise_if_refused(provider_wire.decode_attached(body).outcomes[0])
 
     async def _lacks_record(self, connection: NodeConnection) -> bool:
         """Return True if the registry has no record of this process, and would accept one."""
@@ -277,10 +276,10 @@ class Recorder:
                 return True
         return False
 
-    def _note_stop(self) -> None:
+    def _mark_stopping(self) -> None:
         self._is_stopping = True
 
-    def _cancel(self) -> None:
+    def _cancel_task(self) -> None:
         if self._task is not None:
             self._task.cancel()
 
@@ -301,17 +300,30 @@ class Recorder:
                 warn(with_cause(f"Cannot record the {self._kind} {self._name}", error.message))
 
 
+def _hide_info_logs_of_this_thread() -> None:
+    """Hide the informational messages of this thread's registry client.
+
+    The proxy's client, which has its own thread, already reports its connections.
+    """
+    thread = threading.get_ident()
+
+    def is_worth_logging(record: logging.LogRecord) -> bool:
+        return record.thread != thread or record.levelno > logging.INFO
+
+    logging.getLogger("waypost.client").addFilter(is_worth_logging)
+
+
 async def _write(writes: WriteSender, run: RecordRun) -> None:
     """Write a record, and raise ``Rejected`` if the registry refuses it."""
     result = await writes.write(run, TIMEOUT_S)
-    _require(result.outcome)
+    _raise_if_refused(result.outcome)
 
 
-def _require(outcome: Outcome) -> None:
+def _raise_if_refused(outcome: Outcome) -> None:
     if isinstance(outcome, Refused):
         raise Rejected(outcome.message)
 
 
-def _text(text: str) -> str:
+def _printable(text: str) -> str:
     """Remove unprintable characters, and shorten the text to the registry's limit."""
     return "".join(filter(str.isprintable, text))[:TEXT_CHARS_MAX]

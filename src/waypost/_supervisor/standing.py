@@ -109,7 +109,7 @@ class _Inquiry:
         self._wants_fresh = False
 
     async def _keep_asking(self, registry: ConnectionString, address: Address) -> None:
-        # The token is optional, so it is never sent in plaintext.
+        # The request also works without a token, so send one only over TLS.
         token = registry.token if registry.fingerprint else ""
 
         while True:
@@ -148,6 +148,7 @@ async def _connect(connection: NodeConnection, fingerprint: str) -> None:
     hosts = await server_names().resolve(address.host)
 
     def allow_for_handshake() -> None:
+        """Replace the timeout for connecting with the timeout for the handshake."""
         if not limit.expired():
             limit.reschedule(asyncio.get_running_loop().time() + RESPONSE_S)
 
@@ -161,7 +162,11 @@ async def may_start(path: Path, server: str, *, is_job: bool) -> bool:
     A superseded service or worker waits until its confirmation changes. It keeps asking, so that
     the nodes can report it.
     """
-    while own := _read(path, Confirmation):
+    while True:
+        own = _read(path, Confirmation)
+        if own is None:
+            return True
+
         with _Inquiry(own, server, wants_fresh=True) as inquiry:
             await inquiry.wait(START_WAIT_S)
             if _read(path, Confirmation) != own:  # A deploy has changed the file meanwhile.
@@ -178,11 +183,13 @@ async def may_start(path: Path, server: str, *, is_job: bool) -> bool:
 
             while _read(path, Confirmation) == own:  # noqa: ASYNC110  (a file has no event)
                 await asyncio.sleep(LOOK_S)
-    return True
 
 
 async def _until_superseded(path: Path, server: str) -> _Verdict:
-    """Return the first verdict against the confirmation that the file has at that moment."""
+    """Wait for a verdict against the confirmation in the file, and return it.
+
+    Whenever a deploy replaces the file, the inquiry starts again with the new confirmation.
+    """
     while True:
         own = _read(path, Confirmation)
         if own is None:
@@ -257,6 +264,7 @@ def _read(path: Path, kind: type[_T]) -> _T | None:
 
 def _verdict_file() -> Path | None:
     """Return the file that keeps the latest verdict for a restart during an outage."""
+    # systemd sets the variable, which may list several directories.
     directory = os.environ.get("CACHE_DIRECTORY", "").partition(os.pathsep)[0]
     return Path(directory, "superseded.json") if directory else None
 

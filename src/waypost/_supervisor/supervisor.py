@@ -84,6 +84,7 @@ def check_in_child(check: Callable[[], bool]) -> bool:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             return os.waitstatus_to_exitcode(status) != _CHECK_REFUSED
 
+    # A stop signal has arrived.
     os.kill(pid, signal.SIGKILL)
     os.waitpid(pid, 0)
     return False
@@ -155,7 +156,8 @@ def _start(
     command: Sequence[str], env: Mapping[str, str], directory: Path | None, mask: _Mask
 ) -> "subprocess.Popen[bytes]":
     """Start the program with the signal mask ``mask``."""
-    # With these variables, systemd names the process that it has started.
+    # systemd sets these variables to the PID of the process that it has started, which is the
+    # wrapper. The program obeys them only if they hold its own PID.
     names = ("LISTEN_PID", "WATCHDOG_PID")
     wrapper_pid = str(os.getppid())
     pid_variables = [name for name in names if os.environ.get(name) == wrapper_pid]
@@ -184,15 +186,19 @@ def _report(wrapper: socket.socket, line: str) -> None:
 def _continue_in_small_interpreter(
     wrapper: socket.socket, program: int, env: dict[str, str]
 ) -> None:
-    """Replace this process, or return if the program has no interpreter or source files.
+    """Replace this process with a new interpreter that runs only ``supervision.py``.
 
-    The children, the blocked signals and the adoption of orphans all survive that.
+    That frees the memory which the supervisor has inherited from the wrapper. The children, the
+    blocked signals and the adoption of orphans all survive the ``exec``. The function returns only
+    if the ``exec`` is impossible, as in a frozen executable.
     """
     script = Path(supervision.__file__)
     has_interpreter = not getattr(sys, "frozen", False) and bool(sys.executable)
     if not has_interpreter or not script.is_file():
         return
 
+    # -S skips site-packages, and -P omits the script's directory from sys.path. -I implies -P, but
+    # also ignores the PYTHON* variables, so it cannot be used if the interpreter needs PYTHONHOME.
     needs_env = "PYTHONHOME" in env and not sys.flags.ignore_environment
     flags = "-SP" if needs_env else "-SI"
     arguments = [flags, str(script), str(wrapper.fileno()), str(program)]

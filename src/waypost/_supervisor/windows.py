@@ -24,7 +24,8 @@ assert sys.platform == "win32"
 
 # JOBOBJECT_EXTENDED_LIMIT_INFORMATION in winnt.h, of which only LimitFlags is set.
 _EXTENDED_LIMITS: Final = 9
-_LIMITS_BYTES: Final = 144 if sys.maxsize > 1 << 32 else 112
+_IS_64_BIT: Final = sys.maxsize > 2**32
+_LIMITS_BYTES: Final = 144 if _IS_64_BIT else 112
 _FLAGS_OFFSET: Final = 16
 _KILL_ON_JOB_CLOSE: Final = 0x2000
 _kernel: Final = ctypes.WinDLL("kernel32", use_last_error=True)
