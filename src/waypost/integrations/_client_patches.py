@@ -1,15 +1,20 @@
-"""Patches that send requests for .waypost hosts through the adapters.
+"""Helpers for the patches that let client libraries call hosts that end in ".waypost".
+
+An *adapter* balances the calls of one library, such as httpx. It turns a call to a service into one
+or more *attempts*, each of which goes to one instance. A *patch* makes the library use the adapter
+without a change to the program. The patches follow these rules:
 
 - A patch replaces a method of a class, so it also reaches existing clients and subclasses. The
-  method runs for each redirect. The replacement is a plain function, which is faster than wrapt's
-  wrappers, and which a tracer does not mistake for its own when it is uninstalled.
-- A patch imports the adapter on the first call by name, and stores its pools in the client's
-  attribute ``waypost_pools``. The pools must not refer back to the client, or dropping the client
-  would not close them.
-- An adapter's attempts keep their URL. A patch passes them on, because the object that sends them
-  has the attribute ``waypost_is_instance``.
-- A patch's own attempts go to the method that it has replaced, so a tracer sees a request once,
-  whether it was installed earlier or later.
+  method is one that runs again for each redirect.
+- The replacement is a plain function. That is faster than a wrapper from the wrapt package, and a
+  tracing library does not mistake it for its own wrapper when the tracing is uninstalled.
+- A patch imports the adapter on the first call to a service. It stores the connection pools in the
+  client's attribute ``waypost_pools``. The pools must not refer back to the client, or dropping the
+  client would not close them.
+- An attempt still has the service's URL, but must not be balanced again. A patch recognizes it by
+  the attribute ``waypost_is_instance`` on the object that sends it.
+- A patch sends its own attempts through the method that it has replaced. A tracing library thus
+  sees each request once, whether it was installed before or after the patch.
 """
 
 from functools import cache, lru_cache
@@ -45,7 +50,7 @@ def balancer_for(registry: Any) -> "Balancer":
 
 @cache
 def with_method(base: Any, name: str, method: Any) -> Any:
-    """Return a subclass that has the method which a patch has replaced."""
+    """Return a subclass of ``base`` with an unpatched method, for sending attempts."""
     return type(base.__name__, (base,), {name: method})
 
 

@@ -10,7 +10,10 @@ from importlib import import_module
 
 
 def lazy_names(package: str, /, **modules: str) -> Callable[[str], object]:
-    """Return a package's ``__getattr__``. ``modules`` has the relative module of each name."""
+    """Return a ``__getattr__`` for a package, which imports each name on its first use.
+
+    ``modules`` maps each name to its module, as in ``serve="._sync_server"``.
+    """
 
     def load(name: str) -> object:
         if name not in modules:

@@ -16,8 +16,10 @@ _warned: Final[dict[tuple[str, str], object]] = {}
 def warn_of_missing(library: Any, attribute: str, consequence: str) -> None:
     """Log, once per process, that a feature is lost because ``library`` lacks ``attribute``."""
     name = library.__name__
-    claim = object()
-    if _warned.setdefault((name, consequence), claim) is claim:  # This is atomic among threads.
+    # ``setdefault`` is atomic, so only one thread gets its own marker back.
+    marker = object()
+    is_first = _warned.setdefault((name, consequence), marker) is marker
+    if is_first:
         log.warning(
             "%s %s has no %s, so %s. Upgrade Waypost, or install a version of %s that Waypost's "
             "support matrix lists.",

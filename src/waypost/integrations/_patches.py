@@ -53,7 +53,10 @@ SERVER_PATCHES: Final[dict[str, str]] = {
 }
 """Maps a library's module to its patch, which is a module with ``install(module)``."""
 automatic: dict[str, dict[str, Any]] = {}
-"""The names for which a server's patch adds a hook, each with its options."""
+"""The service names from ``waypost run`` or ``waypost.instrument``, each with its options.
+
+A patched server registers its application under these names, without a change to the application.
+"""
 _patches: dict[str, dict[str, tuple[object, ...]]] = {}
 """The requested patches of each library's module, each with the arguments for its ``install``."""
 
@@ -70,10 +73,15 @@ def install_on_import(library: str, patch: str, *arguments: object) -> None:
 
     if not _patches:
         sys.meta_path.insert(0, _Finder())
-    if patch not in _patches.setdefault(library, {}):
-        _patches[library][patch] = arguments
-        if (module := sys.modules.get(library)) is not None:
-            _install(library, patch, module)
+
+    requested = _patches.setdefault(library, {})
+    if patch in requested:
+        return
+    requested[patch] = arguments
+
+    module = sys.modules.get(library)
+    if module is not None:  # The library has already been imported.
+        _install(library, patch, module)
 
 
 def library_of(module: str) -> str:
@@ -90,7 +98,8 @@ def warn(message: str) -> None:
 
 def _install(library: str, patch: str, module: ModuleType) -> None:
     try:
-        import_module(f"waypost.integrations.{patch}").install(module, *_patches[library][patch])
+        patch_module = import_module(f"waypost.integrations.{patch}")
+        patch_module.install(module, *_patches[library][patch])
     except RestartNeededError:
         pass  # The error has been logged, and the library's version is not its cause.
     except UnsupportedVersionError as error:

@@ -54,6 +54,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     if hook in hooks_in(app):
         return app
 
+    # Only an object whose class has ``async def __call__`` can be modified in place.
     if not inspect.iscoroutinefunction(type(app).__call__):
         return cast("_App", _HookedFunction(app, hook))
 
@@ -73,6 +74,7 @@ def _measured(app: Any, hook: AppHook) -> Any:
     """Return a function that handles the calls of an application."""
     handle = MeasuredAsgi(app, hook).handle
     if "port" in hook.settings.options:
+        # With a known port, the lifespan events suffice to register a server that has no patch.
         return follow_lifespan(handle, hook.note_startup, hook.note_shutdown)
     return handle
 
@@ -105,17 +107,8 @@ def _hook_object(app: object, hook: AppHook) -> None:
     async def call_measured(_: Any, scope: Any, receive: Any, send: Any) -> None:
         await measured(scope, receive, send)
 
-    def reduce(app: Any, protocol: int) -> Any:
-        """Pickle the object with its original class, and hook the copy."""
-        reduced = base.__reduce_ex__(app, protocol)
-        if isinstance(reduced, str):  # The name of a global object.
-            return reduced
-
-        create, arguments, *state = reduced
-        if create is type(app):
-            create = base
-        arguments = [base if argument is type(app) else argument for argument in arguments]
-        return _create_hooked, (hook, create, *arguments), *state
+    def reduce(hooked_app: Any, protocol: int) -> Any:
+        return _reduce_hooked(hooked_app, base, hook, protocol)
 
     members: dict[str, Any] = {
         "__call__": call_measured,
@@ -127,6 +120,23 @@ def _hook_object(app: object, hook: AppHook) -> None:
 
         members |= methods_for(base, hook)
     _override(app, members)
+
+
+def _reduce_hooked(app: Any, base: Any, hook: AppHook, protocol: int) -> Any:
+    """Implement ``__reduce_ex__`` for an object that ``_override`` has moved to a subclass.
+
+    Pickle cannot import that subclass. The object is therefore pickled with its original class
+    ``base``, and the copy is hooked again when it is unpickled.
+    """
+    reduced = base.__reduce_ex__(app, protocol)
+    if isinstance(reduced, str):  # The name of a global object.
+        return reduced
+
+    create, arguments, *state = reduced
+    if create is type(app):
+        create = base
+    arguments = [base if argument is type(app) else argument for argument in arguments]
+    return _create_hooked, (hook, create, *arguments), *state
 
 
 def _create_hooked(hook: AppHook, create: Any, *arguments: Any) -> Any:

@@ -7,6 +7,7 @@ Every process of the program imports this package, possibly before gevent patche
 library. It must not import ``ssl`` or ``asyncio``, start a thread or open a connection.
 """
 
+from collections.abc import KeysView
 from typing import TYPE_CHECKING, Any, Unpack
 
 from waypost.integrations._patches import CLIENT_PATCHES, automatic, install_on_import, warn
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from waypost.integrations._options import HookOptions
 
 _names: list[str] = []
+"""The service names of all calls so far. Only the first one takes effect."""
 _options: dict[str, Any] = {}
 """The options of all calls so far. The patches read them when a server starts."""
 
@@ -44,8 +46,8 @@ def instrument(name: str | None = None, **options: "Unpack[HookOptions]") -> Non
         validate_hook_options(options)
         if name is not None:
             validate_service(name)
-        elif unused := sorted(options.keys() - {"registry"}):
-            raise TypeError(f"The option {unused[0]!r} describes a server. Pass its name too.")
+        else:
+            _reject_server_options(options.keys())
 
     set_options = {key: value for key, value in options.items() if value is not None}
     install_patches(name, set_options)
@@ -57,9 +59,17 @@ def instrument(name: str | None = None, **options: "Unpack[HookOptions]") -> Non
         install_on_import("multiprocessing.process", "_instrument.spawned_workers", _names[0])
 
 
+def _reject_server_options(keys: KeysView[str]) -> None:
+    """Raise ``TypeError`` for any option that has no effect without a service name."""
+    unused = sorted(keys - {"registry"})
+    if unused:
+        raise TypeError(f"The option {unused[0]!r} describes a server. Pass its name too.")
+
+
 def install_patches(name: str | None, options: dict[str, Any]) -> None:
     """Install the patches for valid arguments of ``instrument``."""
-    if "version" in options:  # A gunicorn reload runs the configuration file again.
+    # Only the version may change, because a gunicorn reload runs the configuration file again.
+    if "version" in options:
         _options["version"] = options["version"]
 
     ignored: list[str] = []
@@ -74,7 +84,7 @@ def install_patches(name: str | None, options: dict[str, Any]) -> None:
 
     if name is not None:
         _names.append(name)
-        automatic[_names[0]] = _options
+        automatic[_names[0]] = _options  # The server patches add a hook for this name.
         if name != _names[0]:
             ignored.append("name")
         patch_servers()

@@ -8,24 +8,30 @@ from waypost.integrations._instrument import install_patches
 from waypost.integrations._patches import install_on_import
 
 RUN_VARIABLE = "_WAYPOST_RUN"
-"""The service name, or a space if the program only calls. ``waypost.pth`` also reads it."""
+"""The variable with the service name, or with a space if the program serves nothing.
+
+``waypost.pth`` also reads it.
+"""
 _OPENTELEMETRY = "opentelemetry.instrumentation.auto_instrumentation"
 
 
 def python_path(own: str) -> str:
     """Extend a program's own PYTHONPATH, so that Python finds our ``sitecustomize`` first."""
     paths = [os.path.join(os.path.dirname(__file__), "startup")]
-    # OpenTelemetry removes itself from the variable, although it was meant for the program.
+    # If OpenTelemetry has instrumented this command, it has removed its directory from PYTHONPATH.
+    # Add the directory again, because the user meant to instrument the program.
     if _OPENTELEMETRY in sys.modules:
         paths += sys.modules[_OPENTELEMETRY].__path__
     if own:
         paths += own.split(os.pathsep)
-    return os.pathsep.join(dict.fromkeys(paths))
+    return os.pathsep.join(dict.fromkeys(paths))  # Drop duplicates, and keep the order.
 
 
 def instrument_program() -> None:
     """Instrument this process."""
     retain_connection_file(os.environ)
+
+    # A value such as "@/proc/PID/fd/N" names an open file, which child processes must inherit.
     if os.environ.get(ADDRESS_VARIABLE, "").startswith("@/proc/"):
         for library in "os", "subprocess", "multiprocessing.util":
             install_on_import(library, "_instrument.subprocesses")

@@ -1,6 +1,8 @@
-"""Passes the private file in ``$WAYPOST`` to the processes that inherit the variable.
+"""Lets child processes inherit the file that holds the registry's connection string.
 
-Such a process cannot open the file's path if it has another user, or outlives the file's creator.
+``$WAYPOST`` may have the form "@/proc/PID/fd/N", which names a private file that exists only as an
+open descriptor. A child cannot open that path if it has another user, or outlives the process PID.
+These patches therefore pass the descriptor itself to each child that inherits the variable.
 """
 
 import os
@@ -28,6 +30,7 @@ def install(module: Any) -> None:
 
 
 def _descriptors_for(env: Mapping[str, object]) -> list[int]:
+    """Return a list with the descriptor of the file in ``$WAYPOST``, or an empty list."""
     path = str(env.get(ADDRESS_VARIABLE))[1:]  # The value has the form "@PATH".
     descriptor = inherited_descriptor(path)
     return [] if descriptor is None else [descriptor]
@@ -48,7 +51,9 @@ def _patch_subprocess(module: Any) -> None:
 
     @wraps(plain_init)
     def init(self: Any, *arguments: Any, **options: Any) -> None:
-        if len(arguments) <= _CLOSE_FDS_INDEX and options.get("close_fds", True):
+        # The options can only be read and changed if they are passed as keywords.
+        uses_keywords = len(arguments) <= _CLOSE_FDS_INDEX
+        if uses_keywords and options.get("close_fds", True):
             env = os.environ if options.get("env") is None else options["env"]
             options["pass_fds"] = (*options.get("pass_fds", ()), *_descriptors_for(env))
         plain_init(self, *arguments, **options)
@@ -57,7 +62,10 @@ def _patch_subprocess(module: Any) -> None:
 
 
 def _patch_exec(module: Any) -> None:
-    """Restore the file, because supervisord and 'celery --detach' close all descriptors first."""
+    """Recreate the file before an ``exec`` if its descriptor has been closed.
+
+    supervisord and 'celery --detach' close all descriptors before they start a program.
+    """
     plain_execv = module.execv
     plain_execve = module.execve
 

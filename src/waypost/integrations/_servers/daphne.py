@@ -1,4 +1,4 @@
-"""Patches daphne."""
+"""Patches daphne, so that its application is measured and its addresses are reported."""
 
 from contextlib import closing
 from typing import Any
@@ -10,17 +10,20 @@ from waypost.integrations._servers.hooking import Observed, wrap
 
 def install(module: Any) -> None:
     def run(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
+        """Replace ``Server.run``, which opens the ports and then runs Twisted's event loop."""
         addresses: list[Listening] = []
+        plain_listen_success = server.listen_success
 
-        def note_port(port: Any, listen_success: Any = server.listen_success) -> None:
+        def record_address(port: Any) -> None:
             # Twisted wraps the factory of a TLS endpoint.
             is_tls = port.factory is not server.http_factory
             addresses.append(Listening.at(port.socket.getsockname(), is_tls))
-            listen_success(port)
+            plain_listen_success(port)
 
         with closing(Observed("daphne", server.application, MeasuredAsgi)) as observed:
             server.application = observed.app
-            server.listen_success = note_port
+            server.listen_success = record_address  # daphne calls it for each port that it opens.
+            # Report the addresses as soon as the event loop runs.
             module.reactor.callLater(0, observed.serve, addresses)
             return wrapped(*args, **kwargs)
 

@@ -20,11 +20,12 @@ def install(module: Any) -> None:
             wrap(module, "restart_with_reloader", _run_parent)
         case "werkzeug.serving":
             wrap(module, "BaseWSGIServer.serve_forever", partial(_serve, "Flask", "app"))
-        case _:
+        case _:  # werkzeug._reloader
             wrap(module, "ReloaderLoop.restart_with_reloader", _run_parent)
 
 
 def _serve(framework: str, field: str, wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
+    """Observe ``serve_forever``. ``field`` is the server's attribute with the application."""
     library = f"{framework}'s development server"
     app = getattr(server, field)
     addresses = addresses_of([server.socket], getattr(server, "ssl_context", None))
@@ -35,16 +36,23 @@ def _serve(framework: str, field: str, wrapped: Any, server: Any, args: Any, kwa
 
 
 def _run_parent(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
-    """Pass SIGTERM to the child that serves, which the reloader would kill before its drain."""
+    """Run a reloader, which starts the server in a child process and waits for it.
+
+    On SIGTERM, the reloader would kill that child before it has drained its requests. This wrapper
+    passes the signal on to the child instead.
+    """
 
     def forward(number: int, frame: FrameType | None) -> None:
         signal.signal(number, previous)
+
+        # The reloader does not expose its child. Find it in the interrupted call of ``Popen.wait``.
         for caller, _ in traceback.walk_stack(frame):
             child = caller.f_locals.get("self")
             if isinstance(child, subprocess.Popen):
                 child.terminate()  # The parent is waiting for the child, and exits after it.
                 return
-        signal.raise_signal(number)
+
+        signal.raise_signal(number)  # No child is running, so let the previous handler act.
 
     previous = signal.getsignal(signal.SIGTERM)
     with suppress(ValueError):  # Only the main thread can handle signals.

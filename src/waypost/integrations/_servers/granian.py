@@ -1,6 +1,12 @@
-"""Patches granian for ASGI and WSGI. There is no hook for RSGI, or for the TonIO runtime.
+"""Patches granian for ASGI and WSGI. RSGI and the TonIO runtime are not supported.
 
-A worker first passes the application to some factories, and later its socket to a class in Rust.
+granian has no single function that sees both the application and the socket. A worker starts in two
+steps, and each has its own wrapper:
+
+1. It passes the application to some factories. ``_call_factory`` substitutes an application that
+   measures its requests, and stores that in ``_current``.
+2. It passes its socket to a worker class in Rust. ``_create_worker`` reports the socket's address
+   for the application in ``_current``.
 """
 
 import threading
@@ -45,12 +51,13 @@ def install(module: Any) -> None:
     names = set(dir(module))
     factories = _FACTORIES.get(module.__name__) or names.intersection(_OLD_FACTORIES)
     for name in factories:
-        wrap(module, name, partial(_take_app, name))
+        wrap(module, name, partial(_call_factory, name))
     for name in names & {"ASGIWorker", "WSGIWorker"}:
-        wrap(module, name, _take_socket)
+        wrap(module, name, _create_worker)
 
 
 def _serve(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
+    """Tell ``waypost run`` which port the server is about to open."""
     if server.interface == "rsgi" or server.bind_uds:
         return wrapped(*args, **kwargs)
     with announced("granian", [Listening("", server.bind_port)]):
@@ -75,10 +82,18 @@ class _Application:
         self.observed.close()
 
 
-def _take_app(factory: str, wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
+_lock: Final = threading.Lock()
+_applications: Final[dict[int, _Application]] = {}
+"""The observed applications, by the id of the original application."""
+_current: Final = ContextVar[_Application | None]("granian", default=None)
+"""The application that ``_call_factory`` saw last, to which the worker's socket belongs."""
+
+
+def _call_factory(factory: str, wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
     """Call one of granian's factories with the observed application instead of the original."""
     app, *more = args
-    with _lock:  # The lifespan and the requests need one hook, and so do workers that are threads.
+    # All factories must get the same observed application, even if the workers are threads.
+    with _lock:
         if id(app) not in _applications:
             _applications[id(app)] = _Application(app, is_wsgi="wsgi" in factory.lower())
         current = _applications[id(app)]
@@ -90,25 +105,34 @@ def _take_app(factory: str, wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any
     return wrapped(app, *more, **kwargs)
 
 
-def _take_socket(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
+def _create_worker(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
     """Create a worker, and report its address as soon as its socket listens."""
-    if (current := _current.get()) is not None:
-        # The TLS settings are a flag, followed by the path of the certificate.
-        is_tls = any(flag is True and isinstance(path, str) for flag, path in pairwise(args))
-        address = Listening.at(_name_of(args[1]), is_tls)
+    current = _current.get()
+    if current is None:
+        return wrapped(*args, **kwargs)
 
-        def is_listening() -> bool:
-            return not (address.port and is_closed(address))
+    # The arguments are positional. The second one describes the socket. With TLS, they also contain
+    # the value True, followed by the path of the certificate.
+    is_tls = any(flag is True and isinstance(path, str) for flag, path in pairwise(args))
+    address = Listening.at(_socket_address(args[1]), is_tls)
 
-        for observer in current.observed.observers:
-            observer.hold_signal()
-            serve = partial(observer.serve, [address], current.loop)
-            observer.serve_when(is_listening, serve)
+    def is_listening() -> bool:
+        is_unix_socket = not address.port
+        return is_unix_socket or not is_closed(address)
+
+    for observer in current.observed.observers:
+        observer.hold_signal()  # Delay a stop signal until the instance is drained.
+        serve = partial(observer.serve, [address], current.loop)
+        observer.serve_when(is_listening, serve)
     return wrapped(*args, **kwargs)
 
 
-def _name_of(argument: Any) -> Any:
-    """Return the address of a worker's socket, which it either opens or shares."""
+def _socket_address(argument: Any) -> Any:
+    """Return the address of a worker's socket.
+
+    ``argument`` is either a holder of an open socket, or a pair of a specification and a holder. In
+    a pair, the holder is None if the worker opens its own socket from the specification.
+    """
     if hasattr(argument, "get_fd"):
         return name_of_socket(argument.get_fd())
 
@@ -116,9 +140,3 @@ def _name_of(argument: Any) -> Any:
     if holder is None:
         return specification.__getstate__()
     return name_of_socket(holder.get_fd())
-
-
-_lock: Final = threading.Lock()
-_applications: Final[dict[int, _Application]] = {}
-_current: Final = ContextVar[_Application | None]("granian", default=None)
-"""The application that ``_take_app`` saw last, to which the worker's socket belongs."""

@@ -14,7 +14,7 @@ import traceback
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial, wraps
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from waypost._lifecycle.channel import parent_owners
 from waypost._lifecycle.hook import Hook, hooks_in
@@ -43,7 +43,11 @@ declared: Final[list[Hook]] = []
 
 
 def wrap(owner: Any, path: str, wrapper: Callable[..., Any]) -> None:
-    """Replace "function" or "Class.method" with ``wrapper(original, self, args, kwargs)``."""
+    """Replace a function or a method of the module ``owner`` with a wrapper.
+
+    ``path`` is "function" or "Class.method". Each call becomes ``wrapper(original, self, args,
+    kwargs)``. For a method, ``original`` is bound to ``self``. For a function, ``self`` is None.
+    """
     class_name, _, name = path.rpartition(".")
     if class_name:
         owner = getattr(owner, class_name)
@@ -87,22 +91,22 @@ class Observed:
         self.app = app
         self.observers = list[Observer]()
 
-        own_hooks = hooks_in(app) if declared or automatic else []
-        # The order is reversed so that the first of several hooks with one name wins.
-        by_name = {hook_key(own_hook.name): own_hook for own_hook in reversed(own_hooks)}
+        hooks = _hooks_in_code(app)
         for name in automatic:
-            if hook_key(name) in by_name:
+            if hook_key(name) in hooks:
                 continue
-            if hook := _automatic_hook(name, library):
+            hook = _automatic_hook(name, library)
+            if hook is not None:
                 self.app = add_hook(self.app, hook)
-                by_name[hook_key(name)] = hook
+                hooks[hook_key(name)] = hook
 
+        # A hook in code stops looking for a server by itself once it is told that it has one.
         for declared_hook in declared:
-            if hook_key(declared_hook.name) in by_name:
+            if hook_key(declared_hook.name) in hooks:
                 declared_hook.on_served()
 
         if not is_called_by_test_client():
-            self.observers = [Observer(hook, library, addresses) for hook in by_name.values()]
+            self.observers = [Observer(hook, library, addresses) for hook in hooks.values()]
 
     @never_raises
     def serve(self, addresses: Sequence[Listening], *, is_async: bool = True) -> None:
@@ -122,15 +126,23 @@ class Observed:
             observer.close()
 
 
+def _hooks_in_code(app: Any) -> dict[str, Hook]:
+    """Return the hooks that an application already has, by the ``hook_key`` of their names."""
+    hooks = hooks_in(app) if declared or automatic else []
+    # The order is reversed so that the first of several hooks with one name wins.
+    return {hook_key(hook.name): hook for hook in reversed(hooks)}
+
+
 def _automatic_hook(name: str, library: str) -> Hook | None:
     """Return a new hook, unless the name belongs to another server of this process."""
     service = hook_key(name)
     options = automatic[name]
     in_code = [hook for hook in declared if hook_key(hook.name) == service]
 
-    # An owner in another process chooses among the servers by itself.
+    # A process may run several servers. If the owner is a parent, or the option ``port`` is set,
+    # each server gets a hook, and the owner chooses among them. Otherwise, only one may have it.
     if service not in parent_owners and "port" not in options:
-        if in_code:
+        if in_code:  # The user has put the hook on another application.
             return None
         if any(hook_key(observer.hook.name) == service for observer in observers):
             warn(
@@ -170,18 +182,24 @@ def announced(library: str, addresses: Sequence[Listening]) -> Generator[None]:
 
 def running_loop() -> CallSoon | None:
     """Return the function with which other threads reach the running asyncio or Trio loop."""
-    call_soon: CallSoon | None = None
-    with suppress(RuntimeError):
-        if asyncio := sys.modules.get("asyncio"):
-            call_soon = asyncio.get_running_loop().call_soon_threadsafe
-    with suppress(RuntimeError):
-        if call_soon is None and (trio := sys.modules.get("trio.lowlevel")):
-            call_soon = trio.current_trio_token().run_sync_soon
-    return call_soon
+    # A library that has not been imported cannot be running. Both raise outside of their loops.
+    asyncio = sys.modules.get("asyncio")
+    if asyncio:
+        with suppress(RuntimeError):
+            return cast("CallSoon", asyncio.get_running_loop().call_soon_threadsafe)
+
+    trio = sys.modules.get("trio.lowlevel")
+    if trio:
+        with suppress(RuntimeError):
+            return cast("CallSoon", trio.current_trio_token().run_sync_soon)
+    return None
 
 
 async def leave_async(leaving: Iterable[Observer], *, drain: bool) -> None:
-    """Let the observers that own their instances leave, without blocking the event loop."""
+    """Drain or deregister the observers' instances, without blocking the event loop.
+
+    An instance whose owner is a parent process is left to that parent.
+    """
     owning = [observer for observer in leaving if hook_key(observer.hook.name) not in parent_owners]
     if not owning:
         return

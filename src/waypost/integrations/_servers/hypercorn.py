@@ -1,4 +1,12 @@
-"""Patches hypercorn, whose workers stop on an event of their parent instead of a signal."""
+"""Patches hypercorn, so that its application is measured and its addresses are reported.
+
+A server runs ``worker_serve``, which calls ``Config.create_sockets`` unless it has received
+sockets, and then waits in ``raise_shutdown``. The wrappers of these three functions share their
+state through ``_current``.
+
+A worker process does not stop on a signal. It awaits a *shutdown trigger*, which polls an event of
+the parent process. The patch extends that trigger so that it also drains the instance.
+"""
 
 import signal
 from contextlib import closing
@@ -6,15 +14,22 @@ from contextvars import ContextVar
 from functools import partial
 from importlib import import_module
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from waypost._lifecycle.measured_asgi import MeasuredAsgi
 from waypost._lifecycle.measured_wsgi import MeasuredWsgi
 from waypost._lifecycle.sockets import Listening
 from waypost.integrations._servers.hooking import Observed, addresses_of, announced, wrap
 
-_current: Final = ContextVar[tuple[Observed, list[Listening]] | None]("hypercorn", default=None)
-"""The server of the current task, and its addresses so far."""
+
+class _Server(NamedTuple):
+    observed: Observed
+    addresses: list[Listening]
+    """The addresses of the sockets, or an empty list until they have been created."""
+
+
+_current: Final = ContextVar[_Server | None]("hypercorn", default=None)
+"""The server of the current task."""
 
 
 def install(module: Any) -> None:
@@ -22,10 +37,11 @@ def install(module: Any) -> None:
         wrap(module, "run", _run)
         return
 
+    # The module is ``hypercorn.asyncio`` or ``hypercorn.trio``.
     wrap(module.run, "raise_shutdown", _wait_for_shutdown)
     wrap(module.run, "worker_serve", _serve)
     wrap(module, "Config.create_sockets", _create_sockets)
-    module.worker_serve = module.run.worker_serve
+    module.worker_serve = module.run.worker_serve  # The package has imported the original.
 
 
 def _run(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
@@ -39,30 +55,33 @@ def _configured(config: Any) -> list[Listening]:
 
 
 def _addresses(sockets: Any) -> list[Listening]:
-    return addresses_of(sockets.secure_sockets, True) + addresses_of(sockets.insecure_sockets)
+    secure = addresses_of(sockets.secure_sockets, is_tls=True)
+    return secure + addresses_of(sockets.insecure_sockets)
 
 
 def _create_sockets(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
     sockets = wrapped(*args, **kwargs)
-    if (current := _current.get()) is not None:
-        _, addresses = current
-        addresses[:] = _addresses(sockets)
+    server = _current.get()
+    if server is not None:
+        server.addresses[:] = _addresses(sockets)
     return sockets
 
 
 async def _serve(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
-    wrapper, config = args
-    is_wsgi = isinstance(wrapper, import_module("hypercorn.app_wrappers").WSGIWrapper)
+    """Run one server with an observed application, and drain it before its shutdown."""
+    app_wrapper, config = args
+    is_wsgi = isinstance(app_wrapper, import_module("hypercorn.app_wrappers").WSGIWrapper)
     add_hook = MeasuredWsgi if is_wsgi else MeasuredAsgi
-    observed = Observed("hypercorn", wrapper.app, add_hook, _configured(config))
+    observed = Observed("hypercorn", app_wrapper.app, add_hook, _configured(config))
 
     trigger: Any = kwargs.get("shutdown_trigger")
     wait_for_parent = import_module("hypercorn.utils").check_multiprocess_shutdown_event
+    # The trigger of a worker process is ``partial(wait_for_parent, event, sleep)``.
     is_worker = getattr(trigger, "func", None) is wait_for_parent
     if is_worker and observed.observers:
         trigger = _with_sigterm(trigger)
         for observer in observed.observers:
-            observer.hold_signal = lambda: None
+            observer.hold_signal = lambda: None  # The trigger drains, so no signal is delayed.
 
     async def until_drained() -> None:
         await trigger()
@@ -71,15 +90,19 @@ async def _serve(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
     if trigger is not None:
         kwargs["shutdown_trigger"] = until_drained
 
-    wrapper.app = observed.app
+    app_wrapper.app = observed.app
     sockets = kwargs.get("sockets")
-    _current.set((observed, _addresses(sockets) if sockets else []))
+    addresses = _addresses(sockets) if sockets else []
+    _current.set(_Server(observed, addresses))
     with closing(observed):
         await wrapped(*args, **kwargs)
 
 
 def _with_sigterm(trigger: Any) -> Any:
-    """Let SIGTERM stop a worker gracefully. The parent sends it if another worker is killed."""
+    """Return a worker's shutdown trigger that also ends on SIGTERM.
+
+    The parent sends that signal if another worker is killed. The stop is then still graceful.
+    """
     parents_event, sleep = trigger.args
     received: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
@@ -87,12 +110,13 @@ def _with_sigterm(trigger: Any) -> Any:
     def should_stop() -> bool:
         return bool(received) or parents_event.is_set()
 
-    return partial(trigger.func, SimpleNamespace(is_set=should_stop), sleep)
+    event = SimpleNamespace(is_set=should_stop)  # hypercorn uses no other method of the event.
+    return partial(trigger.func, event, sleep)
 
 
 async def _wait_for_shutdown(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
     """Report the server, which begins to wait for its shutdown as soon as it listens."""
-    if (current := _current.get()) is not None:
-        observed, addresses = current
-        observed.serve(addresses)
+    server = _current.get()
+    if server is not None:
+        server.observed.serve(server.addresses)
     await wrapped(*args, **kwargs)

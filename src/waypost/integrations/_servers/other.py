@@ -1,8 +1,14 @@
-"""Declares a hook in code, and observes its application under a server that has no patch.
+"""The hooks that an application declares in its code, as with ``registered(app, "orders")``.
 
-Under ``waypost run``, the command finds the address. Otherwise, the hook needs ``port=``.
-Any script may import the application, so the hook waits until its own process listens on that port,
-or until a server starts the application with ASGI's lifespan protocol.
+A hook gives an application a service name. An ``Observer`` reports that application's server, so
+that it gets registered. Waypost patches the well-known servers to create the observer. This module
+provides the fallback for all other servers:
+
+- Under ``waypost run``, the hook creates an observer at once, and the command finds the address.
+- With ``port=``, the hook waits until its own process listens on that port, or until a server
+  starts the application with ASGI's lifespan protocol. It cannot register earlier, because a script
+  that serves nothing may import the application too.
+- Otherwise, the hook cannot register, and only warns if the process listens on a port.
 """
 
 import os
@@ -36,7 +42,10 @@ _WARNING_LOOKS: Final = 8
 
 
 def declare(name: str, options: HookOptions) -> "AppHook":
-    """Return the hook for a name and its options. An application factory may run many times."""
+    """Return the hook for a name and its options.
+
+    An application factory may run many times, so an identical hook of this process is reused.
+    """
     set_options = given(checked_options(name, options))
     arguments = (name, set_options, read_variables())
     for hook in declared:
@@ -59,21 +68,22 @@ class AppHook(Hook):
     def __init__(self, name: str, options: dict[str, Any]) -> None:
         super().__init__(name, options)
         self.pid = os.getpid()
-        self.on_served = self._give_way
+        self.on_served = self._hand_over_to_patch
         self.arguments = name, options, read_variables()
         self._observer: Observer | None = None
         self._has_server = Flag()
         self._is_patched = False
         declared.append(self)
 
-        if uwsgi := running_uwsgi():
+        uwsgi = running_uwsgi()
+        if uwsgi:
             from waypost.integrations._servers.uwsgi import observe_uwsgi
 
             observe_uwsgi(uwsgi, self)
             return
 
         patch_servers()
-        if hook_key(name) in parent_owners:
+        if hook_key(name) in parent_owners:  # A parent such as ``waypost run`` registers the name.
             self._observer = Observer(self, "", phase="imported")
         else:
             stop_signal.prepare()
@@ -84,18 +94,21 @@ class AppHook(Hook):
         return declare, (self.settings.name, self.settings.options)
 
     def note_startup(self) -> None:
-        """Handle the end of the application's startup. ``port`` may belong to a proxy."""
+        """Begin to observe after the ASGI lifespan's startup, unless an observer already exists."""
         port = self.settings.get("port")
-        if not (self._is_patched or self._observer or is_called_by_test_client()):
-            self._has_server.set()
-            self._serve(own_listener(port) or Listening("", port))
+        if self._is_patched or self._observer or is_called_by_test_client():
+            return
+
+        self._has_server.set()
+        # This process has no socket on the port if the port belongs to a proxy.
+        self._serve(own_listener(port) or Listening("", port))
 
     async def note_shutdown(self) -> None:
         if self._observer is not None:
             await leave_async([self._observer], drain=False)
             self._close()
 
-    def _give_way(self) -> None:
+    def _hand_over_to_patch(self) -> None:
         """Stop observing, because a patched server has taken over the application."""
         self._is_patched = True
         self._has_server.set()
@@ -139,7 +152,8 @@ class AppHook(Hook):
         for doublings in range(_WARNING_LOOKS):
             if self._has_server.wait(WARN_S * 2**doublings):
                 break
-            if addresses := listeners_of([os.getpid()]):
+            addresses = listeners_of([os.getpid()])
+            if addresses:
                 return list(addresses)
         return []
 
@@ -161,7 +175,11 @@ class AppHook(Hook):
 
 
 def _is_unshared(listening: Listening | None) -> bool:
-    """Return False for a socket that a server shares with its workers, which may be loading."""
-    if listening is None or "gunicorn.arbiter" in sys.modules:  # Its master may be hidden from us.
+    """Return True if neither the parent nor a descendant of this process has the socket.
+
+    A shared socket belongs to a server with workers, which may still be loading the application.
+    """
+    # gunicorn always shares its sockets, but this process may not be allowed to see the master's.
+    if listening is None or "gunicorn.arbiter" in sys.modules:
         return False
     return listening not in listeners_of([os.getppid(), *descendants()])

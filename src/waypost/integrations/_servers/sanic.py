@@ -1,4 +1,9 @@
-"""Registers a Sanic application that runs on Sanic's own server, which does not use ASGI."""
+"""Registers a Sanic application that runs on Sanic's own server, which does not use ASGI.
+
+``add_listeners`` follows the start and the stop of each worker process, for which it creates an
+``Observer``. ``methods_for`` measures the requests. A *hook* holds the service's name, its settings
+and its meter, and is the first argument of each callback here.
+"""
 
 from functools import partial
 from time import monotonic
@@ -45,40 +50,50 @@ _running: Final[dict[tuple[Hook, int], MeasuredRequest]] = {}
 
 def add_listeners(app: Any, hook: Hook) -> None:
     """Add listeners and middleware to a Sanic application, in a form that can be pickled."""
-    app.on_response(partial(_responding, hook))
+    app.on_response(partial(_on_response, hook))
     app.add_signal(partial(_websocket_opened, hook), "websocket.handler.before")
     app.add_signal(partial(_websocket_failed, hook), "websocket.handler.exception")
-    app.register_listener(partial(_managing, hook), "main_process_start")
-    app.register_listener(partial(_starting, hook), "before_server_start", priority=_FIRST)
-    app.register_listener(partial(_started, hook), "after_server_start", priority=_LAST)
-    app.register_listener(partial(_stopping, hook), "before_server_stop", priority=_LAST)
+    app.register_listener(partial(_on_main_process_start, hook), "main_process_start")
+    app.register_listener(
+        partial(_before_server_start, hook), "before_server_start", priority=_FIRST
+    )
+    app.register_listener(partial(_after_server_start, hook), "after_server_start", priority=_LAST)
+    app.register_listener(partial(_before_server_stop, hook), "before_server_stop", priority=_LAST)
 
 
-async def _managing(hook: Hook, _app: Any) -> None:
-    hook.on_served()  # The main process holds the socket, but only its workers serve.
+async def _on_main_process_start(hook: Hook, _app: Any) -> None:
+    # The main process holds the socket, but only its workers serve. Keep the hook from registering
+    # this process by itself.
+    hook.on_served()
 
 
-async def _starting(hook: Hook, app: Any) -> None:
+async def _before_server_start(hook: Hook, app: Any) -> None:
     hook.on_served()
     if not (app.asgi or is_called_by_test_client()):
         observer = Observer(hook, "Sanic")
         _observers[hook] = observer
-        observer.hold_signal = lambda: None  # ``_stopping`` drains, so no signal is delayed.
+        # ``_before_server_stop`` drains the instance, so the stop signal need not be delayed.
+        observer.hold_signal = lambda: None
 
 
-async def _started(hook: Hook, app: Any) -> None:
-    pending_s = monotonic()  # The latest time at which a worker was still starting
+async def _after_server_start(hook: Hook, app: Any) -> None:
+    """Report that this worker serves, once all workers have finished their startup.
+
+    Sanic 25.12 can only stop cleanly once its manager process has seen every worker start.
+    """
+    last_starting_s = monotonic()  # The latest time at which a worker was still starting
 
     def has_started() -> bool:
-        # Sanic 25.12 can only stop cleanly once its manager has seen every worker start.
-        nonlocal pending_s
+        nonlocal last_starting_s
+        # ``app.m`` is the multiplexer, which has the workers' states. A single process has none.
         workers = app.m.workers.values() if hasattr(app, "multiplexer") else ()
         states = [worker.get("state") for worker in workers if worker.get("server")]
         if any(state in _STARTING for state in states):
-            pending_s = monotonic()
-        return monotonic() > pending_s + _MANAGER_S
+            last_starting_s = monotonic()
+        return monotonic() > last_starting_s + _MANAGER_S
 
-    if (observer := _observers.get(hook)) is not None:
+    observer = _observers.get(hook)
+    if observer is not None:
         addresses = [_address_of(server.settings) for server in app.state.server_info]
         observer.serve_when(has_started, partial(observer.serve, addresses, running_loop()))
 
@@ -90,22 +105,25 @@ def _address_of(settings: dict[str, Any]) -> Listening:
     return Listening.at(name, bool(settings.get("ssl")))
 
 
-async def _stopping(hook: Hook, _app: Any) -> None:
-    if (observer := _observers.pop(hook, None)) is not None:
+async def _before_server_stop(hook: Hook, _app: Any) -> None:
+    observer = _observers.pop(hook, None)
+    if observer is not None:
         # Sanic closes its socket only after this listener.
         await leave_async([observer], drain=True)
         observer.close()
 
 
-def _responding(hook: Hook, request: Any, response: Any) -> None:
-    if (measured := _running.get((hook, id(request)))) is not None:
+def _on_response(hook: Hook, request: Any, response: Any) -> None:
+    measured = _running.get((hook, id(request)))
+    if measured is not None:
         measured.respond(status_of_http(response.status))
         if not response.body:
             measured.note_chunk()  # The handler may stream the body.
 
 
 def _websocket_opened(hook: Hook, request: Any, websocket: Any) -> None:
-    if (measured := _running.get((hook, id(request)))) is not None:
+    measured = _running.get((hook, id(request)))
+    if measured is not None:
         measure_close(websocket, measured, lambda: websocket.ws_proto.state.name == "OPEN")
 
 
@@ -130,7 +148,8 @@ def methods_for(base: Any, hook: Hook) -> dict[str, Any]:
 
         targets = ",".join(request.headers.getall(TARGET_HEADER, ()))
         port = request.conn_info.server_port
-        if target := rejected_target(hook.name, targets, port):
+        target = rejected_target(hook.name, targets, port)
+        if target:  # The caller meant another service, which may have had this address before.
             await _reject(request, target)
             return
 
@@ -138,12 +157,14 @@ def methods_for(base: Any, hook: Hook) -> dict[str, Any]:
         measured = MeasuredRequest(hook.meter, kind, request.method, request.path)
         _running[hook, id(request)] = measured
         if request.headers.get("upgrade", "").lower() == "websocket":
-            measured.respond("", is_timed=False)  # No middleware sees the handshake's response.
+            # No middleware sees the handshake's response, so record a success ("") now.
+            measured.respond("", is_timed=False)
             measured.note_upgrade()
 
         try:
             await base.handle_request(app, request)
-            if (response := request.stream.response) is not None:
+            response = request.stream.response
+            if response is not None:
                 measured.respond(status_of_http(response.status))
         finally:
             del _running[hook, id(request)]

@@ -1,4 +1,4 @@
-"""Patches uvicorn."""
+"""Patches uvicorn, so that its application is measured and its addresses are reported."""
 
 from typing import Any
 
@@ -14,6 +14,7 @@ def install(module: Any) -> None:
 
 
 def _configured(settings: dict[str, Any]) -> list[Listening]:
+    """Return the TCP address in uvicorn's settings, or an empty list if there is none."""
     has_port = not settings.get("uds") and settings.get("fd") is None
     return [Listening.at(("", settings.get("port", 8000)))] if has_port else []
 
@@ -26,7 +27,8 @@ def _run(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
 async def _startup(wrapped: Any, server: Any, args: Any, kwargs: Any) -> None:
     config = server.config
     addresses = addresses_of(kwargs.get("sockets") or ()) or _configured(config.__dict__)
-    observed = server._waypost = Observed("uvicorn", config.loaded_app, MeasuredAsgi, addresses)
+    observed = Observed("uvicorn", config.loaded_app, MeasuredAsgi, addresses)
+    server._waypost = observed
     config.loaded_app = observed.app
 
     try:
@@ -43,7 +45,8 @@ async def _startup(wrapped: Any, server: Any, args: Any, kwargs: Any) -> None:
 
 
 async def _shutdown(wrapped: Any, server: Any, args: Any, kwargs: Any) -> None:
-    if (observed := getattr(server, "_waypost", None)) is None:  # It started before the patch.
+    observed = getattr(server, "_waypost", None)
+    if observed is None:  # The server started before the patch.
         await wrapped(*args, **kwargs)
         return
 

@@ -59,10 +59,11 @@ def observe_uwsgi(uwsgi: Any, hook: Hook) -> None:
         if uwsgi.worker_id() == 0:  # Mules and spoolers serve no requests.
             return
 
-        if not observers:
+        if not observers:  # Only the first hook of a worker installs the signal handlers.
             _signals.listen()
         observer = Observer(hook, "uWSGI")
         observer.hold_signal = _signals.hold
+        # ``hold`` returns True once uWSGI has installed its handlers, at the end of its start.
         observer.serve_when(_signals.hold, partial(observer.serve, _addresses(uwsgi)))
 
     if uwsgi.worker_id() == 0:  # This process has yet to fork the workers.
@@ -143,34 +144,48 @@ def _addresses(uwsgi: Any) -> list[Listening]:
     options = _HTTP_ROUTERS if _values(uwsgi, *_HTTP_ROUTERS) else _HTTP_SOCKETS
     for option in options:
         for value in _values(uwsgi, option):
-            address = value.partition(",")[0]  # A certificate and a key may follow.
-            if address.startswith("="):  # "=0" refers to the first shared socket.
-                address = _values(uwsgi, "shared-socket")[int(address[1:])]
-            host, _, number = address.rpartition(":")
-            if number.isdigit() and int(number):
-                addresses.append(Listening.at((host.strip("[]"), number), "https" in option))
+            address = _parse_address(uwsgi, value, is_tls="https" in option)
+            if address is not None:
+                addresses.append(address)
 
+    # The options may not name a port, as in ":0", so ask the workers' sockets.
     if not addresses and _values(uwsgi, *_HTTP_SOCKETS, "protocol"):
         addresses = [Listening.at(name_of_socket(descriptor)) for descriptor in uwsgi.sockets]
-    return addresses or [Listening("", 0)]
+    return addresses or [Listening(host="", port=0)]  # Port 0 means that there is no TCP port.
+
+
+def _parse_address(uwsgi: Any, value: str, *, is_tls: bool) -> Listening | None:
+    """Parse a value such as "0.0.0.0:8443,cert.pem,key.pem". Return None if it names no port."""
+    address = value.partition(",")[0]
+    if address.startswith("="):  # "=0" refers to the first shared socket.
+        index = int(address.removeprefix("="))
+        address = _values(uwsgi, "shared-socket")[index]
+
+    host, _, port = address.rpartition(":")
+    if not port.isdigit() or int(port) == 0:
+        return None
+    return Listening.at((host.strip("[]"), port), is_tls)
 
 
 class _StopSignals:
     """Delays the signals that stop a worker until its instances are drained.
 
-    ``listen`` installs Python's handlers while the application loads. uWSGI then replaces them, and
-    ``hold`` puts them back. After a signal and the drain, the worker gets uWSGI's handler for
-    SIGHUP again, and sends that signal to itself.
+    Python's ``signal`` module cannot see the handlers that uWSGI installs in C, so this class reads
+    and writes the addresses of the C handlers. A worker goes through these steps:
+
+    1. While the application loads, ``listen`` installs Python's handlers.
+    2. uWSGI replaces them with its own. ``hold`` saves the one for SIGHUP, and restores Python's.
+    3. A signal wakes the thread in ``_stop_on_signal``, which drains the instances.
+    4. That thread restores uWSGI's handler for SIGHUP, and sends SIGHUP to the main thread.
 
     Attributes:
-        _own_handler: The address of Python's C handler, which writes to the wakeup descriptor.
-        _graceful_handler: The address of uWSGI's C handler for SIGHUP, or 0 until ``hold`` has
-            found it. While it is 0, the worker is still loading.
+        _python_handler: The address of Python's C handler, which writes to the wakeup descriptor.
+        _graceful_handler: The address of uWSGI's C handler for SIGHUP, or 0 until step 2.
     """
 
     def __init__(self) -> None:
         self._numbers: tuple[int, ...] = ()
-        self._own_handler = 0
+        self._python_handler = 0
         self._graceful_handler = 0
         self._main_thread = 0
         self._is_drained = False
@@ -178,7 +193,8 @@ class _StopSignals:
 
     def listen(self) -> None:
         """Start to listen for the signals. Call this method on the worker's main thread."""
-        self._numbers = signal.SIGHUP, signal.SIGINT, signal.SIGTERM  # Windows has no SIGHUP.
+        # These are not a module constant, because Windows has no SIGHUP.
+        self._numbers = signal.SIGHUP, signal.SIGINT, signal.SIGTERM
         self._main_thread = unpatched("_thread", "get_ident")()
         reader, writer = os.pipe()
         os.set_blocking(writer, False)
@@ -187,7 +203,7 @@ class _StopSignals:
         for number in self._numbers:
             signal.signal(number, self._exit_if_loading)
 
-        self._own_handler = c_handler(signal.SIGTERM)
+        self._python_handler = c_handler(signal.SIGTERM)
 
         start_thread(lambda: self._stop_on_signal(reader), "waypost drain")
 
@@ -197,27 +213,40 @@ class _StopSignals:
         uWSGI installs the handlers after it has loaded the application, and that of SIGTERM last.
         """
         with self._lock:
-            if not self._is_drained and c_handler(signal.SIGTERM) != self._own_handler:
-                if (handler := c_handler(signal.SIGHUP)) != self._own_handler:
-                    self._graceful_handler = handler
+            if not self._is_drained and c_handler(signal.SIGTERM) != self._python_handler:
+                hangup_handler = c_handler(signal.SIGHUP)
+                if hangup_handler != self._python_handler:
+                    self._graceful_handler = hangup_handler
                 for number in self._numbers:
-                    set_c_handler(number, self._own_handler)
-        return bool(self._graceful_handler)
+                    set_c_handler(number, self._python_handler)
+        return not self._is_loading
+
+    @property
+    def _is_loading(self) -> bool:
+        """Whether the worker is still loading the application."""
+        return not self._graceful_handler
 
     def _exit_if_loading(self, _number: int, _frame: object) -> None:
         # A worker that hangs while it imports the application must still be able to stop.
-        if not self._graceful_handler:
+        if self._is_loading:
             os._exit(1)
 
-    def _stop_on_signal(self, reader: int) -> None:
-        # Python writes the number of each signal to the wakeup descriptor, as one byte.
-        while (number := os.read(reader, 1)[0]) not in self._numbers:
-            pass
-        if not self._graceful_handler:
-            return  # The worker is still loading, so ``_exit_if_loading`` ends it.
+    def _wait_for_signal(self, reader: int) -> int:
+        """Block until a stop signal arrives, and return its number."""
+        while True:
+            # Python writes the number of each signal to the wakeup descriptor, as one byte.
+            number = os.read(reader, 1)[0]
+            if number in self._numbers:
+                return number
 
-        drain = number != signal.SIGHUP or not _hangup_means_reload(running_uwsgi())
-        leave_all(observers.copy(), drain=drain)
+    def _stop_on_signal(self, reader: int) -> None:
+        number = self._wait_for_signal(reader)
+        if self._is_loading:
+            return  # ``_exit_if_loading`` ends the worker.
+
+        is_reload = number == signal.SIGHUP and _hangup_means_reload(running_uwsgi())
+        leave_all(observers.copy(), drain=not is_reload)
+
         # Only on SIGHUP does a worker finish its requests before it exits.
         with self._lock:
             self._is_drained = True

@@ -42,15 +42,16 @@ def open_by_name(router: CallRouter, request: Any, send: Open) -> Any:
     host = url.hostname or ""
     route = router.find(host, url.port, request.type)
     assert route is not None
-    return _UrllibCall(router, route, request, (host, url.port), headers, send).run()
+    return _UrllibCall(router, route, request, host, url.port, headers, send).run()
 
 
-def _followed(name: str) -> Any:
+def _reporting_read(name: str) -> Any:
     """Return the read method ``name`` of a response, which also reports to its ``OpenBody``."""
 
     def read(self: "_Response", *arguments: Any, **options: Any) -> Any:
         method = getattr(super(_Response, self), name)
-        if (body := self.open_body) is None:
+        body = self.open_body
+        if body is None:
             return method(*arguments, **options)
 
         self.open_body = None  # These methods call each other, and a wait must count only once.
@@ -67,11 +68,13 @@ def _followed(name: str) -> Any:
 
 
 class _Response(HTTPResponse):
+    """A response that tells the balancer how long its body takes, and whether the body breaks."""
+
     open_body: OpenBody | None = None
-    read = _followed("read")
-    read1 = _followed("read1")
-    readinto = _followed("readinto")
-    readline = _followed("readline")
+    read = _reporting_read("read")
+    read1 = _reporting_read("read1")
+    readinto = _reporting_read("readinto")
+    readline = _reporting_read("readline")
 
     def close(self) -> None:
         if self.open_body is not None:
@@ -80,6 +83,8 @@ class _Response(HTTPResponse):
 
 
 class _UrllibCall(SyncCall[Any]):
+    """One call to a service. The base class picks the instances, and retries failed attempts."""
+
     status_field = "status"
 
     def __init__(
@@ -87,17 +92,20 @@ class _UrllibCall(SyncCall[Any]):
         router: CallRouter,
         route: Route,
         request: Any,
-        called: tuple[str, int | None],
+        host: str,
+        port: int | None,
         headers: dict[str, str],
         send: Open,
     ) -> None:
         self._request = request
-        self._host, self._port = called
+        self._host = host
+        self._port = port
         self._headers = headers
         self._send = send
         self.needs_tls = request.type == "https"
 
-        is_default = type(request.timeout) is object  # The default timeout is a sentinel.
+        # Without a timeout argument, urllib stores a plain ``object()`` as a sentinel.
+        is_default = type(request.timeout) is object
         self._timeout_s = socket.getdefaulttimeout() if is_default else request.timeout
         can_resend = isinstance(request.data, bytes | None)
         super().__init__(router, route, request.get_method(), can_resend, self._timeout_s or inf)
@@ -109,44 +117,53 @@ class _UrllibCall(SyncCall[Any]):
         return self._headers.items()
 
     def send(self, endpoint: TrackedEndpoint) -> Any:
+        """Make one attempt, by sending a copy of the request to an instance."""
         instance = endpoint.record.instance
         sent = copy.copy(self._request)
-        to = destination_of(
+        destination = destination_of(
             instance, self._host, self._port, self.needs_tls, self.settings.server_name
         )
-        to = secured(to, instance, self.route.service)
+        destination = secured(destination, instance, self.route.service)
         target = target_of(instance.service, instance.host, instance.port)
 
         sent.headers = self._headers.copy()
         sent.headers.pop("Proxy-authorization", None)  # A redirect keeps this header.
         sent.unredirected_hdrs = {TARGET_HEADER.capitalize(): target}
-        if to.is_renamed and sent.headers.get("Host") == sent.host:
-            sent.headers["Host"] = to.authority
+        # A destination is "renamed" if the instance expects another host name than the called one.
+        if destination.is_renamed and sent.headers.get("Host") == sent.host:
+            sent.headers["Host"] = destination.authority
 
         sent.timeout = shorter(self._timeout_s, self.limit_s)
-        sent.waypost_connect = partial(self._connect, to)
-        response = self._send(sent, to.uses_tls)
+        sent.waypost_connect = partial(self._connect, destination)
+        response = self._send(sent, destination.uses_tls)
 
-        if location := response.headers.get("location"):
-            if to.is_renamed:
-                location = as_called(location, to, sent.full_url)
+        # A redirect must use the name and the scheme that the caller has used.
+        location = response.headers.get("location")
+        if location:
+            if destination.is_renamed:
+                location = as_called(location, destination, sent.full_url)
             if self.needs_tls:  # Prevent a downgrade.
                 location = with_scheme(location, self._host, "https")
             response.headers.replace_header("location", location)
         return response
 
     def _connect(
-        self, to: Destination, http_class: Any, host: str, timeout: float | None, **options: Any
+        self,
+        destination: Destination,
+        http_class: Any,
+        host: str,
+        timeout: float | None,
+        **options: Any,
     ) -> Any:
         """Return an open connection whose socket goes to the instance."""
 
         def open_socket(_address: object, *arguments: Any) -> socket.socket:
-            return socket.create_connection((to.host, to.port), *arguments)
+            return socket.create_connection((destination.host, destination.port), *arguments)
 
         # The certificate is verified for the connection's host.
-        host = to.name if to.uses_tls else host
-        if to.mutual_tls:
-            options["context"] = to.mutual_tls
+        host = destination.name if destination.uses_tls else host
+        if destination.mutual_tls:
+            options["context"] = destination.mutual_tls
         connection = http_class(host, timeout=shorter(timeout, self.connect_s), **options)
         connection._create_connection = open_socket  # noqa: SLF001
         connection.response_class = partial(begin_response, _Response, self._timeout_s)

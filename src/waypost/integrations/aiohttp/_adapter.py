@@ -1,4 +1,9 @@
-"""The client middleware for aiohttp."""
+"""The client middleware for aiohttp, which balances the requests to services.
+
+A request to a service is a *call*. It makes one or more *attempts*, each at one instance. The
+middleware attaches an ``Attempt`` to the request, and the ``Connector`` then connects to that
+attempt's instance instead of the host in the URL.
+"""
 
 import asyncio
 import copy
@@ -72,18 +77,21 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
         url = request.url
         host = url.raw_host or ""
         port = url.explicit_port
-        route = router.routes.get(host) if port is None else None
+        route = router.routes.get(host) if port is None else None  # This is the cached route.
         if route is None:
-            if (route := await router.find_async(host, port, url.scheme)) is None:
+            route = await router.find_async(host, port, url.scheme)
+            if route is None:  # The host is not a service.
                 return await handler(request)
         elif route.service.must_catch_up():
-            # A silent registry must leave time for the call. A request's own timeout is not known.
+            # The cached instances may be outdated, so wait for the registry. Leave half of the
+            # session's timeout for the call. A middleware cannot see the request's own timeout.
             total_s = request.session.timeout.total
             with suppress(TimeoutError):
                 async with asyncio.timeout(total_s / 2 if total_s else None):
                     await route.catch_up()
 
-        if (failed := _failed.get()) is not None:
+        failed = _failed.get()
+        if failed is not None:
             _failed.set(None)
             earlier, earlier_error = failed
             # A new request object for the same call is aiohttp's repetition. See ``_failed``.
@@ -106,6 +114,8 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
 
 
 class _AiohttpCall(AsyncCall[ClientResponse]):
+    """One call to a service. The base class picks the instances, and retries failed attempts."""
+
     status_field = "status"
 
     def __init__(
@@ -117,7 +127,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         self._url = url
 
         connector: Any = request.session.connector
-        # If the connector is already wrapped, its ``connect`` is a method of the wrapper.
+        # Wrap the session's connector once. After that, its ``connect`` is a method of the wrapper.
         wrapper = getattr(connector.connect, "__self__", None) if connector else None
         if type(wrapper) is not Connector:
             wrapper = Connector(connector)
@@ -127,8 +137,8 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             request.update_proxy(None, None, None)
         self._tls_name = request.server_hostname
         self.needs_tls = url.scheme in TLS_SCHEMES
-        # Only the connector learns the caller's timeout. Until then, aiohttp enforces it alone.
         can_resend = isinstance(request.body, _WHOLE_BODIES)
+        # The timeout is infinite for now, because only ``Connector.connect`` sees the caller's.
         super().__init__(router, route, request.method, can_resend, inf)
 
     def headers(self) -> HeaderItems:
@@ -144,6 +154,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         return bytes_of(body)
 
     async def send(self, endpoint: TrackedEndpoint) -> ClientResponse:
+        """Make one attempt at an instance, and return its response."""
         request: Any = self._request
         url = self._url
         service = self.route.service
@@ -155,17 +166,18 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             self.needs_tls,
             self.settings.server_name,
         )
-        to = pool.destination
+        destination = pool.destination
 
         # A retry needs a copy of the request, because an earlier attempt may still be closing. So
-        # does a change of ``Host``, because a middleware may send the original again.
-        if len(self.tried) > 1 or to.is_renamed:
+        # does an instance that expects another ``Host`` (it is "renamed"), because a middleware
+        # may send the original request again.
+        if len(self.tried) > 1 or destination.is_renamed:
             request = copy.copy(request)
             request.url = url
             request.server_hostname = self._tls_name
             request.headers = request.headers.copy()
-            if to.is_renamed and request.headers.get("Host") == url.host_port_subcomponent:
-                request.headers["Host"] = to.authority
+            if destination.is_renamed and request.headers.get("Host") == url.host_port_subcomponent:
+                request.headers["Host"] = destination.authority
         request.headers[TARGET_HEADER] = pool.target
 
         attempt = Attempt(self, endpoint, url, pool)
@@ -173,38 +185,44 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         try:
             sending = self._handler(request)
             if self.limit_s != inf:
-                sending = self._limited(sending, attempt)
+                sending = self._await_within_limit(sending, attempt)
             response = await sending
         except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError):
+            # Remember a server that closes its connections after chunked responses.
             if attempt.use is not None and attempt.use.chunked_type is not None:
                 pool.reuse.note_closed()
             raise
         finally:
             request.waypost_attempt = None
 
+        # Record the facts that decide whether the next request may reuse this connection.
         headers = response.headers
-        if (use := attempt.use) is not None:
+        use = attempt.use
+        if use is not None:
             use.responded_s = monotonic()
             is_chunked = hdrs.TRANSFER_ENCODING in headers
             use.chunked_type = headers.get(hdrs.CONTENT_TYPE, "") if is_chunked else None
 
-        if location := headers.get(hdrs.LOCATION):
-            self._restore_location(response, location, to)
+        location = headers.get(hdrs.LOCATION)
+        if location:
+            self._restore_location(response, location, destination)
 
         if self.is_idempotent and not response.content.is_eof():
             await _read_ahead(response)
         return response
 
-    def _restore_location(self, response: ClientResponse, location: str, to: Destination) -> None:
+    def _restore_location(
+        self, response: ClientResponse, location: str, destination: Destination
+    ) -> None:
         """Make a ``Location`` header use the name and the scheme that the caller has used."""
-        if to.is_renamed:
-            location = as_called(location, to, str(self._url))
+        if destination.is_renamed:
+            location = as_called(location, destination, str(self._url))
         if self.needs_tls and 300 <= response.status < 400:  # Prevent a downgrade.
             location = with_scheme(location, self._url.raw_host or "", "https")
         if location != response.headers[hdrs.LOCATION]:
             _set_location(response, location)
 
-    async def _limited(
+    async def _await_within_limit(
         self, sending: Awaitable[ClientResponse], attempt: Attempt
     ) -> ClientResponse:
         """Await a response within the attempt's time limit.
@@ -243,36 +261,46 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         return response.connection is not None
 
     def follow(self, response: ClientResponse, body: OpenBody) -> None:
+        """Tell ``body`` when the response's body ends, which also ends the attempt."""
         assert response.connection is not None
         if is_websocket(response.status, response.headers):
             follow_websocket(response.connection, body)
             return
         # After status 101, the connection carries another protocol, whose lifetime is no latency.
-        end = body.close if response.status == 101 else partial(_end, response.content, body)
-        response.connection.add_callback(end)
+        if response.status == 101:
+            response.connection.add_callback(body.close)
+        else:
+            response.connection.add_callback(partial(_end_attempt, response.content, body))
 
     def no_instance(self, why: str) -> Exception:
         return aiohttp.ClientConnectorError(self._request.connection_key, OSError(None, why))
 
 
-def _end(content: aiohttp.StreamReader, body: OpenBody) -> None:
+def _end_attempt(content: aiohttp.StreamReader, body: OpenBody) -> None:
     """End an attempt whose response has released its connection."""
     error = content.exception()
     if content.is_eof():
-        body.arrive()
-    # aiohttp sets a plain ClientConnectionError when the caller closes the response.
-    elif error is not None and type(error) is not aiohttp.ClientConnectionError:
+        body.arrive()  # The whole duration counts as the response time.
+        return
+
+    # aiohttp sets a plain ClientConnectionError when the caller closes the response. Any other
+    # error means that the body broke.
+    if error is not None and type(error) is not aiohttp.ClientConnectionError:
         body.fail(error)
-    elif isinstance(cause := sys.exception(), asyncio.CancelledError | TimeoutError):
-        if isinstance(cause, TimeoutError) or not content.total_bytes:
-            body.fail(asyncio.CancelledError())
-        else:  # The caller may merely have stopped a stream that was still flowing.
-            body.arrive()
+        return
+
+    # The caller has closed the response early. The exception that it is handling tells why.
+    cause = sys.exception()
+    if not isinstance(cause, asyncio.CancelledError | TimeoutError):
+        body.close()  # It needs no more of the body.
+    elif isinstance(cause, TimeoutError) or not content.total_bytes:
+        body.fail(asyncio.CancelledError())  # It has given up waiting.
     else:
-        body.close()
+        body.arrive()  # It may merely have stopped a stream that was still flowing.
 
 
 def _set_location(response: Any, location: str) -> None:
+    """Replace the ``Location`` header, although aiohttp makes a response's headers read-only."""
     read_only = response.headers.__class__
     headers = response.headers.copy()
     headers["Location"] = location
@@ -293,14 +321,16 @@ async def _read_ahead(response: ClientResponse) -> None:
     """
     body = response.content
     length = response.content_length
-    room, _ = body.get_read_buffer_limits()
-    if length is None or length > room or "Content-Encoding" in response.headers:
+    buffer_bytes, _ = body.get_read_buffer_limits()
+    if length is None or length > buffer_bytes or "Content-Encoding" in response.headers:
         return
-    if (timeout := total_timeout(response)) is None:
+    timeout = total_timeout(response)
+    if timeout is None:
         return
 
     try:
-        if (error := body.exception()) is not None:
+        error = body.exception()
+        if error is not None:
             raise error
         with timeout:  # Unlike read(), wait_eof() ignores the session's total timeout.
             await body.wait_eof()

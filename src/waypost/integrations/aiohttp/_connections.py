@@ -44,12 +44,12 @@ class InstancePool:
         reuse: What is known about the server's handling of idle connections.
     """
 
-    def __init__(self, instance: Instance, to: Destination) -> None:
-        self.destination = to
-        scheme = "https" if to.uses_tls else "http"
-        self.origin = URL(f"{scheme}://{Address(to.host, to.port)}", encoded=True)
+    def __init__(self, instance: Instance, destination: Destination) -> None:
+        self.destination = destination
+        scheme = "https" if destination.uses_tls else "http"
+        self.origin = URL(f"{scheme}://{Address(destination.host, destination.port)}", encoded=True)
         self.target = target_of(instance.service, instance.host, instance.port)
-        self.reuse = reuse_of(to.host, to.port)
+        self.reuse = reuse_of(destination.host, destination.port)
         self.is_closed = False
         self.connections: dict[Any, Connection] = {}
         """The latest ``Connection`` of each protocol."""
@@ -115,8 +115,8 @@ class Connector:
         # By default, a pool is busy while its instance has a call in flight. Such a call may only
         # be waiting for the connector's limit, so look at the pool's connections instead.
         self.pools = InstancePools(InstancePool, InstancePool.is_busy)
-        self._cached: tuple[object, float, object] = None, inf, None
-        """The two arguments and the result of the latest call of ``_limited``."""
+        self._timeout_cache: tuple[object, float, object] = None, inf, None
+        """The two arguments and the result of the latest call of ``_with_connect_limit``."""
 
     def close(self, **options: Any) -> Any:
         self.pools.take_all()  # They must no longer count toward the process's limit.
@@ -131,16 +131,18 @@ class Connector:
         attempt: Attempt | None = getattr(req, "waypost_attempt", None)
         url = req.url
         tls_name = req.server_hostname
-        # A later middleware may have sent the request to another host.
+        # Connect as usual if the request is not for a service, or if a later middleware has sent it
+        # to another host.
         if attempt is None or (url is not attempt.url and url.raw_host != attempt.url.raw_host):
             connection = await self._connect(req, traces=traces, timeout=timeout)
             # If the connection last served an instance, closing that pool must no longer abort it.
-            if latest := getattr(connection.protocol, "waypost_use", None):
+            latest = getattr(connection.protocol, "waypost_use", None)
+            if latest:
                 latest.pool.connections.pop(connection.protocol, None)
             return connection
 
         call = attempt.call
-        to = attempt.pool.destination
+        destination = attempt.pool.destination
         attempt.has_dialed = True
 
         # The middleware cannot see the request's timeouts, so the call learns them here.
@@ -148,17 +150,18 @@ class Connector:
         if timeout.total:
             call.ends_s = min(call.ends_s, call.began_s + timeout.total)
 
-        cached_timeout, cached_connect_s, limited = self._cached
+        # Limit the time to connect. Most requests have the same timeouts, so reuse the last result.
+        cached_timeout, cached_connect_s, limited = self._timeout_cache
         connect_s = min(call.connect_s, call.settings.attempt_timeout_s)
         if cached_timeout is not timeout or cached_connect_s != connect_s:
-            limited = _limited(timeout, connect_s)
-            self._cached = timeout, connect_s, limited
+            limited = _with_connect_limit(timeout, connect_s)
+            self._timeout_cache = timeout, connect_s, limited
 
         # The request has the instance's address and TLS settings until it has a connection.
         req.url = attempt.pool.origin
-        req.server_hostname = (tls_name or to.name) if to.uses_tls else None
+        req.server_hostname = (tls_name or destination.name) if destination.uses_tls else None
         own_tls = req._ssl  # noqa: SLF001
-        req._ssl = to.mutual_tls or own_tls  # noqa: SLF001
+        req._ssl = destination.mutual_tls or own_tls  # noqa: SLF001
         try:
             while True:
                 connection = await self._connect(req, traces=traces, timeout=limited)
@@ -172,6 +175,7 @@ class Connector:
                     connection.close()
                     continue
 
+                # A call that cannot be retried avoids a connection that the server may be closing.
                 if call.checks_age and is_too_old(
                     attempt.endpoint, use.responded_s, partial(_is_open, protocol)
                 ):
@@ -179,11 +183,13 @@ class Connector:
                     continue
 
                 use.pool.connections[protocol] = connection
+                # Close the pools of the instances that are no longer needed.
                 for unused in self.pools.take_unused():
                     unused.close()
 
-                if use.chunked_type is not None and not await _may_follow_chunks(connection, use):
-                    continue  # ``_may_follow_chunks`` has closed the connection.
+                was_chunked = use.chunked_type is not None
+                if was_chunked and not await _is_reusable_after_chunks(connection, use):
+                    continue  # The check has closed the connection.
 
                 attempt.use = use
                 timer = attempt.timer
@@ -249,8 +255,11 @@ def _is_open(protocol: Any) -> bool:
         return not selector.select(timeout=0)  # A socket that the server has closed is readable.
 
 
-async def _may_follow_chunks(connection: Any, use: LatestUse) -> bool:
-    """Check a connection that has carried a chunked response, and close it if it is unsafe."""
+async def _is_reusable_after_chunks(connection: Any, use: LatestUse) -> bool:
+    """Return True if a connection may be reused after a chunked response, or else close it.
+
+    Some servers close the connection just after each streamed response, without announcing it.
+    """
     protocol = connection.protocol
     is_safe = False
     try:
@@ -263,7 +272,7 @@ async def _may_follow_chunks(connection: Any, use: LatestUse) -> bool:
     return is_safe
 
 
-def _limited(timeout: ClientTimeout, connect_s: float) -> ClientTimeout:
+def _with_connect_limit(timeout: ClientTimeout, connect_s: float) -> ClientTimeout:
     """Return a copy of ``timeout`` that allows at most ``connect_s`` to open a socket."""
     # ``sock_connect`` excludes the name lookup and the wait for a free slot in the pool.
     return ClientTimeout(

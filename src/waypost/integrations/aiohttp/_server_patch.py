@@ -1,7 +1,7 @@
 """Patches aiohttp's server, and measures its requests."""
 
 from contextlib import ExitStack
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from aiohttp import web
 
@@ -27,8 +27,14 @@ def install(module: Any) -> None:
         wrap(module, f"{site}.start", _start_site)
 
 
-_running: Final[dict[object, tuple[Observed, list[Listening]]]] = {}
-"""The runners between their setup and their cleanup, with the addresses of their sites."""
+class _Runner(NamedTuple):
+    observed: Observed
+    addresses: list[Listening]
+    """The addresses of the runner's sites that have started so far."""
+
+
+_running: Final[dict[object, _Runner]] = {}
+"""The state of each ``AppRunner`` between its setup and its cleanup."""
 
 
 async def _setup(wrapped: Any, runner: Any, args: Any, kwargs: Any) -> None:
@@ -38,13 +44,14 @@ async def _setup(wrapped: Any, runner: Any, args: Any, kwargs: Any) -> None:
         if not app.frozen:
             measure(app, hook)
 
+    # ``Observed`` searches the middlewares for existing hooks. ``add_hook`` changes ``app`` itself.
     observed = Observed("aiohttp", tuple(app.middlewares), add_hook)
     try:
         await wrapped(*args, **kwargs)
     except BaseException:
         observed.close()
         raise
-    _running[runner] = observed, []
+    _running[runner] = _Runner(observed, addresses=[])
 
 
 async def _start_site(wrapped: Any, site: Any, args: Any, kwargs: Any) -> None:
@@ -58,22 +65,27 @@ async def _start_site(wrapped: Any, site: Any, args: Any, kwargs: Any) -> None:
 async def _cleanup(wrapped: Any, runner: Any, args: Any, kwargs: Any) -> None:
     with ExitStack() as stack:
         if runner in _running:
-            observed, _ = _running.pop(runner)
+            observed = _running.pop(runner).observed
             stack.callback(observed.close)
             await observed.leave()
         await wrapped(*args, **kwargs)
 
 
 def measure(app: web.Application, hook: Hook) -> None:
-    """Add the middleware in front of the application's own, which may require authentication."""
+    """Add a middleware that measures the requests, and rejects those meant for another service.
+
+    It runs before the application's own middlewares, which may require authentication.
+    """
     # The key is the id of the request's writer, because the clones of a request share the writer.
     running: dict[int, MeasuredRequest] = {}
 
     @web.middleware
     async def middleware(request: web.Request, handler: Any) -> web.StreamResponse:
-        if targets := request.headers.getall(TARGET_HEADER, None):
+        targets = request.headers.getall(TARGET_HEADER, None)
+        if targets:
             port = Listening.at(request.get_extra_info("sockname") or "").port
-            if target := rejected_target(hook.name, targets[-1], port):
+            target = rejected_target(hook.name, targets[-1], port)
+            if target:
                 return await _reject(request, target)
 
         kind = kind_of(request.path, request.headers.get)
@@ -98,7 +110,8 @@ def measure(app: web.Application, hook: Hook) -> None:
 
     async def prepared(request: web.Request, response: web.StreamResponse) -> None:
         # A response that is prepared while its handler is running is a stream or a WebSocket.
-        if (measured := running.get(id(request.writer))) is not None:
+        measured = running.get(id(request.writer))
+        if measured is not None:
             _note_response(measured, request, response.status)
             measured.note_chunk()
             socket = response

@@ -1,4 +1,8 @@
-"""Passes the frames on an aiohttp connection to an ``OpenWebSocket``."""
+"""Passes the frames on an aiohttp connection to an ``OpenWebSocket``, which follows its outcome.
+
+A ``SocketProxy`` stands in for one of aiohttp's objects, its ``_target``. The subclasses here also
+show the bytes in each direction to ``_socket``, which is the ``OpenWebSocket``.
+"""
 
 from typing import Any
 
@@ -40,7 +44,7 @@ def follow_websocket(connection: Any, body: OpenBody) -> None:
         return
 
     def set_parser(parser: Any, *more: Any, **named: Any) -> None:
-        del protocol.set_parser
+        del protocol.set_parser  # Remove this override, so that the next line calls the real one.
         protocol.set_parser(_Parser(parser, socket), *more, **named)
 
     protocol.set_parser = set_parser

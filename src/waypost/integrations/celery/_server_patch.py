@@ -18,7 +18,10 @@ def install(module: Any) -> None:
 
 
 def _setup(wrapped: Any, worker: Any, args: Any, kwargs: Any) -> Any:
-    """Add the automatic hooks, after the worker has imported the tasks."""
+    """Add a hook for each name from ``waypost run`` or ``waypost.instrument`` that has none.
+
+    The worker has imported the tasks by now, so the hooks in the application's code are known.
+    """
     for name, options in automatic.items():
         try:
             if hook_key(name) not in _hooked_services(worker.app):
@@ -36,7 +39,7 @@ def add_hook(app: Any, hook: Hook) -> None:
     """Observe each worker of an application."""
     _hooked_services(app).add(hook_key(hook.name))
     signals = import_module("celery.signals")
-    observers = list[Observer]()
+    observers = list[Observer]()  # This holds one observer while a worker runs, and else none.
 
     def starting(instance: Any, **_: object) -> None:
         if instance.app is app and not observers:
@@ -53,6 +56,7 @@ def add_hook(app: Any, hook: Hook) -> None:
         for observer in observers:
             queues = [queue.name for queue in sender.task_consumer.queues]
             observer.describe(queues, {"celery": sender.hostname})
+            # A worker has no socket, but an instance needs a port.
             port = hook.settings.get("port", PLACEHOLDER_PORT)
             observer.serve([Listening("", port)], protocol="")
 
@@ -73,7 +77,7 @@ def add_hook(app: Any, hook: Hook) -> None:
 
         def start(self, _: object) -> None:
             for observer in observers:
-                observer.set_unable("")
+                observer.set_unable("")  # An empty reason means that the worker is healthy.
 
         def stop(self, _: object) -> None:
             for observer in observers:

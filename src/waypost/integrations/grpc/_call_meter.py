@@ -1,7 +1,9 @@
 """Measures the calls of a gRPC server, which may be synchronous or use asyncio.
 
-As for a consumer, only a unary call has a latency, can be overdue, and fails if its caller gives
-up. A cancellation or a deadline is the usual end of a stream.
+Only a unary call has a latency, can be overdue, and counts as failed if its caller gives up. For a
+stream, a cancellation or a deadline is the usual end. Waypost's clients count calls the same way.
+
+ORCA is the format in which a gRPC server reports its load to balancers, in a call's trailers.
 """
 
 import functools
@@ -78,7 +80,8 @@ class CallMeter(LoadMeter):
         else:
             kind = "unary_stream" if handler.response_streaming else "unary_unary"
         method = getattr(handler, kind)
-        if getattr(method, "experimental_non_blocking", False):  # Its call outlasts the function.
+        # A non-blocking method returns before its call has ended, so it cannot be measured.
+        if getattr(method, "experimental_non_blocking", False):
             return handler
 
         # gRPC reads options from attributes of the method.
@@ -87,7 +90,10 @@ class CallMeter(LoadMeter):
         return create(measured, handler.request_deserializer, handler.response_serializer)
 
     def _wrap(self, name: str, method: Any, kind: str) -> Callable[[Any, Any], Any]:
-        """Return a function of the same sort as ``method``, because gRPC inspects it."""
+        """Return a function that runs ``method`` and measures the call.
+
+        gRPC inspects the function, so it must be async, or a generator, whenever ``method`` is.
+        """
         is_unary = kind == "unary_unary"
 
         async def generate_async(request: Any, context: Any) -> AsyncIterator[Any]:
@@ -118,11 +124,15 @@ class CallMeter(LoadMeter):
 
     @contextmanager
     def _measure(self, name: str, context: Any, is_unary: bool) -> Generator[None]:
+        """Measure the call whose method runs in the ``with`` block."""
         request = MeasuredRequest(self, "call", GRPC, name, is_load=is_unary)
-        if not is_unary:
-            request.respond("", is_timed=False)
-        elif (left_s := context.time_remaining()) is not None and left_s < _DEADLINE_S_MAX:
-            request.long_poll_until_ns = request.began_ns + int(LONG_POLL_SHARE * left_s * 1e9)
+        if is_unary:
+            # A call with a deadline may be a long poll, which is meant to wait for most of it.
+            left_s = context.time_remaining()
+            if left_s is not None and left_s < _DEADLINE_S_MAX:
+                request.long_poll_until_ns = request.began_ns + int(LONG_POLL_SHARE * left_s * 1e9)
+        else:
+            request.respond("", is_timed=False)  # A stream counts as a success until it fails.
 
         # The status is "" for a success, and None if the caller has left. An asyncio server cancels
         # the method in that case, which skips both assignments below.
@@ -135,7 +145,10 @@ class CallMeter(LoadMeter):
             status = None if isinstance(error, grpc.aio.InternalError) else EXCEPTION
             raise
         finally:
-            if failure := _FAILURES.get(context.code()):
+            # A status code that the method has set takes precedence. Ending the request without
+            # ``respond`` records that the caller has given up.
+            failure = _FAILURES.get(context.code())
+            if failure:
                 request.respond(failure)
             elif status is not None:
                 has_caller_left = hasattr(context, "is_active") and not context.is_active()
@@ -182,10 +195,12 @@ def measure_servicers(server: Any) -> CallMeter | None:
 
     Return None if this version of gRPC does not allow that.
     """
-    if (found := handlers_of(server)) is None:
+    tables = handlers_of(server)
+    if tables is None:
         return None
 
-    generic, registered = found
+    # These are the server's own list and dictionary, so change them in place.
+    generic, registered = tables
     meter = CallMeter(adds_orca=False)
     generic[:] = [_MeasuredHandlers(handlers, meter) for handlers in generic]
     registered.update({name: meter.measured(name, handler) for name, handler in registered.items()})

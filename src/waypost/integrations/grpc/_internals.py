@@ -10,13 +10,18 @@ import grpc
 from waypost.integrations._library_changes import warn_of_missing
 
 CONNECTING: Final = grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING
+# gRPC's core reports a state as a number, which is the first item of the enum member's value.
 _CORE_CONNECTING: Final = [state.value[0] for state in CONNECTING]
 _CORE_FAILED: Final = grpc.ChannelConnectivity.TRANSIENT_FAILURE.value[0]
+# The two values for the argument of the core's ``check_connectivity_state``.
+_ONLY_READ: Final = False
+_TRY_TO_CONNECT: Final = True
 _WATCH_S: Final = 0.05
 """The longest wait in gRPC's core, which cannot be interrupted by Ctrl-C or the caller's limit."""
 
 
 def _attribute_of_inner(channel: object) -> str | None:
+    """Return the name of the attribute with a wrapper's inner channel, or None for no wrapper."""
     # Each tracer has its own wrapper class, so search by type instead of by name.
     attributes: dict[str, object] = vars(channel)
     inner = (name for name, value in attributes.items() if isinstance(value, grpc.Channel))
@@ -66,7 +71,7 @@ def is_disconnected(channel: Any) -> bool:
     if functions is None:
         return False
     check, _ = functions
-    return bool(check(False) == _CORE_FAILED)
+    return bool(check(_ONLY_READ) == _CORE_FAILED)
 
 
 def is_connecting(channel: Any) -> bool:
@@ -77,18 +82,21 @@ def is_connecting(channel: Any) -> bool:
     if functions is None:
         return False
     check, _ = functions
-    return check(False) in _CORE_CONNECTING
+    return check(_ONLY_READ) in _CORE_CONNECTING
 
 
 def connects(channel: Any, timeout_s: float | None) -> bool:
     """Connect a blocking channel. Return False if that is known to have failed in time."""
-    if (functions := _state_functions(channel)) is None:
+    functions = _state_functions(channel)
+    if functions is None:
         return True
 
     check, watch = functions
     ends_s = time.time() + (inf if timeout_s is None else timeout_s)
-    while (state := check(True)) in _CORE_CONNECTING and time.time() < ends_s:
+    state = check(_TRY_TO_CONNECT)
+    while state in _CORE_CONNECTING and time.time() < ends_s:
         watch(state, time.time() + _WATCH_S)
+        state = check(_TRY_TO_CONNECT)
     return bool(state != _CORE_FAILED)
 
 
@@ -99,7 +107,8 @@ def handlers_of(server: Any) -> tuple[list[Any], dict[str, Any]] | None:
             state = server._state
             return state.generic_handlers, getattr(state, "registered_method_handlers", {})
 
-        # The fields of an asyncio server have no names outside of Cython.
+        # The fields of an asyncio server have no names outside of Cython, so find them by type. It
+        # must have one list, and at most one dictionary. Otherwise, unpacking raises ValueError.
         fields: list[Any] = gc.get_referents(vars(server)["_server"])
         lists: list[list[Any]] = [field for field in fields if type(field) is list]
         tables: list[dict[str, Any]] = [field for field in fields if type(field) is dict]

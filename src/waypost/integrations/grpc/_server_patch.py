@@ -22,6 +22,7 @@ def install(_module: Any) -> None:
 
 
 def _add_port(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
+    """Remember the server's TCP ports, because gRPC has no way to list them later."""
     port = wrapped(*args, **kwargs)
     if port > 1:  # gRPC returns 1 for a Unix socket.
         server._waypost_ports = [*getattr(server, "_waypost_ports", ()), port]
@@ -30,18 +31,22 @@ def _add_port(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
 
 @contextmanager
 def _starting(server: Any, *, is_async: bool) -> Generator[None]:
+    """Add the hooks before a server's start, and report its addresses after the start."""
     can_register = bool(automatic) and hasattr(server, "_waypost_ports")
+    # ``waypost.grpc.serve`` sets ``waypost_has_hook``, and observes the server by itself.
     if not can_register or hasattr(server, "waypost_has_hook"):
         yield
         return
 
     from waypost.integrations.grpc._server_setup import add_hook, address_of
 
-    observed = server._waypost = Observed("grpcio", server, partial(add_hook, is_async=is_async))
+    observed = Observed("grpcio", server, partial(add_hook, is_async=is_async))
+    server._waypost = observed
     yield
 
     addresses = [address_of(port) for port in server._waypost_ports]
-    for observer in observed.observers:  # A loop that starts a blocking server does not serve it.
+    for observer in observed.observers:
+        # An event loop may start a blocking server, but does not run that server's calls.
         observer.serve(addresses, running_loop() if is_async else None, "grpc")
 
 
@@ -56,7 +61,8 @@ async def _start_async(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Non
 
 
 def _stop(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
-    if observed := server.__dict__.pop("_waypost", None):
+    observed = server.__dict__.pop("_waypost", None)
+    if observed:
         for observer in observed.observers:
             observer.leave(drain=True)
         observed.close()
@@ -65,7 +71,8 @@ def _stop(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
 
 async def _stop_async(wrapped: Any, server: Any, args: Any, kwargs: Any) -> None:
     try:
-        if observed := server.__dict__.pop("_waypost", None):
+        observed = server.__dict__.pop("_waypost", None)
+        if observed:
             await observed.leave(drain=True)
             observed.close()
     finally:

@@ -1,4 +1,4 @@
-"""Subchannel management and status handling, shared by the blocking and asyncio channels.
+"""The channel to a service, as far as it is the same for blocking and asyncio code.
 
 A ``NamedChannel`` is the channel that the user holds. It opens one *subchannel*, which is an
 ordinary gRPC channel, for each instance that it calls. A stub gets a ``NamedMethod`` for each RPC
@@ -7,33 +7,23 @@ method, and each invocation of that method is a ``GrpcCall``.
 The *kind* of a method is gRPC's name for its request and response, such as "unary_stream".
 """
 
-import re
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from math import inf
-from time import monotonic
 from typing import Any, Final
 
 import grpc
-from grpc import StatusCode
 
 from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.outcome import Outcome
-from waypost._balance.retries import SHORTEST_S, FailureKind, Return, Wait
 from waypost._calls.balancer import Balancer, router_of
-from waypost._calls.call import CONNECT_S, FINAL_OUTCOMES, BalancedCall, shorter
-from waypost._calls.grpc_status import PUSHBACK, outcome_of_grpc_status, retry_time_s
+from waypost._calls.call import CONNECT_S, BalancedCall
 from waypost._calls.instance_pools import InstancePools
-from waypost._calls.request import HeaderItems
-from waypost._calls.route import Route
 from waypost._calls.service_names import LITERAL, SUFFIX, candidates_of
-from waypost._client.consumer.service import LiveService, StartedCall
+from waypost._client.consumer.service import LiveService
 from waypost._net.host_port import join_host_port
-from waypost._protocol.calls.call_target import REJECTED_HEADER, TARGET_HEADER, target_of
+from waypost._protocol.calls.call_target import TARGET_HEADER, target_of
 from waypost._protocol.calls.destinations import Destination, GrpcPort
-from waypost._protocol.reports.tally import is_early
-from waypost.integrations.grpc._internals import is_connecting, is_disconnected, layers_of
+from waypost.integrations.grpc._internals import layers_of
 from waypost.model import Instance, dotted_name, validate_service
 
 STATE_POLL_S: Final = 0.05
@@ -41,20 +31,17 @@ STATE_POLL_S: Final = 0.05
 
 Each poll only reads local memory, so frequent polling is cheap.
 """
-_REFUSAL_S: Final = 0.25
-"""How long a stream waits for its connection if there is no other instance to try.
-
-The wait is long enough to notice a refused connection, and does not block the caller for long.
-"""
 Options = Sequence[tuple[str, Any]]
 _PORT: Final = GrpcPort()
 """Asks ``destination_of`` for the port on which an instance serves gRPC."""
 _USER_AGENT: Final = "grpc.secondary_user_agent"
-_NOT_CONNECTED: Final = ("failed to connect", "errors resolving")
-"""The beginnings of the details with which gRPC reports that it could not connect."""
-
-_BROKEN: Final = re.compile("Socket closed|Connection reset|Broken pipe|Stream removed")
-"""Details with which gRPC reports a broken connection, which has no status code of its own."""
+_BASE_OPTIONS: Final = {
+    # Don't use gRPC's global subchannel pool. An instance that restarts at the same address would
+    # otherwise inherit the reconnect backoff of the old connection.
+    "grpc.use_local_subchannel_pool": 1,
+    "grpc.max_reconnect_backoff_ms": 1_000,
+    "grpc.enable_http_proxy": 0,
+}
 
 
 def method_classes(base: type, api: Any) -> dict[str, Callable[..., Any]]:
@@ -65,7 +52,9 @@ def method_classes(base: type, api: Any) -> dict[str, Callable[..., Any]]:
     classes: dict[str, Callable[..., Any]] = {}
     for kind in ("unary_unary", "unary_stream", "stream_unary", "stream_stream"):
         name = kind.title().replace("_", "") + "MultiCallable"
-        classes[kind] = getattr(api, name).register(type(name, (base,), {}))
+        interface = getattr(api, name)  # For example, ``grpc.UnaryStreamMultiCallable``
+        subclass = type(name, (base,), {})
+        classes[kind] = interface.register(subclass)
     return classes
 
 
@@ -103,7 +92,7 @@ class NamedChannel:
         name = name.lower()
         candidates = candidates_of(name)
         self.name = candidates[0].service if candidates else name
-        if self.name == name:
+        if self.name == name:  # It is a plain service name, such as "orders".
             self.host = name + LITERAL
         else:  # The name is a DNS name. Replace its domain with ".waypost".
             self.host = name.rpartition(".")[0] + SUFFIX
@@ -112,49 +101,49 @@ class NamedChannel:
         self.is_closed = False
         self._authority = dotted_name(name.removeprefix("/")).replace("/", ".")
 
-        settings = {
-            # Don't use gRPC's global subchannel pool. An instance that restarts at the same address
-            # would otherwise inherit the reconnect backoff of the old connection.
-            "grpc.use_local_subchannel_pool": 1,
-            "grpc.max_reconnect_backoff_ms": 1_000,
-            "grpc.enable_http_proxy": 0,
-        }
         self.needs_tls = credentials is not None
 
-        def connect(instance: Instance, to: Destination) -> SubChannel:
-            """Open a subchannel. The user's options replace ``defaults``, but not ``overrides``."""
-            target = join_host_port(to.host, to.port)
-            key = "grpc.ssl_target_name_override" if to.uses_tls else "grpc.default_authority"
-            defaults: dict[str, Any] = {key: to.authority}
+        # The arguments with which each subchannel is opened
+        self._sub_api = api
+        self._sub_credentials = credentials
+        self._sub_options = options
+        self._sub_keywords = more
 
-            # The user agent tells the server which service and address the call is meant for.
-            agent = dict(options).get(_USER_AGENT, "")
-            called = target_of(instance.service, instance.host, instance.port)
-            overrides = {_USER_AGENT: f"{agent} {TARGET_HEADER}/{called}".lstrip()}
-            if len(self._service().pool.endpoints) > 1:
-                # Despite its name, this option is the connect timeout. The default is 20 seconds.
-                defaults["grpc.min_reconnect_backoff_ms"] = int(CONNECT_S * 1_000)
-
-            tls_credentials = credentials
-            if (mutual_tls := to.mutual_tls) is not None:
-                private_key = mutual_tls.certificate.key
-                signed = mutual_tls.certificate.signed
-                tls_credentials = grpc.ssl_channel_credentials(
-                    signed.roots, private_key, signed.chain
-                )
-                overrides["grpc.ssl_target_name_override"] = mutual_tls.server_name
-
-            all_options = settings | defaults | dict(options) | overrides
-            arguments = more | {"options": list(all_options.items())}
-            if not to.uses_tls:
-                return SubChannel(api.insecure_channel(target, **arguments))
-            tls_credentials = tls_credentials or grpc.ssl_channel_credentials()
-            return SubChannel(api.secure_channel(target, tls_credentials, **arguments))
-
-        self.subs = InstancePools(connect)
+        self.subs = InstancePools(self._open_sub_channel)
         self.method_classes: dict[str, Callable[..., Any]]
 
+    def _open_sub_channel(self, instance: Instance, to: Destination) -> SubChannel:
+        """Open a subchannel. The user's options replace ``defaults``, but not ``overrides``."""
+        target = join_host_port(to.host, to.port)
+        user_options = dict(self._sub_options)
+
+        key = "grpc.ssl_target_name_override" if to.uses_tls else "grpc.default_authority"
+        defaults: dict[str, Any] = {**_BASE_OPTIONS, key: to.authority}
+        if len(self._service().pool.endpoints) > 1:
+            # Despite its name, this option is the connect timeout. The default is 20 seconds.
+            defaults["grpc.min_reconnect_backoff_ms"] = int(CONNECT_S * 1_000)
+
+        # The user agent tells the server which service and address the call is meant for.
+        agent = user_options.get(_USER_AGENT, "")
+        called = target_of(instance.service, instance.host, instance.port)
+        overrides = {_USER_AGENT: f"{agent} {TARGET_HEADER}/{called}".lstrip()}
+
+        credentials = self._sub_credentials
+        if to.mutual_tls is not None:
+            private_key = to.mutual_tls.certificate.key
+            signed = to.mutual_tls.certificate.signed
+            credentials = grpc.ssl_channel_credentials(signed.roots, private_key, signed.chain)
+            overrides["grpc.ssl_target_name_override"] = to.mutual_tls.server_name
+
+        all_options = defaults | user_options | overrides
+        arguments = self._sub_keywords | {"options": list(all_options.items())}
+        if not to.uses_tls:
+            return SubChannel(self._sub_api.insecure_channel(target, **arguments))
+        credentials = credentials or grpc.ssl_channel_credentials()
+        return SubChannel(self._sub_api.secure_channel(target, credentials, **arguments))
+
     def sub_channel(self, call: BalancedCall[Any], endpoint: TrackedEndpoint) -> SubChannel:
+        """Return the subchannel of an instance, and open it if necessary."""
         service = call.route.service
         name = call.settings.server_name
         return self.subs.of(service, endpoint, self._authority, _PORT, self.needs_tls, name)
@@ -229,239 +218,9 @@ class NamedMethod:
 
 def _declared_idempotency(path: str) -> int:
     """Return the ``idempotency_level`` in the method's ``.proto`` definition, or 0."""
-    if pools := sys.modules.get("google.protobuf.descriptor_pool"):
+    pools = sys.modules.get("google.protobuf.descriptor_pool")
+    if pools:
         with suppress(KeyError):
             method = pools.Default().FindMethodByName(path.lstrip("/").replace("/", "."))
             return int(method.GetOptions().idempotency_level)
     return 0
-
-
-def _pushback_in(trailers: Any) -> object:
-    """Return the trailer in which a server says whether and when to retry, or None."""
-    for key, value in trailers or ():
-        if key == PUSHBACK:
-            return value
-    return None
-
-
-class GrpcCall(BalancedCall[Any]):
-    """One invocation of an RPC method.
-
-    A plain unary call runs in the retry loop of ``_calls.loops``. A stream or a future is returned
-    to the caller before its outcome is known, so it uses ``candidates``, ``open`` and ``closed``.
-    """
-
-    is_grpc = True
-    _unsent_error: Exception | None = None
-    """The latest error whose request is known not to have reached a servicer."""
-    _has_given_up = False
-    """Whether every candidate failed to connect, so the call is opened only to get gRPC's error."""
-    _opened: StartedCall | None = None
-    """The current attempt of a stream or a future."""
-
-    def __init__(
-        self,
-        method: NamedMethod,
-        route: Route,
-        request: Any,
-        timeout_s: float | None,
-        options: dict[str, Any],
-    ) -> None:
-        self.rpc = method
-        self.request = request
-        self.options = options
-        self.needs_tls = method.channel.needs_tls
-        is_unary = method.kind == "unary_unary"
-        self.is_timed = is_unary
-
-        timeout_s = inf if timeout_s is None else timeout_s
-        super().__init__(method.channel.router, route, "POST", is_unary, timeout_s)
-        self.limit_s = min(self.limit_s, max(timeout_s, SHORTEST_S))
-        self.note_deadline(timeout_s)
-        if not is_unary:
-            # Ignore the setting ``deadline``, with which gRPC would end a stream that is still
-            # flowing. Only the caller's own timeout applies.
-            self.ends_s = self.began_s + timeout_s
-
-    def headers(self) -> HeaderItems:
-        return self.options.get("metadata") or ()
-
-    def target(self) -> str:
-        return self.rpc.path
-
-    def body(self) -> Any:
-        return self.request if self.rpc.kind.startswith("unary") else None
-
-    def may_repeat(self) -> bool:
-        globs = self.settings.idempotent
-        return self.rpc.is_idempotent or bool(globs and globs.match(self.rpc.path))
-
-    @property
-    def left_s(self) -> float | None:
-        """The time until the call's deadline, or None if it has no deadline."""
-        return None if self.ends_s == inf else max(0, self.ends_s - monotonic())
-
-    @property
-    def waits_for_instance(self) -> bool:
-        """Whether the call has ``wait_for_ready``, and time to wait for a missing instance.
-
-        For such a call, reading this property also marks the service as used, so that the client
-        does not release the service during a long wait.
-        """
-        if not self.options.get("wait_for_ready") or self.rpc.channel.is_closed:
-            return False
-        self.route.service.idle_s = 0.0
-        return not self.route.service.pool.serving and self.left_s != 0
-
-    @property
-    def code_of_none(self) -> StatusCode:
-        """The status of a call that has found no instance."""
-        return StatusCode.DEADLINE_EXCEEDED if self.left_s == 0 else StatusCode.UNAVAILABLE
-
-    def attempt_options(self) -> dict[str, Any]:
-        """Return the call options, disabling ``wait_for_ready`` if other instances can be tried."""
-        return self.options | {"wait_for_ready": False} if self.has_others else self.options
-
-    def channel_to_connect(self, endpoint: TrackedEndpoint) -> Any:
-        """Return the instance's channel if the attempt must wait for it to connect, or else None.
-
-        A short deadline would expire before the channel's own connect timeout, and gRPC's error
-        would not say that the request was never sent. An attempt with a short deadline therefore
-        waits for the connection by itself if other instances exist, and then calls
-        ``require_connected``.
-        """
-        if self.limit_s > 2 * CONNECT_S or not self.has_others or self.rpc.channel.is_closed:
-            return None
-        channel = self.rpc.channel.sub_channel(self, endpoint).channel
-        return channel if is_connecting(channel) else None
-
-    def require_connected(self, channel: Any) -> None:
-        """Fail the attempt as unsent if the channel is still connecting, or update its limit."""
-        if is_connecting(channel):
-            self._unsent_error = self.no_instance("The connection to the instance timed out.")
-            raise self._unsent_error
-        self.limit_to_time_left()
-
-    def note_error(self, error: Any, endpoint: TrackedEndpoint) -> None:
-        """Record whether a gRPC error means that no servicer has seen the request.
-
-        The status code does not indicate this, but there are two other signs. The server of another
-        service adds a trailer when it rejects the call. A failed connection has a known message.
-        A server could return the same message if one of its downstream calls failed, so the message
-        is trusted only if the subchannel is disconnected.
-        """
-        instance = endpoint.record.instance
-        rejection = REJECTED_HEADER, target_of(instance.service, instance.host, instance.port)
-        trailers = error.trailing_metadata() or ()
-        if rejection in map(tuple, trailers):
-            self._unsent_error = error
-
-        channel = self.rpc.channel.sub_channel(self, endpoint).channel
-        has_failed = not self.rpc.channel.is_closed and is_disconnected(channel)
-        if has_failed and (error.details() or "").startswith(_NOT_CONNECTED):
-            self._unsent_error = error
-
-    def classify(self, error: Any) -> Outcome:
-        if not self.is_response(error):
-            return "client_error"
-        if error is self._unsent_error:
-            return "failed_before_sending"
-        return self._outcome_of_status(error.code(), error.details(), error.trailing_metadata())
-
-    def _outcome_of_status(self, code: StatusCode, details: str | None, trailers: Any) -> Outcome:
-        if self.rpc.channel.is_closed and code is not StatusCode.OK:
-            return "client_error"
-        return outcome_of_grpc_status(code.name, details or "", _pushback_in(trailers))
-
-    def is_timeout(self, error: Any) -> bool:
-        return error.code() is StatusCode.DEADLINE_EXCEEDED
-
-    def is_response(self, error: Exception) -> bool:
-        return hasattr(error, "trailing_metadata")
-
-    def kind_of(self, error: Any, outcome: Outcome, elapsed_s: float) -> FailureKind:
-        kind = super().kind_of(error, outcome, elapsed_s)
-        is_unavailable = kind == "status" and error.code() is StatusCode.UNAVAILABLE
-        return "reset" if is_unavailable and _BROKEN.search(error.details() or "") else kind
-
-    def is_refusal(self, error: Any) -> bool:
-        return "refused" in (error.details() or "")
-
-    def retry_at_s(self, error: Any) -> float | None:
-        return retry_time_s(_pushback_in(error.trailing_metadata()), monotonic())
-
-    def name_of(self, error: Any) -> str:
-        return str(error.code().name) if self.is_response(error) else super().name_of(error)
-
-    def candidates(self) -> Iterator[Any]:
-        """Choose the instance for a stream or a future, which cannot be retried once it is open.
-
-        This generator yields a ``Wait`` for which the caller must pause, or a channel that the
-        caller must try to connect. The caller stops iterating at the first channel that does not
-        fail, so resuming after a channel means that its connection has failed. The caller then
-        calls ``open``. It must call ``closed`` in any case.
-        """
-        step = self.first()
-        started = None
-        while not isinstance(step, Return):
-            if isinstance(step, Wait):
-                yield step
-                step = self.next_step()
-                continue
-
-            self._opened = started = self.begin(step)
-            if self.rpc.channel.is_closed or self.attempt_options().get("wait_for_ready"):
-                return  # ``open`` reports the closed channel, or gRPC waits for the connection.
-            yield self.rpc.channel.sub_channel(self, step).channel
-
-            # The state of a channel does not distinguish a refusal from other failures.
-            error = self.no_instance("The connection failed.")
-            self._opened = None
-            step = self.after_failure(started, error, "failed_before_sending", "refused")
-
-        if started is None:
-            self.result()  # No instance was found, and this raises the error that says so.
-        else:  # Open the call anyway, because only gRPC's own error has the cause.
-            self._opened = self.begin(started.endpoint)
-            self._has_given_up = True
-
-    @property
-    def connect_wait_s(self) -> float | None:
-        """How long to wait for the channel of a candidate, before the call is opened anyway."""
-        return self.left_s if self.has_others else shorter(self.left_s, _REFUSAL_S)
-
-    def open(self, method: str = "__call__") -> Any:
-        """Start a stream or a future on the instance that ``candidates`` chose."""
-        assert self._opened is not None
-        start = getattr(self.rpc.at(self, self._opened.endpoint), method)
-        call = start(self.request, timeout=self.left_s, **self.options)
-        if not (self.is_timed or self._has_given_up):
-            # Forget earlier waits for an instance. That normally happens when a call succeeds, but
-            # a stream may never end with a success.
-            self.route.first_wait_at_s = inf
-            self._opened.service.traffic.open_stream(self._opened, None)
-        return call
-
-    def closed(self, code: StatusCode | None = None, details: str = "", trailers: Any = ()) -> None:
-        """Record the end of a stream or a future. ``code`` is None if the caller ended it."""
-        if (started := self._opened) is None:
-            pass  # No attempt is in flight.
-        elif self._has_given_up and code is StatusCode.UNAVAILABLE:
-            self.forget(started)  # ``candidates`` has already recorded the failed connection.
-        elif code is None:
-            self.release(started, "abandoned")
-            self.is_unharmed = True
-        elif code is StatusCode.DEADLINE_EXCEEDED and self.rpc.kind != "unary_unary":
-            # A deadline is also the usual way to limit a stream that has no end.
-            self.end(started, outcome=None, error=code.name)
-            self.is_unharmed = True
-        else:
-            outcome = self._outcome_of_status(code, details, trailers)
-            status = "" if outcome == "success" else code.name
-            error = "" if outcome in FINAL_OUTCOMES else code.name
-            self.end(started, outcome, status, error)
-
-            # A stream that breaks counts as a failed call only if it breaks soon after its start.
-            is_old_stream = not self.is_timed and not is_early((monotonic() - self.began_s) * 1e9)
-            self.is_unharmed = outcome in FINAL_OUTCOMES or is_old_stream
-        self.finish()

@@ -16,10 +16,10 @@ from waypost._balance.retries import Wait
 from waypost._calls.balancer import Balancer
 from waypost._calls.loops import SyncCall
 from waypost._os.safe_logging import never_raises
+from waypost.integrations.grpc._call import GrpcCall
 from waypost.integrations.grpc._internals import connects, layers_of, replace_inner
 from waypost.integrations.grpc._sub_channels import (
     STATE_POLL_S,
-    GrpcCall,
     NamedChannel,
     NamedMethod,
     Options,
@@ -161,7 +161,7 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
             raise
 
     def no_instance(self, why: str) -> Exception:
-        return _NoInstanceError(self.code_of_none, why)
+        return _NoInstanceError(self.no_instance_code, why)
 
     def start(self, method: str) -> Any:
         """Open a stream or a future. ``method`` names the method of gRPC's callable to use."""

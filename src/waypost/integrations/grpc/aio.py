@@ -17,10 +17,10 @@ from waypost._calls.balancer import Balancer
 from waypost._calls.loops import AsyncCall
 from waypost.integrations._options import ServeOptions
 from waypost.integrations.grpc._aio_server import LoadInterceptor, serve
+from waypost.integrations.grpc._call import GrpcCall
 from waypost.integrations.grpc._internals import CONNECTING, expose_interceptors
 from waypost.integrations.grpc._sub_channels import (
     STATE_POLL_S,
-    GrpcCall,
     NamedChannel,
     NamedMethod,
     Options,
@@ -96,7 +96,7 @@ class _AioGrpcCall(GrpcCall, AsyncCall[Any]):
             raise
 
     def no_instance(self, why: str) -> Exception:
-        return AioRpcError(self.code_of_none, Metadata(), Metadata(), why)
+        return AioRpcError(self.no_instance_code, Metadata(), Metadata(), why)
 
 
 async def _run(
