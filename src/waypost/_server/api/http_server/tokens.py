@@ -21,7 +21,11 @@ _TOKEN_LINE: Final = re.compile(
 
 
 def unparsed_token(data: bytes) -> str:
-    """Return the token in the start of a request, only to decide when to parse the request."""
+    """Find the token in the raw bytes at the start of a request, or return "".
+
+    A busy node uses this cheap search to choose when to parse the request. The result is not used
+    for authentication.
+    """
     match = _TOKEN_LINE.search(data)
     return _token_in_header(*match.groups()) if match else ""
 
@@ -33,7 +37,7 @@ def _token_in_header(name: bytes, value: bytes) -> str:
 
 def query_token(query: bytes) -> str:
     """Return the value of the ``token`` parameter in a query string, or "" if there is none."""
-    if b"token" not in query and b"%" not in query:
+    if b"token" not in query and b"%" not in query:  # With "%", the name might be encoded.
         return ""
 
     for name, value in parse_qsl(query.decode("latin-1")):
@@ -52,6 +56,7 @@ def sent_token(headers: Mapping[str, str]) -> str:
     if scheme.lower().strip() != "basic":
         return credentials
 
+    # With Basic authentication, the password is the token and the user name is ignored.
     try:
         user_and_password = b64decode(credentials, validate=True).decode("latin-1")
     except ValueError:

@@ -1,5 +1,6 @@
 """The REST API, including server-sent events, metrics and the web console.
 
-``routes`` lists the operations, ``handlers`` implements them, ``bodies`` defines the JSON types,
-and ``app`` dispatches requests. The user documentation is in ``docs/reference/http.md``.
+``routes`` lists the operations, ``handlers`` implements them, ``bodies`` and ``check_bodies``
+define the JSON types, and ``app`` dispatches requests. The user documentation is in
+``docs/reference/http.md``.
 """

@@ -23,8 +23,8 @@ from waypost._server.api.http_server.responses import BufferedResponse, Headers
 from waypost._server.api.http_server.router import PathRoutes, Router, with_heads
 from waypost._server.api.rest import console_handlers as console
 from waypost._server.api.rest import login
-from waypost._server.api.rest.bodies import decode
 from waypost._server.api.rest.call import Call, RestState
+from waypost._server.api.rest.decoding import decode
 from waypost._server.api.rest.errors import error_response
 from waypost._server.api.rest.handlers import etag, has_current, service_response
 from waypost._server.api.rest.openapi import Operation, document
@@ -44,7 +44,7 @@ _NO_QUERY: Final = Parameters(b"", ())
 _NO_BODY: Final = (b"", b"{}", b"null")
 """The bodies that HTTP libraries send in place of none."""
 _OPENAPI: Final = cache(partial(document, OPERATIONS))
-"""Returns the OpenAPI document, which takes a tenth of the start of a node to build."""
+"""Returns the OpenAPI document. It is built on first use, to keep the start of a node fast."""
 _LINEARIZABLE: Final = b"consistency=linearizable"
 
 
@@ -54,7 +54,9 @@ class _EncodedService(msgspec.Struct, frozen=True, gc=False):
     revision: Revision
     name: str
     instances: bytes
+    """The JSON array of the instances."""
     tag: str
+    """The ETag of the instances."""
     headers: Headers
 
 
@@ -70,6 +72,7 @@ class RestApi(HttpApi[Operation]):
         self._has_sites = bool(self.reads.site_names)
         self._encoded: dict[str, _EncodedService] = {}
         """The responses for small services, which ``at_once`` builds without a task."""
+        # Drop the cached response of a service when the service is removed.
         reads.on_removal(self._encoded, self._encoded.pop)
 
     def filtered_for(self, reads: ReadView) -> "RestApi":
@@ -86,10 +89,11 @@ class RestApi(HttpApi[Operation]):
     def at_once(self, request: Request) -> AtOnce:
         """Handle an unfiltered service lookup without creating a task.
 
-        Return None for any other request.
+        Return None for any other request, which then goes to its ordinary handler.
 
-        For a linearizable read, the first call returns a future that completes when this node is up
-        to date.
+        A linearizable read must include every earlier write, so it takes two calls. The first
+        returns a future that completes when this node is up to date. The server then calls this
+        method again, with that future in ``request.awaited``.
         """
         path = request.path
         query = request.query_string
@@ -109,11 +113,11 @@ class RestApi(HttpApi[Operation]):
         if service is None:
             return None
 
-        if query:  # The read is linearizable. If the wait failed, the handler reports the error.
+        if query:  # The only query that gets here asks for a linearizable read.
             if request.awaited is None:
                 return self.reads.barrier()
             if request.awaited.exception() is not None:
-                return None
+                return None  # The ordinary handler reports the error.
             started = request.awaited_since
 
         response = self._resolve_response(service, request)
@@ -161,6 +165,7 @@ class RestApi(HttpApi[Operation]):
         return cached
 
     def _route_of(self, request: Request) -> tuple[Operation | None, dict[str, str]]:
+        """Return the request's operation, or None if there is none, and its path parameters."""
         matched = self.router.find(request.path)
         if matched is None:
             return None, {}
@@ -168,7 +173,10 @@ class RestApi(HttpApi[Operation]):
         return resource.methods.get(request.method), parameters
 
     async def token_hashes_of(self, request: Request) -> list[bytes]:
-        """Return the token hash of a console login or session, if the console uses the route."""
+        """Return the token hash from the console's login form or session cookie, if there is one.
+
+        Only the routes that the console uses accept these credentials.
+        """
         route, _ = self._route_of(request)
         if route is None or route.handler not in CONSOLE_HANDLERS:
             return []
@@ -232,6 +240,7 @@ async def _call_after_body(route: Operation, call: Call) -> Response:
 
 
 def _call_handler(route: Operation, call: Call, body: bytes) -> Awaitable[Response]:
+    """Call an operation's handler, with the decoded body if the operation takes one."""
     if route.body is None:
         if body.strip() not in _NO_BODY:
             raise Invalid(

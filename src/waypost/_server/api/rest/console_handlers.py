@@ -21,8 +21,9 @@ from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.responses import BufferedResponse, encode_headers
-from waypost._server.api.rest.bodies import Done, Pairs
+from waypost._server.api.rest.bodies import Done
 from waypost._server.api.rest.call import Call
+from waypost._server.api.rest.field_types import Pairs
 from waypost._server.api.rest.handlers import conditions_of, json_response
 from waypost._server.catalog.rows import pack, unpack
 from waypost._server.features.diagnostics.failures import failures_of
@@ -150,12 +151,14 @@ def _files(folder: str) -> dict[str, bytes]:
 
 @cache
 def _packed_library(name: str) -> bytes:
+    """Return a bundled third-party library, compressed with gzip."""
     import gzip
 
-    return gzip.compress(_files("console/vendor")[name], 6)
+    return gzip.compress(_files("console/vendor")[name], compresslevel=6)
 
 
 async def page(call: Call) -> Response:
+    """Return the console's HTML page."""
     return await file_response(call.request, call.file)
 
 
@@ -179,16 +182,19 @@ async def file_response(request: Request, name: str) -> BufferedResponse:
 
 
 async def console_file(call: Call) -> Response:
+    """Return a script or style sheet of the console."""
     return await page(call)
 
 
 async def overview(call: Call) -> Response:
+    """Return the cluster members and one page of the services."""
     query = conditions_of(call, "any")
     limit = call.query.number("limit", 50)
     name = call.query.one("name")
     order = call.query.choice("order", ORDERS, "health")
     status = call.registry.status()
-    filters = None if query == Query(health="any") else query
+    is_unfiltered = query == Query(health="any")
+    filters = None if is_unfiltered else query
     offset = call.query.number("offset")
 
     diagnostics = call.features.diagnostics
@@ -198,7 +204,9 @@ async def overview(call: Call) -> Response:
 
 
 async def programs(call: Call) -> Response:
-    if name := call.query.one("name"):
+    """List the declared workers and jobs, or describe the one that ``name`` selects."""
+    name = call.query.one("name")
+    if name:
         return json_response(await call.features.diagnostics.programs(call.service_of(name)))
     return json_response(await call.features.diagnostics.programs(namespace=_namespace(call)))
 
@@ -208,22 +216,24 @@ async def applications(call: Call) -> Response:
 
 
 async def history(call: Call) -> Response:
+    """List the changes to instances and splits, newest first."""
     query = call.query
     service = call.query.one("service")
     request = Inspect(
         "history",
-        service and call.service_of(service),
-        query.one("id"),
-        _time_parameter(call, "since", 0),
-        query.number("before"),
-        query.number("limit", 20),
+        service=call.service_of(service) if service else "",
+        id=query.one("id"),
+        time_ms=_time_parameter(call, "since", default_ms=0),
+        before=query.number("before"),
+        limit=query.number("limit", 20),
         namespace=_namespace(call),
     )
     return json_response(await call.features.diagnostics.history(request))
 
 
 async def service_at(call: Call) -> Response:
-    at_ms = _time_parameter(call, "at", NOW_MS)
+    """Return the ``PastInstances`` of a service, at the time ``at`` or else now."""
+    at_ms = _time_parameter(call, "at", default_ms=NOW_MS)
     query = conditions_of(call, "resolvable")
     past = await call.features.diagnostics.service_at(call.service, at_ms)
     rows = await select_in_slices(map(pack, past.records), query, past.rule)
@@ -233,11 +243,13 @@ async def service_at(call: Call) -> Response:
     if at_ms == NOW_MS:
         failures = [failure async for failure in failures_of(call.reads.catalog, call.service)]
 
-    # Both lists may be long, so encode them in slices, and write the JSON around them by hand.
-    middle = b'],"uncertain":%b,"details":%b,"failures":[' % (
-        msgspec.json.encode(past.uncertain),
-        msgspec.json.encode(await call.features.diagnostics.details(call.service)),
-    )
+    uncertain = msgspec.json.encode(past.uncertain)
+    details = msgspec.json.encode(await call.features.diagnostics.details(call.service))
+
+    # The instances and the failures may be many, so ``json_array`` encodes them in slices, between
+    # a given prefix and suffix. The result is:
+    # {"instances":[...],"uncertain":...,"details":...,"failures":[...]}
+    middle = b'],"uncertain":%b,"details":%b,"failures":[' % (uncertain, details)
     chunks = [
         *await json_array(views, b'{"instances":[', middle),
         *await json_array(map(msgspec.json.encode, failures), b"", b"]}"),
@@ -250,6 +262,7 @@ async def releases(call: Call) -> Response:
 
 
 def _time_parameter(call: Call, name: str, default_ms: int) -> int:
+    """Return a query parameter as Unix time in milliseconds."""
     text = call.query.one(name)
     return parse_time(name, text, datetime.now(UTC)) if text else default_ms
 
@@ -288,40 +301,53 @@ async def calls(call: Call) -> Response:
 
 
 async def set_weight(call: Call, body: WeightBody) -> Response:
-    return await _override(call, OperatorValues(body.weight), "weight")
+    return await _override(call, OperatorValues(body.weight), reset=("weight",))
 
 
 async def undo_drain(call: Call) -> Response:
-    return await _override(call, OperatorValues(), "enabled")
+    """Return an instance to service after an operator's drain."""
+    return await _override(call, OperatorValues(), reset=("enabled",))
 
 
-async def _override(call: Call, values: OperatorValues, *reset: OverrideField) -> Response:
-    """Clear the ``reset`` fields of an instance's override, and set the given ``values``."""
+async def _override(
+    call: Call, values: OperatorValues, *, reset: tuple[OverrideField, ...]
+) -> Response:
+    """Change an instance's override, the values that an operator sets in place of the provider's.
+
+    The ``reset`` fields are cleared, and then the given ``values`` are set.
+    """
     revision = await call.features.overrides.change(call.service, call.id, values, reset)
     return json_response(Done(revision))
 
 
 async def list_overrides(call: Call) -> Response:
     service = call.query.one("service")
-    return json_response(await call.features.overrides.listed(service and call.service_of(service)))
+    if service:
+        service = call.service_of(service)
+    return json_response(await call.features.overrides.listed(service))
 
 
 async def put_override(call: Call, body: OverrideBody) -> Response:
     values = OperatorValues(body.weight, meta=body.meta)
-    return await _override(call, values, "weight", "meta")
+    return await _override(call, values, reset=("weight", "meta"))
 
 
 async def drop_override(call: Call) -> Response:
     all_fields = get_args(OverrideField)
-    return await _override(call, OperatorValues(), *all_fields)
+    return await _override(call, OperatorValues(), reset=all_fields)
 
 
 def _full_key(call: Call, name: str) -> str:
-    namespace = (_namespace(call) or call.request.namespace).removeprefix("/")
-    return full_key(name, namespace and validate_namespace(namespace))
+    """Return a key's name with the namespace of the query, or else that of the token."""
+    namespace = _namespace(call) or call.request.namespace
+    namespace = namespace.removeprefix("/")  # A lone "/" selects the keys without a namespace.
+    if namespace:
+        namespace = validate_namespace(namespace)
+    return full_key(name, namespace)
 
 
 async def list_keys(call: Call) -> Response:
+    """Return one page of the key-value store, starting after the key ``after``."""
     catalog = call.reads.catalog
     prefix = _full_key(call, call.query.one("prefix"))
     call.features.keys.note_read(prefix)
@@ -347,10 +373,12 @@ async def list_keys(call: Call) -> Response:
 def _shown_value(value: bytes) -> str | None:
     """Return a value as text, or None if it is too long or is not valid UTF-8."""
     text = value[:VALUE_BYTES_SHOWN].decode(errors="replace")
-    return text if text.encode() == value else None
+    is_intact = text.encode() == value  # Truncation and replacement both change the bytes.
+    return text if is_intact else None
 
 
 async def change_key(call: Call, body: KeyBody) -> Response:
+    """Set or delete a key, unless it has changed since the client read it."""
     keys = call.features.keys
     key = _full_key(call, body.key)
     if body.value is None:
@@ -358,7 +386,8 @@ async def change_key(call: Call, body: KeyBody) -> Response:
     else:
         before = call.reads.catalog.keys.find(key)
         flags = 0 if before is None else before.flags
-        revision, is_done = await keys.put(PutKey(key, body.value.encode(), flags, body.revision))
+        command = PutKey(key, body.value.encode(), flags=flags, cas=body.revision)
+        revision, is_done = await keys.put(command)
 
     if not is_done:
         raise Rejected(
@@ -384,6 +413,7 @@ async def identities(call: Call) -> Response:
 
 
 async def audit(call: Call) -> Response:
+    """Return one page of the audit log, newest entry first."""
     require_request(AUDIT, "read the audit log")
     offset = call.query.number("offset")
     limit = _limit(call)

@@ -52,13 +52,16 @@ def problem_of(error: Exception) -> Problem:
     """Convert an error to a ``Problem``, hiding the details of unexpected exceptions."""
     if not isinstance(error, WaypostError):
         return _problem(
-            500, "internal", "An internal error occurred. See the server log for details.", False
+            500,
+            "internal",
+            "An internal error occurred. See the server log for details.",
+            retryable=False,
         )
     return _problem(
         status_of(error),
         error.code,
         error.message,
-        error.retryable,
+        retryable=error.retryable,
         field=error.field if isinstance(error, Invalid) and error.field else UNSET,
         retry_after=error.retry_after if isinstance(error, Overloaded) else UNSET,
     )
@@ -76,8 +79,8 @@ def _problem(
     status: int,
     code: str,
     detail: str,
-    retryable: bool,
     *,
+    retryable: bool,
     field: str | UnsetType = UNSET,
     retry_after: float | UnsetType = UNSET,
 ) -> Problem:

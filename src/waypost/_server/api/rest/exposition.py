@@ -12,7 +12,8 @@ from waypost._server.runtime.chunking import pause
 _SAMPLES_AT_ONCE: Final = 100
 """The number of samples that prometheus-client renders in about 2 ms.
 
-It cannot pause, and the largest family would stall the event loop for 400 ms.
+The library renders a whole metric family (all samples with one name) in one call. For the largest
+family, that would stall the event loop for 400 ms, so families are rendered in parts.
 """
 
 
@@ -41,6 +42,8 @@ class _Part(Collector):
         name = self._family.name
         kind = self._family.kind
         part = prometheus_client.Metric(name.removesuffix("_total"), self._family.help, kind)
+
+        # In a histogram, a sample with an upper bound ("le") is a bucket, and any other is a sum.
         for labels, value in self._samples:
             if kind != "histogram":
                 part.add_sample(name, labels, value)

@@ -24,9 +24,6 @@ from waypost._server.api.rest.bodies import (
     BatchItem,
     BatchReport,
     BatchResult,
-    CheckBody,
-    CheckReport,
-    ChecksResponse,
     DeregisterItem,
     Done,
     DrainOrder,
@@ -43,9 +40,9 @@ from waypost._server.api.rest.bodies import (
     ServiceView,
     SetHealthItem,
     check_incarnation,
-    check_view,
 )
 from waypost._server.api.rest.call import Call
+from waypost._server.api.rest.check_bodies import CheckBody, CheckReport, ChecksResponse, check_view
 from waypost._server.api.rest.errors import NotReady, problem_of
 from waypost._server.api.rest.exposition import exposition
 from waypost._server.api.rest.metrics import CONTENT_TYPE
@@ -93,6 +90,7 @@ async def register(call: Call, body: Registration) -> Response:
         checks=call.checks_of(body),
     )
 
+    # A new address is tested in the background. A later request receives any warning.
     tests = call.state.address_tests
     if done.has_new_address:
         tests.add(done.instance, lambda: call.sender, ACCOUNT.get())
@@ -135,19 +133,20 @@ async def drain(call: Call, body: OperatorDrain) -> Response:
 
 
 def _drain_report(drained: Drained) -> Response:
-    unreached = list(drained.unreached)
-    return json_response(
-        DrainReport(
-            drained.revision, drained.watchers, drained.unseen, unreached, drained.connections
-        )
+    report = DrainReport(
+        revision=drained.revision,
+        watchers=drained.watchers,
+        unseen=drained.unseen,
+        unreached=list(drained.unreached),
+        connections=drained.connections,
     )
+    return json_response(report)
 
 
 async def deregister(call: Call) -> Response:
     """Deregister an instance."""
-    return json_response(
-        Done(await call.registry.deregister(call.service, call.id, incarnation_of(call)))
-    )
+    revision = await call.registry.deregister(call.service, call.id, incarnation_of(call))
+    return json_response(Done(revision))
 
 
 async def batch(call: Call, body: Batch) -> Response:
@@ -156,7 +155,7 @@ async def batch(call: Call, body: Batch) -> Response:
     The items are proposed in order. Those that start in the same event loop iteration usually
     share one log entry.
     """
-    await in_slices(body.check())
+    await in_slices(body.check())  # Validate every item before any is applied.
 
     tasks = list[asyncio.Task[BatchResult]]()
     started = 0
@@ -164,7 +163,8 @@ async def batch(call: Call, body: Batch) -> Response:
         for item in body.items:
             if started >= _STARTED_AT_ONCE:
                 started = 0
-                await asyncio.sleep(0)  # Let the tasks run, so that ``pause`` sees their cost.
+                # Run the new tasks, and then wait if they have used up the time for clients.
+                await asyncio.sleep(0)
                 await pause()
             tasks.append(group.create_task(_result(call, item)))
             started += 1
@@ -178,6 +178,7 @@ async def batch(call: Call, body: Batch) -> Response:
 
 
 async def _perform(call: Call, item: BatchItem) -> BatchResult:
+    """Apply one item of a batch."""
     registry = call.registry
     service = call.service_of(item.service)
 
@@ -206,6 +207,7 @@ async def _perform(call: Call, item: BatchItem) -> BatchResult:
 
 
 async def _result(call: Call, item: BatchItem) -> BatchResult:
+    """Apply one item of a batch, and return an error as the item's result."""
     try:
         return await _perform(call, item)
     except WaypostError as error:
@@ -251,13 +253,7 @@ async def resolve(call: Call) -> Response:
     resolved = await reads.resolve(Resolve(call.service, conditions, consistency, max_stale_ms))
 
     if not resolved.known or reads.catalog.service(call.service) is None:
-        kind = call.registry.node.catalog.declarations.program_kind(call.service)
-        if kind and call.reads.catalog.shows(call.service):
-            raise UnknownService(not_a_service(call.service, kind))
-        raise UnknownService(
-            f"The service {call.service!r} has no registered instances. Check the name, or "
-            "register an instance."
-        )
+        raise _unknown_service(call)
 
     shown = (await reads.summarize(call.service)).shown_service
     parts, tag = await _encoded_instances(call, resolved.rows)
@@ -271,12 +267,29 @@ async def resolve(call: Call) -> Response:
     return response_of(compacted([head, *parts, b"}"]), b"application/json", headers)
 
 
-async def _encoded_instances(call: Call, rows: list[Row]) -> tuple[list[bytes], str]:
-    """Encode rows as a JSON array, and return its parts and its ETag."""
+def _unknown_service(call: Call) -> UnknownService:
+    """Return the error for a name without instances, which may be that of a worker or a job."""
+    kind = call.registry.node.catalog.declarations.program_kind(call.service)
+    if kind and call.reads.catalog.shows(call.service):
+        return UnknownService(not_a_service(call.service, kind))
+    return UnknownService(
+        f"The service {call.service!r} has no registered instances. Check the name, or "
+        "register an instance."
+    )
 
-    async def build() -> tuple[tuple[list[bytes], str], int]:
-        parts = compacted(await json_array(_encode(instance_view(unpack(row))) for row in rows))
-        return (parts, etag(parts)), sum(map(len, parts))
+
+_PartsAndEtag = tuple[list[bytes], str]
+
+
+async def _encoded_instances(call: Call, rows: list[Row]) -> _PartsAndEtag:
+    """Encode the catalog's rows as a JSON array of instances. A large array is cached."""
+
+    async def build() -> tuple[_PartsAndEtag, int]:
+        """Return the value for the cache, and its size in bytes."""
+        instances = (_encode(instance_view(unpack(row))) for row in rows)
+        parts = compacted(await json_array(instances))
+        size = sum(map(len, parts))
+        return (parts, etag(parts)), size
 
     if not is_large(rows):
         encoded, _size = await build()
@@ -307,7 +320,8 @@ def etag(instances: list[bytes]) -> str:
     Python's hash differs between processes. A client that switches to another node therefore
     receives one full response instead of a 304, which is harmless.
     """
-    return f'W/"{hash(tuple(instances)) & 0xFFFF_FFFF_FFFF_FFFF:016x}"'
+    unsigned_hash = hash(tuple(instances)) & 0xFFFF_FFFF_FFFF_FFFF
+    return f'W/"{unsigned_hash:016x}"'
 
 
 def has_current(headers: Mapping[str, str], tag: str) -> bool:
@@ -346,7 +360,7 @@ async def watch(call: Call) -> EventStream:
     # resume from.
     only_service = next(iter(services)) if len(services) == 1 else ""
     items = follow(call.reads.across_sites(), PRINCIPAL.get(), only_service, since, services)
-    first = await anext(items)
+    first = await anext(items)  # An error is raised here, before the response has started.
     filter_by = frozenset[str]() if only_service else services  # An empty set filters nothing.
     return EventStream(
         streams, items, first, filter_by, client_revision=since, node_revision=call.reads.revision
@@ -427,9 +441,8 @@ async def put_check(call: Call, body: CheckBody) -> Response:
     known = call.reads.catalog.checks.own((call.service, call.id))
     exists = any(state.check.id == check.id for state in known)
     status = "" if exists else body.status  # Only a new check takes the initial status.
-    return json_response(
-        Done(await call.features.checks.put(call.service, call.id, check, status=status))
-    )
+    revision = await call.features.checks.put(call.service, call.id, check, status=status)
+    return json_response(Done(revision))
 
 
 async def drop_check(call: Call) -> Response:

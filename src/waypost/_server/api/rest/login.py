@@ -20,8 +20,9 @@ from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import check_origin, read_body
 from waypost._server.api.http_server.responses import BufferedResponse, Header
 from waypost._server.api.http_server.tokens import TOKEN_HEADER
-from waypost._server.api.rest.bodies import Done, decode
+from waypost._server.api.rest.bodies import Done
 from waypost._server.api.rest.call import Call
+from waypost._server.api.rest.decoding import decode
 from waypost._server.api.rest.errors import error_response
 from waypost._server.features.access.console_logins import SESSION_S, Login, Logins
 from waypost._server.features.container import Features
@@ -31,6 +32,7 @@ from waypost.errors import Rejected, Unauthenticated, WaypostError, repr_without
 _LOGIN_CHARS_MAX: Final = 4_096
 """The maximum length of a pasted text. A connection string with 50 addresses is shorter."""
 _PLAIN_ORIGIN: Final = re.compile(r"http://\[?(.*?)\]?(?::[0-9]+)?")
+"""An origin without TLS, such as ``http://[::1]:8500``. The group is the host."""
 _NO_TOKEN_HASH: Final = b"?"
 """A token hash that matches no identity."""
 
@@ -62,16 +64,21 @@ class SessionView(msgspec.Struct, frozen=True):
 
 
 async def token_hashes_of(logins: Logins, request: Request, *, is_login: bool) -> list[bytes]:
-    """Return the hash of the token that a console request logs in with, or has a session of."""
+    """Return the hash of the token that authenticates a console request, as a list of one or none.
+
+    A login has the token in its body. Any other request has a cookie that names a session, and the
+    session remembers the hash of its token.
+    """
     check_origin(request.headers)
     if is_login:
         body = decode(await read_body(request, 2 * _LOGIN_CHARS_MAX), LoginBody)
         token_hash = _hash_of(body)
-    elif text := _cookie_of(logins, request):
-        login = logins.find(text)
-        token_hash = _NO_TOKEN_HASH if login is None else login.token_hash
     else:
-        return []
+        cookie = _cookie_of(logins, request)
+        if not cookie:
+            return []
+        login = logins.find(cookie)
+        token_hash = _NO_TOKEN_HASH if login is None else login.token_hash
 
     # A proxy with its own authentication may have added a header, which would take precedence.
     request.headers = request.headers | {"authorization": "", TOKEN_HEADER: ""}
@@ -83,22 +90,25 @@ async def get_session(call: Call) -> Response:
 
 
 async def log_in(call: Call, body: LoginBody) -> Response:
+    """Start a session. The token in the body has already authenticated the request."""
     features = call.features
     request = call.request
     principal = PRINCIPAL.get()
 
-    if refusal := _login_refusal(features, request):
+    refusal = _login_refusal(features, request)
+    if refusal:
         raise failed(request, Rejected(refusal))
     if principal is None or principal.sha256 != _hash_of(body):
         raise failed(request, Unauthenticated(UNKNOWN_TOKEN))
 
-    text = features.logins.begin(principal.identity.name, principal.sha256)
+    cookie = features.logins.begin(principal.identity.name, principal.sha256)
     request.client.info.note("console-log-in", request.client.address)
-    view = _view(features, request, principal, features.logins.find(text))
-    return _response(view, _set_cookie(features.logins, text))
+    view = _view(features, request, principal, features.logins.find(cookie))
+    return _response(view, _set_cookie(features.logins, cookie))
 
 
 async def log_out(call: Call) -> Response:
+    """End the session, and remove its cookie from the browser."""
     logins = call.features.logins
     login = logins.find(_cookie_of(logins, call.request))
 
@@ -123,9 +133,10 @@ def failed(request: Request, error: WaypostError) -> WaypostError:
 def session_response(
     features: Features, request: Request, principal: Principal | None, why_ended: str = ""
 ) -> BufferedResponse:
-    """Describe the client's identity. The response leaves the cookie alone, even if it has ended.
+    """Return a response that describes the client's identity.
 
-    A response that removed the cookie could overtake a login in another tab.
+    The response does not remove the cookie of a session that has ended, because the user may have
+    just logged in again in another tab.
     """
     login = features.logins.find(_cookie_of(features.logins, request))
     view = _view(features, request, principal, login)
@@ -178,8 +189,11 @@ def _is_from_plain_page(request: Request) -> bool:
 
 
 def _hash_of(body: LoginBody) -> bytes:
-    """Return the hash of the token in a pasted token, connection string or assignment."""
-    # ``parse_connection_string`` would read a file on this machine if the text began with "@".
+    """Return the hash of the pasted token.
+
+    The text may be ``TOKEN``, ``waypost://TOKEN@HOSTS`` or ``WAYPOST='waypost://TOKEN@HOSTS'``.
+    """
+    # ``parse_connection_string`` is unsafe here: it reads a local file if the text starts with "@".
     text = body.token.strip().removeprefix("WAYPOST=")
     text = text.strip("'\"").removeprefix("waypost://")
     token, _, _addresses = text.rpartition("@")
@@ -192,12 +206,13 @@ def _cookie_name(logins: Logins) -> str:
 
 
 def _cookie_of(logins: Logins, request: Request) -> str:
-    """Return the text of the request's session, or "" if it has none or may not use one."""
+    """Return the value of the session cookie, or "" if the request has none or may not use one."""
     if CONSOLE_HEADER not in request.headers or request.client.is_exposed:
         return ""
 
-    # ``http.cookies`` drops every cookie if another application on the host has set an unusual one.
-    # Any other separator or white space would let a subdomain imitate a ``__Host-`` cookie.
+    # Parse the header by hand, because ``http.cookies`` drops every cookie if another application
+    # on the host has set an unusual one. Split only at ";" and strip only spaces. A more lenient
+    # parser would let a subdomain imitate a ``__Host-`` cookie, which only this host can set.
     prefix = _cookie_name(logins) + "="
     for pair in request.headers.get("cookie", "").split(";"):
         cookie = pair.strip(" ")

@@ -21,8 +21,11 @@ class HttpMetrics:
 
     def __init__(self) -> None:
         self._requests = defaultdict[tuple[str, str, int], int](int)
+        """The number of requests for each route, method and status."""
         self._latencies = defaultdict[str, list[int]](lambda: [0] * (len(BUCKETS_S) + 1))
+        """The number of requests per bucket for each route. The extra bucket has no upper bound."""
         self._seconds = defaultdict[str, float](float)
+        """The sum of the latencies for each route."""
 
     def observe(self, route: str, method: str, status: int, seconds: float) -> None:
         """Record one request."""
@@ -31,6 +34,7 @@ class HttpMetrics:
         self._seconds[route] += seconds
 
     def metrics(self) -> list[Metric]:
+        """Return the request counter, and the latency histogram with cumulative buckets."""
         requests = [
             ({"route": route, "method": method, "status": str(status)}, float(count))
             for (route, method, status), count in self._requests.items()

@@ -97,12 +97,12 @@ def document(operations: Iterable[Operation]) -> bytes:
     references, components = msgspec.json.schema_components(
         structs, ref_template="#/components/schemas/{name}"
     )
-    by_struct = dict(zip(structs, references, strict=True))
+    schema_refs = dict(zip(structs, references, strict=True))
 
     paths: dict[str, dict[str, Any]] = {}
     for operation in operations:
         methods = paths.setdefault(operation.path, {})
-        methods[operation.method.lower()] = _operation_schema(operation, by_struct)
+        methods[operation.method.lower()] = _operation_schema(operation, schema_refs)
 
     return msgspec.json.encode(
         {
@@ -128,20 +128,22 @@ def _structs_of(operations: Iterable[Operation]) -> list[type[msgspec.Struct]]:
     return list(structs)
 
 
-def _operation_schema(operation: Operation, by_struct: dict[Any, Any]) -> dict[str, Any]:
+def _operation_schema(operation: Operation, schema_refs: dict[Any, Any]) -> dict[str, Any]:
     responses = {
-        str(status): _response(status, kind, by_struct)
+        str(status): _response(status, kind, schema_refs)
         for status, kind in operation.responses.items()
     }
     responses["default"] = {
         "description": "An error, as an RFC 9457 problem document.",
-        "content": {PROBLEM_TYPE: {"schema": by_struct[Problem]}},
+        "content": {PROBLEM_TYPE: {"schema": schema_refs[Problem]}},
     }
 
-    in_path = [_in_path(name) for name in _names(operation.path)]
+    in_path = [_path_parameter(name) for name in _path_parameter_names(operation.path)]
     # OpenAPI cannot express ``meta.*``.
     in_query = [
-        _in_query(parameter) for parameter in operation.parameters if parameter.name != "meta.*"
+        _query_parameter(parameter)
+        for parameter in operation.parameters
+        if parameter.name != "meta.*"
     ]
 
     schema: dict[str, Any] = {
@@ -155,34 +157,35 @@ def _operation_schema(operation: Operation, by_struct: dict[Any, Any]) -> dict[s
     if operation.body is not None:
         schema["requestBody"] = {
             "required": not operation.is_body_optional,
-            "content": {"application/json": {"schema": by_struct[operation.body]}},
+            "content": {"application/json": {"schema": schema_refs[operation.body]}},
         }
     return schema
 
 
-def _response(status: int, kind: Any, by_struct: dict[Any, Any]) -> dict[str, Any]:
+def _response(status: int, kind: Any, schema_refs: dict[Any, Any]) -> dict[str, Any]:
     response: dict[str, Any] = {"description": _DESCRIPTIONS[status]}
     if isinstance(kind, str):
         schema = {"type": "object"} if kind == "application/json" else {"type": "string"}
         response["content"] = {kind: {"schema": schema}}
     elif kind is not None:
-        response["content"] = {"application/json": {"schema": by_struct[kind]}}
+        response["content"] = {"application/json": {"schema": schema_refs[kind]}}
     return response
 
 
-def _names(path: str) -> list[str]:
+def _path_parameter_names(path: str) -> list[str]:
     return re.findall(r"{(\w+)}", path)
 
 
-def _in_path(name: str) -> dict[str, Any]:
+def _path_parameter(name: str) -> dict[str, Any]:
     text, schema = PATH_PARAMETERS[name]
     return {"name": name, "in": "path", "required": True, "description": text, "schema": schema}
 
 
-def _in_query(parameter: Parameter) -> dict[str, Any]:
+def _query_parameter(parameter: Parameter) -> dict[str, Any]:
     schema = parameter.schema
     if parameter.is_repeatable:
-        schema = {"type": "array", "items": schema, "minItems": int(parameter.is_required)}
+        min_items = 1 if parameter.is_required else 0
+        schema = {"type": "array", "items": schema, "minItems": min_items}
 
     return {
         "name": parameter.name,

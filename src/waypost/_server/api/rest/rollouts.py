@@ -9,9 +9,9 @@ from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rollouts import RolloutRequest, omitted_fields
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.requests import read_body
-from waypost._server.api.rest.bodies import Text
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.errors import NotReady
+from waypost._server.api.rest.field_types import Text
 from waypost._server.api.rest.handlers import json_response
 from waypost._server.features.traffic.rollouts.readiness import readiness_of
 
@@ -48,8 +48,10 @@ async def get_rollout(call: Call) -> Response:
 
 async def start_rollout(call: Call, body: RolloutBody) -> Response:
     plan = RolloutPlan(**{name: getattr(body, name) for name in RolloutPlan.__struct_fields__})
-    given = msgspec.json.decode(await read_body(call.request), type=dict[str, msgspec.Raw])
-    omitted = omitted_fields(given)
+
+    # ``body`` has defaults in place of omitted fields, so only the raw JSON shows which were sent.
+    sent_fields = msgspec.json.decode(await read_body(call.request), type=dict[str, msgspec.Raw])
+    omitted = omitted_fields(sent_fields)
     return await _respond(call, RolloutRequest(call.service, "start", body.version, plan, omitted))
 
 

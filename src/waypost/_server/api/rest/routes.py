@@ -20,14 +20,9 @@ from waypost._server.api.rest import console_handlers as console
 from waypost._server.api.rest import handlers, login, reports, rollouts, splits, traefik
 from waypost._server.api.rest.backup import CONTENT_TYPE as SNAPSHOT_TYPE
 from waypost._server.api.rest.bodies import (
-    SERVICE_SCHEMA,
     Alive,
     Batch,
     BatchReport,
-    CheckBody,
-    CheckReport,
-    ChecksResponse,
-    CheckView,
     Done,
     DrainOrder,
     DrainReport,
@@ -41,6 +36,8 @@ from waypost._server.api.rest.bodies import (
     ServicesResponse,
 )
 from waypost._server.api.rest.call import Handler
+from waypost._server.api.rest.check_bodies import CheckBody, CheckReport, ChecksResponse, CheckView
+from waypost._server.api.rest.field_types import SERVICE_SCHEMA
 from waypost._server.api.rest.metrics import CONTENT_TYPE
 from waypost._server.api.rest.openapi import Access, Operation, Parameter
 from waypost._server.catalog.instances import INCARNATION_MAX
@@ -773,5 +770,6 @@ CONSOLE_HANDLERS: Final = {
 }
 """The handlers that accept the console's session cookie.
 
-The console does not replace whole overrides, whose metadata can publish an instance under any name.
+``put_override`` is left out on purpose. It sets metadata, which can publish an instance under any
+name, and the console does not need it.
 """

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from tests.unit.server.api.rest.harness import INSTANCE, RestHarness, path_of
 from waypost._server.api.rest.app import RestApi
-from waypost._server.api.rest.bodies import ID_SCHEMA, SERVICE_SCHEMA
+from waypost._server.api.rest.field_types import ID_SCHEMA, SERVICE_SCHEMA
 from waypost._server.api.rest.routes import OPERATIONS
 from waypost.errors import Invalid
 from waypost.model import validate_instance_id, validate_service
