@@ -34,7 +34,7 @@ from waypost._protocol.native.frames import encode_frame
 from waypost._protocol.reports import traffic
 from waypost._protocol.routing import readiness, rollouts
 from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._server.api.native import connection, framed_connection, handler
+from waypost._server.api.native import connection, framed_connection, requester
 from waypost._server.catalog import deduplication
 from waypost.model import _limits
 from waypost.testing._registry import TemporaryRegistry
@@ -187,7 +187,7 @@ def test_documented_limits_match_the_code() -> None:
         health_checks,
         connection,
         framed_connection,
-        handler,
+        requester,
         model,
         deduplication,
         wire,

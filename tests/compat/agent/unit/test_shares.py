@@ -522,7 +522,7 @@ async def test_slow_external_names_delay_neither_heartbeats_nor_services(
         return await answer(self, request, sender, scope)
 
     monkeypatch.setattr(ListenerContext, "answer_dns", hang)
-    monkeypatch.setattr("waypost._server.api.native.handler.TASKS_MAX", 2)
+    monkeypatch.setattr("waypost._server.api.native.requester.TASKS_MAX", 2)
     monkeypatch.setattr(dns_queues, "SENT_MAX", 4)
     monkeypatch.setattr(dns_queues, "AT_ONCE_MAX", 4)
     monkeypatch.setattr(dns, "TIMEOUT_S", 60)

@@ -66,32 +66,32 @@ def prepare_commands(
 
     is_registering = False
     catalog = node.catalog
-    for place, command in enumerate(commands):
+    for index, command in enumerate(commands):
         if not isinstance(command, Deregister):
             is_registering = True
 
         if isinstance(command, Register):
-            commands[place] = prepare_takeover(catalog, _registration(command, session))
+            commands[index] = prepare_takeover(catalog, _registration(command, session))
             continue  # ``_registration`` has validated all fields.
 
         if isinstance(command, RegisterChecked):
             validate_checks(command.checks)
             checks = checks_from(command.checks)
             checked = RegisterChecked(_registration(command.register, session), checks)
-            commands[place] = prepare_takeover(catalog, checked)
+            commands[index] = prepare_takeover(catalog, checked)
         elif isinstance(command, CheckCommand):
             validate_check_command(command)
-            commands[place] = _check_command(command, checks_from)
+            commands[index] = _check_command(command, checks_from)
         elif isinstance(command, DrainHost):
-            commands[place] = validate_host_drain(command)
+            commands[index] = validate_host_drain(command)
         elif isinstance(command, RecordRun):
-            commands[place] = _run_record(command, session)
+            commands[index] = _run_record(command, session)
         else:
             canonical = _with_canonical_service(command)
-            commands[place] = canonical
+            commands[index] = canonical
             _validate(canonical, node, session)
 
-        validate_fields(commands[place])
+        validate_fields(commands[index])
 
     return is_registering
 
@@ -117,7 +117,7 @@ def _reserved_cause() -> Invalid:
     return Invalid("Only the registry sets the cause. Leave it empty.", field="cause")
 
 
-def _registration(command: Register, own: ConnectionSession) -> Register:
+def _registration(command: Register, session: ConnectionSession) -> Register:
     """Validate a registration and return it with its canonical service name and session id."""
     instance = validate_instance(command.instance)
     if command.why:
@@ -125,36 +125,42 @@ def _registration(command: Register, own: ConnectionSession) -> Register:
     if command.cause:
         raise _reserved_cause()
 
-    session = _attached(command.session, own)
-    if instance is command.instance and session is command.session:
-        return command
-    return Register(instance, session, command.health, command.why)
+    session_id = _session_id(command.session, session)
+    if instance is command.instance and session_id is command.session:
+        return command  # Nothing has changed, so no copy is needed.
+    return Register(instance, session_id, command.health, command.why)
 
 
-def _run_record(command: RecordRun, own: ConnectionSession) -> RecordRun:
-    """Validate the record of a run, and return it with its canonical name and session id."""
+def _run_record(command: RecordRun, session: ConnectionSession) -> RecordRun:
+    """Validate a program's run record, and return it with its canonical name and session id."""
     validate_instance_id(command.id)
     for field in "host", "version", "failure":
         text: str = getattr(command, field)
         if len(text) > TEXT_CHARS_MAX or not text.isprintable():
             message = f"The {field} is invalid. Use at most {TEXT_CHARS_MAX} printable characters."
             raise Invalid(message, field=field)
-    return replace(_with_canonical_service(command), session=_attached(command.session, own))
+    return replace(_with_canonical_service(command), session=_session_id(command.session, session))
 
 
-def _attached(session: str, own: ConnectionSession) -> str:
-    """Return the catalog's id for the connection's session, or "" if a command names none."""
-    if own.principal is not None:
-        is_attached = own.id and session == own.name
-        session = own.id if is_attached else own.id_of(session)
+def _session_id(name: str, session: ConnectionSession) -> str:
+    """Return the catalog's id for the session name in a command, or "" if the name is empty.
 
-    if session and session not in (own.id, own.attaching):
-        if own.refusal is not None:
-            raise own.refusal.with_traceback(None)
+    Raise an error unless that session is attached to this connection, or is being attached.
+    """
+    if session.principal is None:
+        session_id = name  # The sessions of anonymous clients are stored under their names.
+    elif session.id and name == session.name:
+        session_id = session.id
+    else:
+        session_id = session.id_of(name)
+
+    if session_id and session_id not in (session.id, session.attaching):
+        if session.refusal is not None:  # Report why the ATTACH request failed.
+            raise session.refusal.with_traceback(None)
         raise Invalid(
             "The session is not attached to this connection. Attach it first.", field="session"
         )
-    return session
+    return session_id
 
 
 def _check_command(command: CheckCommand, checks_from: ChecksFrom) -> CheckCommand:

@@ -41,11 +41,19 @@ from waypost.model._limits import REQUEST_BYTES_MAX
 log = logging.getLogger("waypost.api.native")
 
 _STANDING_IDLE_NS: Final = 3 * STANDING_INTERVAL_S * 1e9
-"""How long a STANDING request keeps a connection open without HELLO. A busy client may be late."""
+"""How long a STANDING request keeps a connection open without HELLO.
+
+A deployed program sends STANDING at regular intervals, to ask whether a later deploy has stopped
+it. The limit is three intervals, because a busy program may be late.
+"""
 
 
 class NativeConnection(FramedConnection):
-    """The server side of one native-protocol connection."""
+    """The server side of one native-protocol connection.
+
+    Frames are handled only during a *time slice*, the share of an event loop iteration that the
+    scheduler grants to clients. Frames that do not fit wait in ``_held_back`` for a later slice.
+    """
 
     __slots__ = (
         "_agent_apis",
@@ -108,7 +116,7 @@ class NativeConnection(FramedConnection):
             self.hang_up(violation)
             return
 
-        if not self._is_reading:
+        if not self._is_reading:  # Reading is paused, so the frames wait until it resumes.
             self._held_back += frames
         elif self._held_back:
             # Earlier frames are still waiting for a time slice, so read no more until then.
@@ -128,6 +136,7 @@ class NativeConnection(FramedConnection):
             self._count_unfinished()
 
     def _count_unfinished(self) -> None:
+        """Count an incomplete frame toward the client's memory limit, and hang up if it is full."""
         self._unfinished_bytes = self._reader.unfinished_bytes
         try:
             self.client_info.hold(UNFINISHED, self._unfinished_bytes)
@@ -140,9 +149,9 @@ class NativeConnection(FramedConnection):
         self.handler.catch_up()
 
     def eof_received(self) -> bool:
-        """Close the connection within a time slice, after the frames that are waiting for one.
+        """Return False to let asyncio close the transport now, or True to close it later.
 
-        As asyncio defines it, returning False closes the transport, and True keeps it open.
+        Closing is deferred if the time slice is used up, or if frames are waiting for the next one.
         """
         if self.transport is None or self.is_tls:
             return False  # A TLS transport always closes itself.
@@ -153,7 +162,8 @@ class NativeConnection(FramedConnection):
         return True
 
     def _close_when_handled(self) -> None:
-        if not self.eof_received():
+        is_deferred_again = self.eof_received()
+        if not is_deferred_again:
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -182,19 +192,21 @@ class NativeConnection(FramedConnection):
 
     def _take(self, frames: list[Frame]) -> None:
         self._is_pipelining = len(frames) > 1
-        coming = iter(frames)
+        remaining = iter(frames)
         take = self.handler.take
         has_time = self._scheduler.has_time
 
         try:
-            for frame in coming:
+            for frame in remaining:
                 if not has_time():
-                    self._held_back += (frame, *coming)
+                    self._held_back += (frame, *remaining)
                     self._resume_soon()
                     return
                 take(*frame)
                 if not self._is_reading:
-                    self._held_back.extend(coming)  # This exhausts the iterator, ending the loop.
+                    self._held_back.extend(
+                        remaining
+                    )  # This exhausts the iterator, ending the loop.
                     self._count_unread()
         except ProtocolViolation as violation:
             self.hang_up(violation)
@@ -227,7 +239,10 @@ class NativeConnection(FramedConnection):
         return self._open_tunnel(frames[0])
 
     def _open_tunnel(self, frame: Frame) -> bool:
-        """Pass the connection to another API if the frame is from an agent, and return True."""
+        """Pass the connection to another API if an agent asks for a tunnel.
+
+        Return True if the frame was such a request, even if the request failed.
+        """
         kind, frame_id, body = frame
         transport = self.transport
         if kind != wire.AGENT_TUNNEL or transport is None:
@@ -276,7 +291,7 @@ class NativeConnection(FramedConnection):
             peers.accept(transport, body)
             return True
 
-        if kind == CLAIM:
+        if kind == CLAIM:  # This is a one-way message, so the connection ends after it.
             with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):
                 peers.handle_claim(transport, body)
             self.abort()
@@ -319,21 +334,8 @@ class NativeConnection(FramedConnection):
         A connection with a session stays open until the session's lease expires.
         """
         if not self.handler.is_handshake_done:
-            if self._reject_if_full():
-                return
-            asked_ns = self.handler.standing_asked_ns
-            if asked_ns is not None:  # A deployed program polls with STANDING, and needs no HELLO.
-                if now_ns - asked_ns > _STANDING_IDLE_NS:
-                    self.abort()
-                return
-            try:
-                # A cluster node would have sent its first frame by now, so count this connection as
-                # an unauthenticated client.
-                self.client_info.count_as_unauthenticated()
-            except Overloaded as error:
-                self.hang_up(error)
-            if now_ns - self._opened_ns > wire.DEADLINE_MS * 1_000_000:
-                self.abort()
+            is_awaiting_hello = self._check_before_handshake(now_ns)
+            if not is_awaiting_hello:
                 return
 
         if not self._is_reading:
@@ -347,6 +349,29 @@ class NativeConnection(FramedConnection):
         elif silent_ns > SILENT_MS * 1_000_000 and self.handler.is_handshake_done:
             self.ping()
 
+    def _check_before_handshake(self, now_ns: int) -> bool:
+        """Apply the limits for a connection without HELLO. Return True if it is still expected."""
+        if self._reject_if_full():
+            return False
+
+        asked_ns = self.handler.standing_asked_ns
+        if asked_ns is not None:  # A program that polls with STANDING needs no HELLO.
+            if now_ns - asked_ns > _STANDING_IDLE_NS:
+                self.abort()
+            return False
+
+        try:
+            # A cluster node would have sent its first frame by now, so count this connection as
+            # an unauthenticated client.
+            self.client_info.count_as_unauthenticated()
+        except Overloaded as error:
+            self.hang_up(error)
+
+        if now_ns - self._opened_ns > wire.DEADLINE_MS * 1_000_000:
+            self.abort()
+            return False
+        return True
+
     def send_addresses(self, addresses: tuple[str, ...]) -> None:
         """Replace the client's list of nodes."""
         if self.handler.is_handshake_done:
@@ -355,7 +380,10 @@ class NativeConnection(FramedConnection):
 
     @property
     def can_move(self) -> bool:
-        """Whether the client could be sent to another node. A STANDING client needs all nodes."""
+        """Whether the client can be asked to move to another node.
+
+        A program that polls with STANDING cannot move, because it asks every node.
+        """
         return not self.is_going_away and self.handler.standing_asked_ns is None
 
     def going(self, *, is_stopping: bool, to: str = "") -> None:

@@ -36,8 +36,9 @@ many writes.
 SILENT_MS: Final = 2_500
 """The idle time after which the server pings a client, or repeats an unanswered ping.
 
-Connections are checked once a second, so an idle client receives a ping every three seconds. That
-is just before the client or the default lease would cause one, which costs more.
+Connections are checked once a second, so an idle client receives a ping every three seconds. A
+longer time would let the client's own timer or the timer of the default lease start the ping, which
+costs more.
 """
 _FRAME_BYTES: Final = 128
 """The approximate memory that a small request uses while it waits to be handled."""
@@ -59,7 +60,10 @@ class FramedConnection(asyncio.Protocol, ABC):
     Reading pauses while any of three conditions holds: the write buffer is full (``is_slow``), a
     task is building a large response (``_is_building``), or too many writes are in flight. Frames
     that have already arrived wait in ``_held_back``. Once no condition holds, ``_resume`` handles
-    those frames in a later time slice, and reading continues.
+    those frames in a later time slice (the scheduler's share of an event loop iteration for
+    clients), and reading continues.
+
+    Outgoing frames are either written at once, or collected in ``_outbox`` until ``flush``.
     """
 
     __slots__ = (
@@ -70,10 +74,10 @@ class FramedConnection(asyncio.Protocol, ABC):
         "_is_pipelining",
         "_is_reading",
         "_is_resuming",
+        "_last_buffer_size",
         "_outbox",
         "_pinged_ns",
         "_scheduler",
-        "_unsent",
         "_writes_in_flight",
         "addresses",
         "client_info",
@@ -98,7 +102,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         self._is_reading = True
         self._is_resuming = False
         """True while a call of ``_resume`` is scheduled."""
-        self._unsent = 0
+        self._last_buffer_size = 0
         """The size of the write buffer when ``_extend_idle_deadline`` last checked it."""
         self._outbox = bytearray()
         """The encoded frames that wait for ``flush``."""
@@ -111,6 +115,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         self.transport: asyncio.Transport | None = None
         self.is_tls = False
         self.is_slow = False
+        """True while the write buffer is full, because the client reads too slowly."""
         self.was_reset = False
         """True if the connection ended with an error."""
         self.last_contact_ns = clock()
@@ -120,7 +125,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         self.addresses: tuple[str, ...] = ()
         """The addresses of the nodes that the client has received."""
         self.unsent_going: bytes | None = None
-        """The body of a GOING frame that must follow WELCOME.
+        """The body of a GOING frame ("move to another node") to send after the handshake.
 
         Before HELLO, the other side could be a node or an agent's tunnel, which would mistake GOING
         for the response to its first frame.
@@ -153,6 +158,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         return self.is_slow or self._is_building or self._writes_in_flight > WRITES_UNDER_WAY_MAX
 
     def _update_reading(self) -> None:
+        """Pause reading if backpressure is needed, and otherwise schedule its resumption."""
         if self._needs_backpressure:
             if self._is_reading and self.transport is not None:
                 self._is_reading = False
@@ -163,14 +169,17 @@ class FramedConnection(asyncio.Protocol, ABC):
             self._resume_soon()
 
     def _resume_soon(self) -> None:
-        if not self._is_resuming:
-            self._is_resuming = True
-            priority = Priority.URGENT
-            if self._held_back:
-                next_kind, _, _ = self._held_back[0]
-                if next_kind not in _URGENT_KINDS:
-                    priority = Priority.INPUT
-            self._scheduler.defer(self._resume, priority, self.client_info.account)
+        """Schedule ``_resume``, with the priority of the first waiting frame."""
+        if self._is_resuming:
+            return
+
+        self._is_resuming = True
+        priority = Priority.URGENT
+        if self._held_back:
+            next_kind, _, _ = self._held_back[0]
+            if next_kind not in _URGENT_KINDS:
+                priority = Priority.INPUT
+        self._scheduler.defer(self._resume, priority, self.client_info.account)
 
     def _resume(self) -> None:
         self._is_resuming = False
@@ -214,9 +223,10 @@ class FramedConnection(asyncio.Protocol, ABC):
     # Liveness
 
     def ping(self, ping_id: int = 0) -> None:
-        """Send a PING frame, unless it has no id and a recent one is still unanswered.
+        """Send a PING frame. The client returns ``ping_id`` in its PONG frame.
 
-        TCP delivers the earlier ping. Repeating it would add load just when the node is too busy.
+        An ordinary ping has the id 0, and is skipped while a recent ping is unanswered. TCP will
+        still deliver the earlier ping, and repeating it would add load when the node is too busy.
         """
         self._extend_idle_deadline()
         now_ns = self._clock()
@@ -235,10 +245,10 @@ class FramedConnection(asyncio.Protocol, ABC):
         if self._is_reading or self.transport is None:
             return
 
-        unsent = self.transport.get_write_buffer_size()
-        if not self.is_slow or unsent < self._unsent:
+        buffer_size = self.transport.get_write_buffer_size()
+        if not self.is_slow or buffer_size < self._last_buffer_size:
             self.last_contact_ns = self._clock()
-        self._unsent = unsent
+        self._last_buffer_size = buffer_size
 
     # Sending
 
@@ -250,9 +260,12 @@ class FramedConnection(asyncio.Protocol, ABC):
 
         # With TLS, frames are buffered so that they can share one TLS record. The exception is a
         # small response to the last write in flight, which is unlikely to be followed by others.
-        needs_no_buffering = not self.is_tls or (
-            kind == wire.OUTCOMES and not self._writes_in_flight and len(body) < _RECORD_BYTES
-        )
+        if self.is_tls:
+            is_last_write_response = kind == wire.OUTCOMES and not self._writes_in_flight
+            needs_no_buffering = is_last_write_response and len(body) < _RECORD_BYTES
+        else:
+            needs_no_buffering = True
+
         if needs_no_buffering and not (self._is_pipelining or self._outbox):
             transport.write(encode_frame(kind, frame_id, body))
             if self.is_slow:
@@ -269,8 +282,8 @@ class FramedConnection(asyncio.Protocol, ABC):
 
     def flush(self) -> None:
         """Write the buffered frames to the transport."""
-        # One change calls this method for every watcher. Python code runs slowly between system
-        # calls, so the usual case avoids calling other Python functions.
+        # This is a hot path: one change to a service calls it for every watcher. The usual case
+        # therefore calls no helper functions.
         frames = self._outbox
         self._outbox = bytearray()
         transport = self.transport
@@ -290,6 +303,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         elif isinstance(error, Unauthenticated):
             self.client_info.note_refusal(error)
 
+        # For an authentication error, the fault's ``field`` carries the cluster id instead.
         field = error.cluster if isinstance(error, Unauthenticated) else getattr(error, "field", "")
         retry_after = getattr(error, "retry_after", 0.0)
         fault = wire.Fault(error.code, error.message, field, retry_after)

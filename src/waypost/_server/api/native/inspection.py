@@ -70,8 +70,11 @@ async def _document_of(request: wire.Inspect, features: Features, reads: ReadVie
 
 
 def _whoami(node: Node) -> Whoami:
-    if (principal := PRINCIPAL.get()) is None:
+    """Describe the identity and the token of the current client."""
+    principal = PRINCIPAL.get()
+    if principal is None:
         return Whoami("", Grants(), node.catalog.mode)
+
     identity = principal.identity
     mode = node.catalog.mode
     holder = ""
@@ -79,6 +82,7 @@ def _whoami(node: Node) -> Whoami:
         if credential.sha256 == principal.sha256:
             holder = credential.holder
             break
+
     return Whoami(
         identity=identity.name,
         grants=identity.grants,

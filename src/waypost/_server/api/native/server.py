@@ -33,7 +33,7 @@ its deadline.
 STABLE_CHECKS: Final = 10
 """The number of idle checks for which the list of nodes must not change before clients get it.
 
-A node that restarts or lags briefly then causes no frame to every client.
+The delay avoids sending a new list to every client when a node only restarts or lags briefly.
 """
 _GOING_S: Final = 0.2
 """How long shutdown waits for clients to finish their requests if no other node is reachable.
@@ -74,7 +74,16 @@ to another node, so shutdown continues without them.
 
 
 class NativeServer:
-    """The native API server of one node."""
+    """The native API server of one node.
+
+    The server asks a client to move to another node by sending it a GOING frame. There are two
+    ways to choose the clients:
+
+    - ``move_clients`` and ``stop`` queue all connections in ``_to_notify``, and ask the first
+      ``LEAVING_MAX``. Another client is asked whenever a connection closes.
+    - ``spread_clients`` asks a few random clients in each round of rebalancing, and remembers them
+      in ``_sent``.
+    """
 
     def __init__(
         self, node: Node, features: Features, agent_apis: AgentApis, host: str, port: int
@@ -85,6 +94,7 @@ class NativeServer:
         self._host = host
         self._port = port
         self._connections: dict[NativeConnection, None] = {}
+        """The open connections. The dict serves as an ordered set."""
         self._all_left = asyncio.Event()
         self._to_notify: list[NativeConnection] = []
         """The connections that have yet to be asked to move to another node."""
@@ -111,10 +121,10 @@ class NativeServer:
 
         if port is None:
             port = NativePort(*address)
-            port.enter(self._enter)
+            port.enter(self._create_connection)
             address = await port.open()
 
-        port.enter(self._enter)
+        port.enter(self._create_connection)
         self._native_port = port
         self._node.on_new_access.append(self._reconsider_all)
         self._idle_checker = loop.create_task(self._check_idle_connections())
@@ -126,9 +136,13 @@ class NativeServer:
         for connection in self.connections:
             connection.handler.reconsider()
 
-    def _enter(self) -> NativeConnection:
+    def _create_connection(self) -> NativeConnection:
         return NativeConnection(
-            self._node, self._features, self._agent_apis, on_open=self._entered, on_close=self._left
+            self._node,
+            self._features,
+            self._agent_apis,
+            on_open=self._on_open,
+            on_close=self._on_close,
         )
 
     def move_clients(self) -> None:
@@ -136,7 +150,7 @@ class NativeServer:
         self._to_notify = self.connections
         self._send_going(LEAVING_MAX)
 
-    def spread_clients(self, places: list[str]) -> None:
+    def spread_clients(self, addresses: list[str]) -> None:
         """Rebalance connections by asking one client to move to each of the given addresses.
 
         A client on a busy machine can take a while to move. To avoid moving too many clients, the
@@ -154,14 +168,15 @@ class NativeServer:
         leaving = 0
         for asked in self._sent:
             leaving += len([connection for connection in asked if connection in self._connections])
-        staying = [connection for connection in self._connections if connection.can_move]
-        wanted = max(0, len(places) - leaving)
-        # In a fixed order, a few clients that never move would get all the requests.
-        sent = random.sample(staying, min(len(staying), wanted))
+        wanted = max(0, len(addresses) - leaving)
 
-        for connection, place in zip(sent, places, strict=False):
-            connection.going(is_stopping=False, to=place)
-        self._sent.append(sent)
+        # Choose at random. In a fixed order, a few clients that never move would get all requests.
+        staying = [connection for connection in self._connections if connection.can_move]
+        chosen = random.sample(staying, min(len(staying), wanted))
+
+        for connection, address in zip(chosen, addresses, strict=False):
+            connection.going(is_stopping=False, to=address)
+        self._sent.append(chosen)
 
     async def stop(self) -> None:
         """Move the clients to other nodes if possible, then close all connections."""
@@ -226,14 +241,14 @@ class NativeServer:
         if self._native_port is not None:
             self._native_port.close()
 
-    def _entered(self, connection: NativeConnection) -> None:
+    def _on_open(self, connection: NativeConnection) -> None:
         self._connections[connection] = None
         self._all_left.clear()
         # This connection was accepted just before the port closed, so shutdown has missed it.
         if self._has_stopped:
             connection.abort()
 
-    def _left(self, connection: NativeConnection) -> None:
+    def _on_close(self, connection: NativeConnection) -> None:
         self._connections.pop(connection, None)
         self._send_going(1)  # If clients are being moved, the next one can take this one's place.
         if not self._connections:
@@ -249,9 +264,8 @@ class NativeServer:
     async def _check_idle_connections(self) -> None:
         """Periodically check all connections, and send clients a changed list of nodes."""
         loop = asyncio.get_running_loop()
-        has_time = scheduler().has_time
         addresses = self._node.client_addresses
-        unchanged = 0
+        unchanged_checks = 0
 
         while True:
             due = loop.time() + _IDLE_CHECK_S
@@ -264,25 +278,38 @@ class NativeServer:
             before = addresses
             addresses = self._node.client_addresses
             if addresses == before and not self._node.is_cut_off:
-                unchanged += 1
+                unchanged_checks += 1
             else:
-                unchanged = 0
-            are_addresses_stable = unchanged >= STABLE_CHECKS
+                unchanged_checks = 0
 
-            unchecked = self.connections
-            while unchecked:
-                await pause(Priority.URGENT)
-                now_ns = self._node.clock()
-                if loop.time() - due > _IDLE_CHECK_S / 2:
-                    # The event loop was blocked, so frames from active clients may still be unread.
-                    # End this check to avoid mistaking those clients for idle ones.
-                    break
+            stable_addresses = addresses if unchanged_checks >= STABLE_CHECKS else None
+            await self._check_each_connection(stable_addresses, due)
 
-                due = loop.time()  # Measure the delay of the next ``pause`` from here.
-                while unchecked and has_time():
-                    connection = unchecked.pop()
-                    if connection not in self._connections:
-                        continue
-                    if are_addresses_stable and connection.addresses != addresses:
-                        connection.send_addresses(addresses)
-                    connection.check_idle(now_ns)
+    async def _check_each_connection(
+        self, stable_addresses: tuple[str, ...] | None, due: float
+    ) -> None:
+        """Check every connection once, in short slices that let other work run in between.
+
+        ``stable_addresses`` is the list of nodes for the clients, or None if it has changed
+        recently. ``due`` is the loop time at which this check should have started.
+        """
+        loop = asyncio.get_running_loop()
+        has_time = scheduler().has_time
+
+        unchecked = self.connections
+        while unchecked:
+            await pause(Priority.URGENT)
+            now_ns = self._node.clock()
+            if loop.time() - due > _IDLE_CHECK_S / 2:
+                # The event loop was blocked, so frames from active clients may still be unread.
+                # End this check to avoid mistaking those clients for idle ones.
+                return
+
+            due = loop.time()  # Measure the delay of the next ``pause`` from here.
+            while unchecked and has_time():
+                connection = unchecked.pop()
+                if connection not in self._connections:
+                    continue
+                if stable_addresses is not None and connection.addresses != stable_addresses:
+                    connection.send_addresses(stable_addresses)
+                connection.check_idle(now_ns)

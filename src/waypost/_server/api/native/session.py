@@ -1,4 +1,9 @@
-"""Attach and detach the session of one native-protocol connection."""
+"""Attach and detach the session of one native-protocol connection.
+
+A *session* keeps a client's instances registered without separate renewals. It ends if the client
+is silent for the session's TTL (its *lease*), or if the connection closes and the client does not
+attach the session again within the *grace period*.
+"""
 
 from functools import partial
 
@@ -17,7 +22,12 @@ from waypost.model._limits import SESSION_CHARS_MAX
 
 
 class ConnectionSession:
-    """The session that keeps a connection's instances registered. It starts out detached."""
+    """The session of one connection.
+
+    The session starts out detached. ``attach`` proposes a command to the replicated log and sets
+    ``attaching``. The result arrives in ``attached``, which sets ``id``, or in ``not_attached``,
+    which sets ``refusal``. ``id`` is cleared when the session is detached, moves or expires.
+    """
 
     __slots__ = (
         "_connection",
@@ -35,7 +45,7 @@ class ConnectionSession:
     def __init__(
         self, connection: FramedConnection, node: Node, features: Features, handler: Owner
     ) -> None:
-        """``handler`` sends the responses that are the same as those of an ordinary write."""
+        """Create a detached session. ``handler`` reports errors and the outcome of DETACH."""
         self._connection = connection
         self._node = node
         self._features = features
@@ -49,7 +59,7 @@ class ConnectionSession:
         self.attaching = ""
         """The id of the session while its ATTACH request is in progress."""
         self.refusal: WaypostError | None = None
-        """The error of the latest ATTACH request, which also fails the registrations behind it."""
+        """The error of the latest ATTACH request, which later registrations also receive."""
 
     def attach(self, frame_id: int, attach: provider_wire.AttachSession) -> None:
         """Handle an ATTACH request."""
@@ -94,7 +104,7 @@ class ConnectionSession:
 
     @property
     def account(self) -> str:
-        """The account that the client's address tests count toward, or "" for none."""
+        """The account whose limit applies to the client's reachability tests, or "" for none."""
         if self.principal is None or self.principal.usage is None:
             return ""
         return self.principal.usage.account
@@ -106,6 +116,7 @@ class ConnectionSession:
         return session_of(self.principal.identity.name, session)
 
     def _offer(self, command: Command, owner: Owner, frame_id: int) -> None:
+        """Propose a command to the log. ``owner`` receives the result."""
         if self.principal is None:
             self._node.offer(encode_part([command]), owner, frame_id, None, NATIVE)
         else:

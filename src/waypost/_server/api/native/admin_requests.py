@@ -1,0 +1,144 @@
+"""Handle the native requests that manage the cluster, its access rules and its configuration."""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from waypost._protocol.access.certificates import client_certificate, requested_key
+from waypost._protocol.native import admin_wire, wire
+from waypost._protocol.native.application_requests import decode_application_request
+from waypost._protocol.native.configuration import decode_configuration_request
+from waypost._server.api.native.backup import Backup
+from waypost._server.api.native.requester import Requester, within_limits
+from waypost._server.features.container import Features
+from waypost._server.transport import peer_frames
+from waypost.errors import Denied, ProtocolViolation, Rejected
+
+
+class LogReader:
+    """The audit log or access log that a client is downloading, one chunk per request."""
+
+    __slots__ = ("_chunks", "_features")
+
+    def __init__(self, features: Features) -> None:
+        self._features = features
+        self._chunks: Iterator[bytes] = iter(())
+
+    async def read(self, ago_ms: int, *, is_access_log: bool) -> bytes:
+        """Return the next chunk of the log, or empty bytes at its end.
+
+        If ``ago_ms`` is zero or positive, start a new read that covers the last ``ago_ms``
+        milliseconds. If it is negative, continue the current read.
+        """
+        if ago_ms >= 0:
+            self._chunks = self._features.identities.audit(ago_ms, of_this_node=is_access_log)
+        return await asyncio.to_thread(next, self._chunks, b"")
+
+
+def read_log(
+    requester: Requester, frame_id: int, body: bytes, reader: LogReader, *, is_access_log: bool
+) -> None:
+    """Respond with the next chunk of the audit log or the access log."""
+    work = partial(reader.read, wire.decode_number(body), is_access_log=is_access_log)
+    requester.respond_later(frame_id, wire.PIECE, work)
+
+
+def read_backup(requester: Requester, frame_id: int, body: bytes, backup: Backup) -> None:
+    """Respond with the next chunk of a backup."""
+    requester.respond_later(frame_id, wire.PIECE, partial(backup.read, wire.decode_text(body)))
+
+
+def status(requester: Requester, frame_id: int) -> None:
+    """Respond with the status of this node."""
+    node_status = requester.features.registry.status(requester.principal)
+    requester.connection.send(wire.STATE, frame_id, wire.encode(node_status))
+
+
+def cluster(requester: Requester, frame_id: int, body: bytes) -> None:
+    """Describe or change the members of the cluster."""
+    request = within_limits(admin_wire.decode_cluster_request(body))
+    principal = requester.principal
+    is_admin = principal is not None and principal.identity.grants.admin
+
+    if request.operation != "status":
+        if not is_admin and requester.node.catalog.mode != "open":
+            raise Denied("Only an admin may change the cluster membership. Use an admin token.")
+        if principal is not None:  # Record the change in the access log.
+            subject = request.name or request.engine
+            requester.connection.client_info.note(f"cluster-{request.operation}", subject)
+
+    registry = requester.features.registry
+    requester.respond_later(frame_id, wire.MEMBERS, lambda: registry.cluster(request))
+
+
+def admit_invited_node(requester: Requester, frame_id: int, body: bytes) -> None:
+    """Handle a request from an invited node to join the cluster.
+
+    The response contains the cluster secret, so the request must arrive over TLS.
+    """
+    invited = peer_frames.decode_invited(body)
+    peers = requester.node.peers
+    address = requester.address
+    if not peers.are_possible or not requester.connection.is_tls or requester.tasks:
+        raise ProtocolViolation(
+            "An invite must be sent over TLS to a node with a data directory, with no "
+            "other request in progress."
+        )
+
+    requester.respond_later(
+        frame_id, peer_frames.ADMITTED, lambda: peers.security.admit(invited, address)
+    )
+
+
+def manage_access(
+    requester: Requester, frame_id: int, body: bytes, recheck_access: Callable[[], None]
+) -> None:
+    """Handle a request about identities and authentication.
+
+    The request may invalidate the client's own token, for example by rotating the cluster secret.
+    Therefore ``recheck_access`` is called after the response has been sent.
+    """
+    request = within_limits(admin_wire.decode_access_request(body))
+    work = partial(requester.features.identities.handle, request)
+    requester.respond_later(frame_id, wire.ALLOWED, work, after_response=recheck_access)
+
+
+def configure(requester: Requester, frame_id: int, body: bytes) -> None:
+    """Handle a request about the declared configuration of the registry."""
+    request = decode_configuration_request(body)
+    operations = requester.features.configuration
+    requester.respond_later(
+        frame_id, wire.PIECE, lambda: operations.handle(request), size=len(body)
+    )
+
+
+def application(requester: Requester, frame_id: int, body: bytes) -> None:
+    """Read or write the record of a deployed application."""
+    work = partial(requester.features.applications.handle, decode_application_request(body))
+    requester.respond_later(frame_id, wire.PIECE, work, size=len(body))
+
+
+def certificate(requester: Requester, frame_id: int, body: bytes) -> None:
+    """Respond with the registry's CA certificate, or with a new client certificate.
+
+    A client certificate is issued if ``body`` contains a signing request.
+    """
+    pem = _issue_client_certificate(requester, body) if body else requester.node.certificate
+    requester.connection.send(wire.PIECE, frame_id, wire.encode(pem))
+
+
+def _issue_client_certificate(requester: Requester, body: bytes) -> bytes:
+    """Return a certificate that grants the same access as the connection's token."""
+    principal = requester.principal
+    secret = requester.node.keys.present
+    if secret is None or principal is None or not principal.identity.credentials:
+        raise Rejected(
+            "A client certificate can only be issued for a token. Set $WAYPOST to the "
+            "connection string that 'waypost allow' printed for this client."
+        )
+
+    key = requested_key(wire.decode_bytes(body), principal.sha256)
+    issued = client_certificate(principal.sha256, key, secret.clients_key)
+    return issued.public_bytes(Encoding.PEM)
