@@ -12,7 +12,7 @@ import httpx
 
 from tests.support.ports import free_port
 from tests.support.processes import Process, run_process
-from waypost._server.engine.etcd.external_log import EtcdEpoch
+from waypost._server.engine.etcd.epoch_connection import EtcdEpoch
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.node import Node
 

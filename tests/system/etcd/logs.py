@@ -9,7 +9,7 @@ from waypost._server.catalog.snapshot_format import dump
 from waypost._server.catalog.state import Catalog
 from waypost._server.engine.etcd.layout import keys_of
 from waypost._server.engine.etcd.log import EtcdLog
-from waypost._server.engine.etcd.log_reader import Found
+from waypost._server.engine.etcd.log_reader import LogContents
 from waypost._server.engine.etcd.log_setup import find_epoch, open_epoch
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
@@ -103,7 +103,7 @@ class Writer:
     """One node's log, and the entries that the log has delivered."""
 
     def __init__(
-        self, log: EtcdLog, recorder: EntryRecorder, client: EtcdClient, found: Found
+        self, log: EtcdLog, recorder: EntryRecorder, client: EtcdClient, found: LogContents
     ) -> None:
         self.log = log
         self.recorder = recorder

@@ -33,7 +33,7 @@ async def _log(
     client: EtcdClient, root: str, epoch: Epoch, name: str
 ) -> tuple[EtcdLog, EntryRecorder]:
     await open_epoch(client, root, CLUSTER, epoch, name, lambda: STATE, is_member=True)
-    found = await open_epoch(client, root, CLUSTER, epoch, name, lambda: STATE, held=0)
+    found = await open_epoch(client, root, CLUSTER, epoch, name, lambda: STATE, local_version=0)
     assert b"".join(found.chunks) == b"".join(STATE)
     recorder = EntryRecorder()
     log = EtcdLog(client, keys_of(root, CLUSTER, epoch), name, recorder)

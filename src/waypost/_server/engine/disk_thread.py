@@ -42,7 +42,16 @@ Ts = TypeVarTuple("Ts")
 
 
 class DiskThread:
-    """A thread that performs all writes to the write-ahead log."""
+    """A thread that performs all writes to the write-ahead log.
+
+    The thread waits for queued items, for at most ``_timeout``, which depends on the situation:
+
+    - After a write, it waits for ``_MARK_AFTER_SECONDS``. If no write follows, it *marks* the log,
+      which means that it records the commit index without a sync.
+    - It then waits for ``_SYNC_AFTER_SECONDS``. If the log is still idle, it syncs the mark.
+    - After that, it waits without a limit, unless it has yet to preallocate a log segment.
+    - While the disk is full, it tries again every ``_SPACE_CHECK_INTERVAL_S``.
+    """
 
     def __init__(
         self,
@@ -54,28 +63,40 @@ class DiskThread:
         on_space: Callable[[bool], None],
         on_synced: Callable[[float], None],
     ) -> None:
+        """Start the thread.
+
+        Args:
+            wal: The write-ahead log.
+            loop: The event loop on which all callbacks except ``on_synced`` run.
+            on_durable: Receives the last durable sequence number and the batch's number of writes.
+            on_failed: Receives an error that must stop the node.
+            on_space: Receives False when the disk becomes full, and True when it has space again.
+            on_synced: Receives the duration of each sync in seconds, on the disk thread.
+        """
         self._wal = wal
         self._loop = loop
         self._on_durable = on_durable
         self._on_failed = on_failed
         self._on_space = on_space
+        self._on_synced = on_synced
 
         self._queue: SimpleQueue[Write | _Job | None] = SimpleQueue()
         """The writes and jobs for the thread. None tells the thread to stop."""
-        self._writes: list[Write] = []
+        self._unwritten: list[Write] = []
         """The writes that have left the queue, but are not on the disk yet."""
         self._timeout: float | None = _MARK_AFTER_SECONDS
         """How long the next step waits for work, in seconds. None means without a limit."""
         self._has_space = wal.has_room(1)
         self._applied = 0
+        """The index of the last applied entry, which is recorded as the commit index."""
         self._is_idle = False
         """True if the thread last woke up without a write, so it may now wait for a long time."""
-        self._preparing: threading.Thread | None = None
+        self._preallocating: threading.Thread | None = None
 
         self.syncs = 0
-        self._on_synced = on_synced
-        """Called on the disk thread with the duration of each sync, in seconds."""
+        """The number of batches that have been written and synced."""
         self.seconds = 0.0
+        """The total time that those batches took."""
 
         self._stopped = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="waypost-disk", daemon=True)
@@ -103,9 +124,9 @@ class DiskThread:
             try:
                 job()
             except Exception as error:  # noqa: BLE001 - raised in the awaiting task
-                self._call(done.set_exception, error)
+                self._call_on_loop(done.set_exception, error)
             else:
-                self._call(done.set_result, None)
+                self._call_on_loop(done.set_result, None)
 
         self._queue.put(perform)
         await done
@@ -131,8 +152,8 @@ class DiskThread:
             if self._work():
                 return True
         except BaseException as error:  # noqa: BLE001 - every failure must stop the node
-            self._call(self._on_failed, error)
-        self._call(self._stopped.set)
+            self._call_on_loop(self._on_failed, error)
+        self._call_on_loop(self._stopped.set)
         return False
 
     def _work(self) -> bool:
@@ -141,13 +162,15 @@ class DiskThread:
         Return False if the thread was told to stop.
         """
         items, applied = self._take(self._timeout)
-        self._writes += [item for item in items if isinstance(item, Write)]
-        if not self._writes:
-            # The log counts as idle only if the wait ended with a timeout.
-            waited = 0 if items or self._timeout is None else self._timeout
-            self._timeout = self._rest(applied, waited=waited)
-        elif self._write(self._writes, applied):
-            self._writes = []
+        self._unwritten += [item for item in items if isinstance(item, Write)]
+        if not self._unwritten:
+            # The wait counts as idle time only if it ended with a timeout.
+            idle_s = 0.0
+            if not items and self._timeout is not None:
+                idle_s = self._timeout
+            self._timeout = self._mark_idle_log(applied, idle_s=idle_s)
+        elif self._write(self._unwritten, applied):
+            self._unwritten = []
             self._timeout = _MARK_AFTER_SECONDS
         else:
             self._timeout = _SPACE_CHECK_INTERVAL_S
@@ -159,11 +182,11 @@ class DiskThread:
         if any(item is None for item in items):
             # If a full disk has left writes undone, ``applied`` may refer to entries that are not
             # on the disk. Pass 0, which leaves the stored commit index unchanged.
-            self._wal.mark(0 if self._writes else applied)
+            self._wal.mark(0 if self._unwritten else applied)
             self._wal.sync_commit()
             return False
 
-        self._prepare()
+        self._start_preallocation()
         return True
 
     def _take(self, timeout: float | None) -> tuple[list[Write | _Job | None], int]:
@@ -174,18 +197,19 @@ class DiskThread:
         has_write = bool(items) and isinstance(items[0], Write)
         self._is_idle = not has_write
 
-        # Read the index before draining the queue. Otherwise, it could refer to an entry whose
-        # write is still queued, and mark the entry that this write replaces as committed.
+        # Read the index before draining the queue, so that all writes up to that index are among
+        # the items or on the disk. Otherwise, the disk could still have an older entry at that
+        # index, which a queued write is about to replace, and that entry would count as committed.
         applied = self._applied
         with contextlib.suppress(Empty):
             while True:
                 items.append(self._queue.get_nowait())
         return items, applied
 
-    def _rest(self, applied: int, *, waited: float) -> float | None:
+    def _mark_idle_log(self, applied: int, *, idle_s: float) -> float | None:
         """Record the commit index of an idle log, and return how long to wait for more work."""
         self._wal.mark(applied)
-        if waited < _SYNC_AFTER_SECONDS and self._has_space:
+        if idle_s < _SYNC_AFTER_SECONDS and self._has_space:
             return _SYNC_AFTER_SECONDS
         self._wal.sync_commit()
         return _SPACE_CHECK_INTERVAL_S if self._needs_segment else None
@@ -198,14 +222,14 @@ class DiskThread:
         except ReadOnly:
             # The disk is full, and nothing was written. The consensus core expects every write to
             # succeed eventually, so the caller retries these writes when space is available.
-            self._found_space(False)
+            self._report_space(has_space=False)
             return False
 
         seconds = time.perf_counter() - begun
         self._on_synced(seconds)
         self.seconds += seconds
         self.syncs += 1
-        self._call(self._on_durable, durable, len(writes))
+        self._call_on_loop(self._on_durable, durable, len(writes))
         return True
 
     @property
@@ -213,29 +237,31 @@ class DiskThread:
         # Only a prepared segment shows that a full disk has space again.
         return self._wal.needs_segment or not self._has_space
 
-    def _prepare(self) -> None:
+    def _start_preallocation(self) -> None:
         """Preallocate the next log segment on a separate thread, so that writes are not delayed."""
-        if self._needs_segment and (self._preparing is None or not self._preparing.is_alive()):
-            self._preparing = threading.Thread(
-                target=self._reserve, name="waypost-segment", daemon=True
+        if not self._needs_segment:
+            return
+        if self._preallocating is None or not self._preallocating.is_alive():
+            self._preallocating = threading.Thread(
+                target=self._preallocate, name="waypost-segment", daemon=True
             )
-            self._preparing.start()
+            self._preallocating.start()
 
-    def _reserve(self) -> None:
+    def _preallocate(self) -> None:
         try:
             self._wal.prepare()
         except ReadOnly:
-            self._found_space(False)
+            self._report_space(has_space=False)
         except Exception as error:  # noqa: BLE001 - every failure must stop the node
-            self._call(self._on_failed, error)
+            self._call_on_loop(self._on_failed, error)
         else:
-            self._found_space(True)
+            self._report_space(has_space=True)
 
-    def _found_space(self, has_space: bool) -> None:
+    def _report_space(self, *, has_space: bool) -> None:
         if has_space != self._has_space:
             self._has_space = has_space
-            self._call(self._on_space, has_space)
+            self._call_on_loop(self._on_space, has_space)
 
-    def _call(self, callback: Callable[[*Ts], object], *args: *Ts) -> None:
+    def _call_on_loop(self, callback: Callable[[*Ts], object], *args: *Ts) -> None:
         with contextlib.suppress(RuntimeError):  # The event loop may already be closed.
             self._loop.call_soon_threadsafe(callback, *args)

@@ -7,5 +7,6 @@ Suggested reading order:
 - ``log_setup`` creates the keys, and ``log_reader`` reads the log at startup.
 - ``snapshots`` compacts the log.
 - ``node_leases`` tracks live nodes, and ``expirer`` expires the sessions of lost nodes.
-- ``external_log`` connects all of these to a node's engine, and ``on_demand`` loads it.
+- ``epoch_connection`` connects all of these to a node's engine for one epoch.
+- ``external_log`` creates that connection for each epoch, and ``on_demand`` loads it.
 """

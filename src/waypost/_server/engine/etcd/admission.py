@@ -48,10 +48,15 @@ def require_secret(node: Node) -> None:
 def _require_same_secret(
     node: Node, epoch: Epoch, init: Init, running: dict[str, LiveNode]
 ) -> None:
-    # Members with a disk change their secret through the log. Diskless nodes change theirs by
-    # restarting, so without such members only the running nodes know the current secret.
+    """Raise ``Invalid`` if the node's secret differs from the registry's current one.
+
+    Members with a disk change their secret through the log, so the log has its fingerprint.
+    Diskless nodes change theirs by restarting, so if there are only diskless nodes, the secret is
+    compared with that of the running nodes.
+    """
     recorded = node.catalog.trust.fingerprint or init.fingerprint
-    if recorded and NO_MEMBER not in epoch.members.values():
+    has_members_with_disk = NO_MEMBER not in epoch.members.values()
+    if recorded and has_members_with_disk:
         if node.fingerprint != recorded:
             raise Invalid(
                 "This node has a different cluster secret than the members with a data directory. "

@@ -1,4 +1,4 @@
-"""This module expires the sessions of failed nodes and writes snapshots to etcd.
+"""Expire the sessions of failed nodes, and write snapshots to etcd.
 
 Only one node, the expirer, does this work. It holds the etcd key ``P/expirer`` (see ``layout``),
 and its expiry transactions succeed only while it holds that key. When another node takes over,
@@ -45,12 +45,12 @@ class Expirer:
         node: Node,
         engine: MemberEngine,
         core: ExternalCore,
-        ordered: EtcdLog,
+        etcd_log: EtcdLog,
         node_leases: NodeLeases,
     ) -> None:
         self._node = node
         self._clock = node.clock
-        self._log = ordered
+        self._log = etcd_log
         self._node_leases = node_leases
         self._engine = engine
         self._core = core
@@ -126,7 +126,8 @@ class Expirer:
         if index != self._engine.applied or etcd_log.is_sealed:
             return  # Skip the snapshot while the state is loading or after the epoch has ended.
 
-        etcd_log.entries_since_snapshot = etcd_log.bytes_since_snapshot = 0
+        etcd_log.entries_since_snapshot = 0
+        etcd_log.bytes_since_snapshot = 0
         chain = self._core.chain
         _, chunks = self._node.dump()
         head = await write_snapshot(etcd_log.client, etcd_log.keys, index, at, chunks, chain=chain)

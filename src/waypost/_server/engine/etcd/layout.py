@@ -49,6 +49,8 @@ MiB.
 """
 FORMAT: Final = 2
 """The version of the layout. Version 1 belongs to builds that were never released."""
+EMPTY_LOG_VERSION: Final = 1
+"""The version of the head key once the log has been created. Each entry adds 1."""
 NO_MEMBER: Final = Peer(name="", address="")
 """The only member of an epoch that was created for diskless nodes, because an epoch needs one."""
 _T = TypeVar("_T")
@@ -67,7 +69,8 @@ class Keys:
         self.log_end = base + b"/log0"
         """The exclusive end of the log's key range.
 
-        The range from ``head`` to this key includes ``init`` and all log entries, but no snapshot
+        "0" is the character that follows "/", so this key is above all keys under ``log/``. The
+        range from ``head`` to this key includes ``init`` and all log entries, but no snapshot
         chunks.
         """
         self.seal = base + b"/seal"
@@ -219,7 +222,7 @@ def entries_in(keys: Keys, events: list[Event]) -> Iterable[LogEntry]:
 
     for event in events:
         head = event.kv
-        if head.key == keys.head and head.version > 1:  # Version 1 is the creation of the log.
+        if head.key == keys.head and head.version > EMPTY_LOG_VERSION:
             entry = entries.get(head.mod_revision)
             if entry is None or entry.key != keys.entry(head.value):
                 raise CorruptData(
@@ -227,10 +230,10 @@ def entries_in(keys: Keys, events: list[Event]) -> Iterable[LogEntry]:
                     "without a log entry. Find and stop the other program that writes under this "
                     "prefix."
                 )
-            yield at(keys, entry, head.version)
+            yield decode_entry(keys, entry, head.version)
 
 
-def at(keys: Keys, kv: KeyValue, version: int) -> LogEntry:
+def decode_entry(keys: Keys, kv: KeyValue, version: int) -> LogEntry:
     """Decode a log entry from an etcd key-value pair.
 
     ``version`` is the version that the head key had after the entry was appended.

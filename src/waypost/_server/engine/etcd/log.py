@@ -33,7 +33,7 @@ from waypost._server.engine.etcd.layout import (
     decoded,
     entries_in,
 )
-from waypost._server.engine.etcd.log_reader import Found, Position, read
+from waypost._server.engine.etcd.log_reader import LOG_START, LogContents, Position, read
 from waypost._server.engine.etcd.restores import (
     loss_error,
     read_registry_id,
@@ -74,9 +74,17 @@ RESPONSE_TIMEOUT_S: Final = 15.0
 Appends are sent one at a time. During an outage, the timeouts of all queued appends would otherwise
 add up.
 """
-_EMPTY_LOG: Final = Position(version=1, revision=0)
-_NO_REQUEST: Final = (0, 0.0)
-"""The request id and deadline for an entry that belongs to no pending append of this node."""
+
+
+class _PendingAppend(msgspec.Struct, frozen=True, gc=False):
+    """An append of this node whose entry has not been delivered yet."""
+
+    request_id: int
+    deadline_s: float
+
+
+_NO_REQUEST: Final = _PendingAppend(request_id=0, deadline_s=0.0)
+"""The stand-in for an entry that belongs to no pending append of this node."""
 
 
 class _ConfirmedReads(msgspec.Struct, frozen=True):
@@ -126,21 +134,31 @@ class EntryReceiver(Protocol):
 
 
 class EtcdLog:
-    """One node's connection to the etcd log of an epoch."""
+    """One node's connection to the etcd log of an epoch.
+
+    An append waits in ``_pending_appends`` while the writer sends it to etcd. It completes when the
+    watch delivers its entry.
+
+    A read waits in ``_unconfirmed_reads`` until etcd is asked for the end of the log. It then waits
+    in ``_confirmed_reads`` until the watch has delivered the entries up to that end.
+
+    ``start`` runs the writer, the watch and the periodic checks as background tasks. An error that
+    ends one of these tasks is fatal, and all later requests are refused with it.
+    """
 
     def __init__(
         self,
         client: EtcdClient,
         keys: Keys,
         node: str,
-        follower: EntryReceiver,
+        receiver: EntryReceiver,
         clock: Callable[[], int] = time.monotonic_ns,
     ) -> None:
         self.client = client
         self.keys = keys
         self.base = 0
         """The index of the entry that precedes the first entry of this epoch."""
-        self.position = _EMPTY_LOG
+        self.position = LOG_START
         """The position up to which entries have been delivered."""
         self.snapshot: SnapshotHead | None = None
         self.bytes_since_snapshot = 0
@@ -153,14 +171,16 @@ class EtcdLog:
         self._leader_seen_ns = 0
         """The latest time at which etcd is known to have had a leader."""
         self._registry_id = ""
+        """The log's ``registry_id`` at the start. Another one in etcd shows an accepted restore."""
         self._clock = clock
-        self._follower = follower
+        self._receiver = receiver
         self.writer = Writer(
-            client, keys, node, on_failed=self._append_failed, on_settled=follower.settled
+            client, keys, node, on_failed=self._append_failed, on_settled=receiver.settled
         )
-        # The request id and the deadline of each pending append, by the ULID of its entry.
-        self._request_ids: dict[bytes, tuple[int, float]] = {}
-        self._barriers: list[int] = []  # The reads that etcd has not been asked to confirm yet.
+        self._pending_appends: dict[bytes, _PendingAppend] = {}
+        """The pending appends in the order of their submission, by the ULID of their entry."""
+        self._unconfirmed_reads: list[int] = []
+        """The request ids of the reads that etcd has not been asked to confirm yet."""
         self._confirmed_reads: list[_ConfirmedReads] = []
         self._read_wanted = asyncio.Event()
         self.tasks: list[asyncio.Task[None]] = []
@@ -168,30 +188,33 @@ class EtcdLog:
 
     # Lifecycle
 
-    async def start(self, found: Found, admit: Callable[[], Awaitable[None]] | None = None) -> None:
+    async def start(
+        self, contents: LogContents, admit: Callable[[], Awaitable[None]] | None = None
+    ) -> None:
         """Start following the log in etcd.
 
-        This delivers the entries that were already read into ``found``, takes over this node's
+        This delivers the entries that were already read into ``contents``, takes over this node's
         name in etcd, and starts watching for new entries. Taking over the name stops any other
         node that has it, so ``admit`` runs first and may refuse this node by raising an error.
         """
-        self.base = found.init.s
-        self._registry_id = found.init.registry_id
+        self.base = contents.init.s
+        self._registry_id = contents.init.registry_id
         # Reset the position, in case an earlier call failed partway.
-        self.position = _EMPTY_LOG
-        await self._take(found)
+        self.position = LOG_START
+        await self._deliver_contents(contents)
         if self.is_sealed:
             return
 
         if admit is not None:
             await admit()
         await self.writer.take_over()
-        self.fresh_ns = self._confirmed_ns = self._clock()
+        self.fresh_ns = self._clock()
+        self._confirmed_ns = self.fresh_ns
 
         parts = (
             self.writer.run,
             self._watch,
-            self._confirm,
+            self._keep_confirming_reads,
             self._keep_probing,
             self._keep_pinging,
         )
@@ -281,27 +304,28 @@ class EtcdLog:
         that etcd key exists and was created at that revision.
         """
         if self._failure is not None:
-            self._follower.refused(request_id, self._failure)
+            self._receiver.refused(request_id, self._failure)
         elif self.is_sealed:
             error = Unavailable("The cluster is switching to a new log. Retry in a moment.")
-            self._follower.refused(request_id, error)
+            self._receiver.refused(request_id, error)
         else:
             item = new_item(request_id, kind, payload, guard)
-            self._request_ids[item.ulid] = request_id, time.monotonic() + RESPONSE_TIMEOUT_S
+            deadline_s = time.monotonic() + RESPONSE_TIMEOUT_S
+            self._pending_appends[item.ulid] = _PendingAppend(request_id, deadline_s)
             self.writer.put(item)
 
     def barrier(self, request_id: int) -> None:
         """Start a linearizable read, which completes with a call to ``caught_up(request_id)``."""
         if self._failure is not None:
-            self._follower.refused(request_id, self._failure)
+            self._receiver.refused(request_id, self._failure)
             return
-        self._barriers.append(request_id)
+        self._unconfirmed_reads.append(request_id)
         self._read_wanted.set()
 
     def _append_failed(self, item: Item, error: WaypostError) -> None:
         """Notify the receiver that an append failed or has an unknown outcome."""
-        if self._request_ids.pop(item.ulid, None) is not None:
-            self._follower.refused(item.request_id, error)
+        if self._pending_appends.pop(item.ulid, None) is not None:
+            self._receiver.refused(item.request_id, error)
 
     # Following the log
 
@@ -356,7 +380,7 @@ class EtcdLog:
         """Deliver the entries of a watch response. Return True if the log is now sealed."""
         for entry in entries_in(self.keys, response.events):
             self._deliver(entry)
-        self._pass_barriers()
+        self._complete_reads()
         return self.is_sealed
 
     def _deliver(self, entry: LogEntry) -> None:
@@ -368,28 +392,28 @@ class EtcdLog:
         self.position = Position(entry.version, entry.mod_revision)
         self.bytes_since_snapshot += len(entry.payload)
         self.entries_since_snapshot += 1
-        request_id, _ = self._request_ids.pop(entry.ulid, _NO_REQUEST)
+        request_id = self._pending_appends.pop(entry.ulid, _NO_REQUEST).request_id
         self.is_sealed = entry.kind == KIND_SEAL
-        self._follower.entry(self._index(entry.version), entry.kind, entry.payload, request_id)
+        self._receiver.entry(self._index(entry.version), entry.kind, entry.payload, request_id)
 
     async def _read_missed(self) -> None:
         """Read and deliver the entries that the watch missed because of compaction."""
         try:
-            found = await read(self.client, self.keys, self.position)
+            contents = await read(self.client, self.keys, self.position)
         except (Unavailable, Invalid) as error:
             log.warning("%s", error)
             return
-        assert found is not None
-        await self._take(found)
+        assert contents is not None
+        await self._deliver_contents(contents)
 
-    async def _take(self, found: Found) -> None:
-        """Deliver the snapshot in ``found``, if there is one, and then its entries."""
-        snapshot = found.snapshot
-        init = found.init
-        if found.chunks:
+    async def _deliver_contents(self, contents: LogContents) -> None:
+        """Deliver the snapshot in ``contents``, if there is one, and then its entries."""
+        snapshot = contents.snapshot
+        init = contents.init
+        if contents.chunks:
             # This node's pending appends may be included in the snapshot, but there is no way to
             # check. Report their outcome as unknown.
-            self._fail_requests(
+            self._fail_appends(
                 TimedOut(
                     "The outcome of the change is unknown because the node had to load a "
                     "snapshot. Check the current state before retrying."
@@ -397,23 +421,24 @@ class EtcdLog:
             )
             # Without a snapshot, the chunks contain the epoch's initial state.
             if snapshot is None:
-                await self._follower.restored(init.s, init.chain, found.chunks)
+                await self._receiver.restored(init.s, init.chain, contents.chunks)
             else:
-                await self._follower.restored(snapshot.index, snapshot.chain, found.chunks)
+                await self._receiver.restored(snapshot.index, snapshot.chain, contents.chunks)
 
         if snapshot is not None:
             self.snapshot = snapshot
             self.position = Position(snapshot.version, snapshot.mod_revision)
-            self.bytes_since_snapshot = self.entries_since_snapshot = 0
+            self.bytes_since_snapshot = 0
+            self.entries_since_snapshot = 0
 
-        for entry in found.entries:
+        for entry in contents.entries:
             self._deliver(entry)
-        self.position = found.position
-        self._pass_barriers()
+        self.position = contents.position
+        self._complete_reads()
 
     # Linearizable reads
 
-    async def _confirm(self) -> None:
+    async def _keep_confirming_reads(self) -> None:
         """Confirm linearizable reads by fetching the log's latest position from etcd.
 
         A single etcd request confirms all waiting reads. If no reads are waiting, a request is
@@ -427,54 +452,60 @@ class EtcdLog:
                 pass
 
             self._read_wanted.clear()
-            self._fail_late_requests()
-            request_ids = self._barriers
-            self._barriers = []
+            self._fail_late_appends()
+            request_ids = self._unconfirmed_reads
+            self._unconfirmed_reads = []
+            await self._confirm_reads(request_ids)
 
-            requested_at = asyncio.get_running_loop().time()
-            requested_ns = self._clock()
-            known = self.position.version  # Saved now, because the position may advance meanwhile.
-            try:
-                response = await self.client.snapshot_of(
-                    [
-                        rpc.get(self.keys.head),
-                        rpc.get(self.writer.owner_key),
-                        rpc.get(self.keys.seal),
-                        rpc.get(self.keys.init),
-                    ]
-                )
-            except (Unavailable, Invalid, Compacted) as error:
-                failed = Unavailable(
-                    f"The read was not confirmed by a majority of etcd members: {error}"
-                )
-                for request_id in request_ids:
-                    self._follower.refused(request_id, failed)
-                self.writer.on_no_response(requested_at, error)
-                continue
+    async def _confirm_reads(self, request_ids: list[int]) -> None:
+        """Ask etcd where the log ends, and let these reads wait for that entry or refuse them."""
+        requested_at = asyncio.get_running_loop().time()
+        requested_ns = self._clock()
+        # Save the version now, because the position may advance during the request.
+        seen_version = self.position.version
+        try:
+            response = await self.client.snapshot_of(
+                [
+                    rpc.get(self.keys.head),
+                    rpc.get(self.writer.owner_key),
+                    rpc.get(self.keys.seal),
+                    rpc.get(self.keys.init),
+                ]
+            )
+        except (Unavailable, Invalid, Compacted) as error:
+            failed = Unavailable(
+                f"The read was not confirmed by a majority of etcd members: {error}"
+            )
+            for request_id in request_ids:
+                self._receiver.refused(request_id, failed)
+            self.writer.on_no_response(requested_at, error)
+            return
 
-            self.writer.on_response()
-            head, owner, seal, init = (result.one for result in response.ranges)
-            # A key that does not exist has the creation revision 0.
-            if seal.create_revision and not head.create_revision:
-                # The other nodes have moved to the next epoch and deleted this log.
-                over = Unavailable("The cluster has switched to a new log. Retry in a moment.")
-                for request_id in request_ids:
-                    self._follower.refused(request_id, over)
-                continue
+        self.writer.on_response()
+        head, owner, seal, init = (result.one for result in response.ranges)
+        # A key that does not exist has the creation revision 0.
+        if seal.create_revision and not head.create_revision:
+            # The other nodes have moved to the next epoch and deleted this log.
+            over = Unavailable("The cluster has switched to a new log. Retry in a moment.")
+            for request_id in request_ids:
+                self._receiver.refused(request_id, over)
+            return
 
-            self.writer.check_owner(owner)
-            self._require_no_rollback(head, init, known)
+        self.writer.check_owner(owner)
+        self._require_no_rollback(head, init, seen_version)
 
-            self._confirmed_reads.append(_ConfirmedReads(head.version, requested_ns, request_ids))
-            self._pass_barriers()
+        self._confirmed_reads.append(_ConfirmedReads(head.version, requested_ns, request_ids))
+        self._complete_reads()
 
-    def _require_no_rollback(self, head: rpc.KeyValue, init: rpc.KeyValue, known: int) -> None:
+    def _require_no_rollback(
+        self, head: rpc.KeyValue, init: rpc.KeyValue, seen_version: int
+    ) -> None:
         """Raise ``CorruptData`` if the ``head`` or ``init`` key shows that etcd was restored."""
-        if head.version < known:
+        if head.version < seen_version:
             raise CorruptData(
                 f"The etcd key {self.keys.prefix}/head is at version {head.version}, but this "
-                f"node has already seen version {known}. This means that etcd was restored "
-                "from a backup."
+                f"node has already seen version {seen_version}. This means that etcd was "
+                "restored from a backup."
             )
 
         stored = decoded(init.value, Init, self.keys.init)
@@ -482,14 +513,14 @@ class EtcdLog:
         if not is_same_etcd or stored.registry_id != self._registry_id:
             raise CorruptData("Another node found that etcd was restored from a backup.")
 
-    def _pass_barriers(self) -> None:
+    def _complete_reads(self) -> None:
         """Complete the confirmed reads whose entries have all been delivered."""
         while self._confirmed_reads and self._confirmed_reads[0].version <= self.position.version:
             reads = self._confirmed_reads.pop(0)
             self.fresh_ns = reads.requested_ns
             self._confirmed_ns = self._clock()
             for request_id in reads.request_ids:
-                self._follower.caught_up(request_id)
+                self._receiver.caught_up(request_id)
 
     # Failures
 
@@ -513,19 +544,27 @@ class EtcdLog:
         except Exception as symptom:  # noqa: BLE001 - any error here is fatal
             error = await self._root_cause(symptom)
             if self._failure is None:
-                if isinstance(error, WaypostError):
-                    failure = error
-                else:
-                    failure = CorruptData(f"Unexpected error in the etcd log: {error!r}")
-                log.critical("This node can no longer follow the log in etcd: %r", error)
-                self._failure = failure
-                self._request_ids.clear()
-                self._barriers = []
-                self._confirmed_reads = []
-                self._follower.ended(failure)
+                self._end(error)
+
+    def _end(self, error: Exception) -> None:
+        """Drop all pending requests, and report a fatal error to the receiver."""
+        if isinstance(error, WaypostError):
+            failure = error
+        else:
+            failure = CorruptData(f"Unexpected error in the etcd log: {error!r}")
+        log.critical("This node can no longer follow the log in etcd: %r", error)
+
+        self._failure = failure
+        self._pending_appends.clear()
+        self._unconfirmed_reads = []
+        self._confirmed_reads = []
+        self._receiver.ended(failure)
 
     async def _root_cause(self, error: Exception) -> Exception:
-        """Return the error for a restore if there was one, because a restore has many symptoms."""
+        """Return the error that reports a restore of etcd if there was one, or else ``error``.
+
+        A restore from a backup can make any task fail, with an error that does not name the cause.
+        """
         try:
             await self._require_same_log()
         except CorruptData as cause:
@@ -534,26 +573,26 @@ class EtcdLog:
             pass
         return error
 
-    def _fail_requests(self, error: WaypostError) -> None:
-        request_ids = self._request_ids
-        self._request_ids = {}
-        for request_id, _ in request_ids.values():
-            self._follower.refused(request_id, error)
+    def _fail_appends(self, error: WaypostError) -> None:
+        appends = self._pending_appends
+        self._pending_appends = {}
+        for append in appends.values():
+            self._receiver.refused(append.request_id, error)
 
-    def _fail_late_requests(self) -> None:
+    def _fail_late_appends(self) -> None:
         """Fail the appends whose entries have not arrived within ``RESPONSE_TIMEOUT_S``."""
         now = time.monotonic()
-        while self._request_ids:
+        while self._pending_appends:
             # The appends are stored in order, so the first one has the earliest deadline.
-            ulid, (request_id, until) = next(iter(self._request_ids.items()))
-            if until > now:
+            ulid, append = next(iter(self._pending_appends.items()))
+            if append.deadline_s > now:
                 return
-            del self._request_ids[ulid]
+            del self._pending_appends[ulid]
             error = TimedOut(
                 "Timed out waiting for etcd to confirm the change. Check the current state "
                 "before retrying."
             )
-            self._follower.refused(request_id, error)
+            self._receiver.refused(append.request_id, error)
 
     def _index(self, version: int) -> int:
         """Convert a version of the head key to a log index."""

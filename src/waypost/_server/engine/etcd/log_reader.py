@@ -15,7 +15,15 @@ from typing import Final
 
 import msgspec
 
-from waypost._server.engine.etcd.layout import Init, Keys, LogEntry, SnapshotHead, at, decoded
+from waypost._server.engine.etcd.layout import (
+    EMPTY_LOG_VERSION,
+    Init,
+    Keys,
+    LogEntry,
+    SnapshotHead,
+    decode_entry,
+    decoded,
+)
 from waypost._server.engine.etcd.restores import loss_error
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import Compacted, EtcdClient
@@ -26,6 +34,8 @@ _PAGE: Final = 32
 
 Even if all entries have the maximum size, a response is then at most about 45 MB.
 """
+NO_LOCAL_COPY: Final = 0
+"""The ``local_version`` of a node that lacks the state from which the log starts."""
 _ATTEMPTS: Final = 20
 """The maximum number of attempts to read the log.
 
@@ -41,7 +51,11 @@ class Position(msgspec.Struct, frozen=True, gc=False):
     revision: int
 
 
-class Found(msgspec.Struct, frozen=True):
+LOG_START: Final = Position(version=EMPTY_LOG_VERSION, revision=0)
+"""The position before the first entry."""
+
+
+class LogContents(msgspec.Struct, frozen=True):
     """The snapshot and log entries that ``read`` fetched from etcd."""
 
     init: Init
@@ -62,13 +76,13 @@ class Found(msgspec.Struct, frozen=True):
 
 
 async def read(
-    client: EtcdClient, keys: Keys, after: Position | None, *, held: int = 0
-) -> Found | None:
+    client: EtcdClient, keys: Keys, after: Position | None, *, local_version: int = NO_LOCAL_COPY
+) -> LogContents | None:
     """Read the log after position ``after``, or the whole log if ``after`` is None.
 
     A node with a local copy of the log has no etcd revision to resume from. It passes the version
-    of the head key that corresponds to its last entry as ``held``. The result then contains all
-    entries that are still in etcd, and includes a snapshot only if the local copy is too old.
+    of the head key that corresponds to its last entry as ``local_version``. The result then
+    contains all entries that are still in etcd, and a snapshot only if the local copy is too old.
 
     Returns:
         The missing part of the log, or None if the log does not exist.
@@ -78,7 +92,7 @@ async def read(
     """
     for _ in range(_ATTEMPTS):
         try:
-            return await _read(client, keys, after, held)
+            return await _read(client, keys, after, local_version)
         except Compacted:
             await asyncio.sleep(0.05)  # Start over, because etcd compacted the revision being read.
     raise TimedOut(
@@ -111,7 +125,9 @@ def chunk_key(prefix: bytes, ulid: str, k: int) -> bytes:
     return b"%s%s/%06d" % (prefix, ulid.encode(), k)
 
 
-async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: int) -> Found | None:
+async def _read(
+    client: EtcdClient, keys: Keys, after: Position | None, local_version: int
+) -> LogContents | None:
     response = await client.snapshot_of(
         [rpc.get(key) for key in (keys.init, keys.head, keys.snaphead, keys.seal)]
     )
@@ -129,7 +145,7 @@ async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: in
             f"The cluster has switched from the etcd log under {keys.prefix} to a new log. Try "
             "another node."
         )
-    seen = max(held, after.version if after else 1)
+    seen = max(local_version, after.version if after else EMPTY_LOG_VERSION)
     if not head.create_revision or head.version < seen:
         raise CorruptData(
             f"The etcd key {keys.prefix}/head is at version {head.version}, but this node has "
@@ -146,7 +162,7 @@ async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: in
     chunks: list[bytes] = []
     if snapshot is not None:
         start = Position(snapshot.version, snapshot.mod_revision)
-        if held < snapshot.version:  # The local copy, if any, ends before the snapshot.
+        if local_version < snapshot.version:  # The local copy, if any, ends before the snapshot.
             chunks = await read_chunks(
                 client,
                 keys.snap,
@@ -158,14 +174,14 @@ async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: in
     elif after is not None:
         start = after
     else:
-        start = Position(version=1, revision=0)  # The beginning of the log.
-        if not held:  # Without a local copy, the node needs the state that precedes the log.
+        start = LOG_START
+        if local_version == NO_LOCAL_COPY:  # The node needs the state that precedes the log.
             chunks = await read_chunks(
                 client, keys.chunk, init.ulid, init.chunks, init.digest, revision=revision
             )
 
     entries = await _entries(client, keys, start, head.version, revision)
-    return Found(init, snapshot, chunks, entries, Position(head.version, revision))
+    return LogContents(init, snapshot, chunks, entries, Position(head.version, revision))
 
 
 async def _entries(
@@ -198,4 +214,7 @@ async def _entries(
 
     stored.sort(key=lambda kv: kv.mod_revision)
     first_version = start.version + 1
-    return [at(keys, kv, entry_version) for entry_version, kv in enumerate(stored, first_version)]
+    return [
+        decode_entry(keys, kv, entry_version)
+        for entry_version, kv in enumerate(stored, first_version)
+    ]

@@ -21,6 +21,7 @@ import msgspec
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
 from waypost._server.engine.etcd.layout import (
     CHUNK_BYTES,
+    EMPTY_LOG_VERSION,
     FORMAT,
     NO_MEMBER,
     Current,
@@ -31,7 +32,13 @@ from waypost._server.engine.etcd.layout import (
     keys_of,
     new_ulid,
 )
-from waypost._server.engine.etcd.log_reader import Found, chunk_key, read, read_chunks
+from waypost._server.engine.etcd.log_reader import (
+    NO_LOCAL_COPY,
+    LogContents,
+    chunk_key,
+    read,
+    read_chunks,
+)
 from waypost._server.engine.etcd.preflight import check
 from waypost._server.engine.etcd.restores import (
     accept_restore,
@@ -73,11 +80,12 @@ async def create_registry(client: EtcdClient, root: str) -> bool:
     """
     key = current_key(root)
     cluster = secrets.token_hex(8)
+    # An epoch needs a member, so add a placeholder with a random 32-bit id other than 0.
     nid = secrets.randbelow((1 << 32) - 1) + 1
     epoch = Epoch(
         lineage=int(cluster, 16), number=1, engine=_ENGINE, members={nid: NO_MEMBER}, first=1
     )
-    value = _current(cluster, epoch, has_log=False)
+    value = _encode_current(cluster, epoch, has_log=False)
 
     for _ in range(_ATTEMPTS):
         try:
@@ -86,6 +94,7 @@ async def create_registry(client: EtcdClient, root: str) -> bool:
             )
         except TimedOut:
             continue  # The next attempt shows whether this one succeeded.
+        # If the key exists with this value, an earlier attempt has created it despite its timeout.
         return response.succeeded or response.ranges[0].one.value == value
     raise TimedOut(f"Timed out creating the registry in etcd at {client.endpoint}. Try again.")
 
@@ -123,7 +132,7 @@ async def require_usable_prefix(client: EtcdClient, root: str, cluster: str) -> 
     key = current_key(root)
     current_kv = (await client.range(rpc.range_request(key))).one
     try:
-        _check_root(root, cluster, key, current_kv)
+        _require_own_prefix(root, cluster, key, current_kv)
     except CorruptData as error:
         raise Invalid(error.message, field="etcd-prefix") from None
 
@@ -179,20 +188,26 @@ async def open_epoch(
     node: str,
     state: Callable[[], Iterable[bytes]],
     *,
-    held: int = 1,
+    local_version: int = EMPTY_LOG_VERSION,
     chain: int = 0,
     is_member: bool = False,
     fingerprint: str = "",
-) -> Found:
+) -> LogContents:
     """Create the log of an epoch if it does not exist, and read the part that this node is missing.
 
-    ``held`` is the version of the head key that corresponds to this node's last entry, as in
-    ``read``. If it is 1, the node is at the start of the log and may create it. ``state`` then
-    returns the initial registry state, and ``chain`` is the header checksum of the preceding entry.
-
-    If ``is_member`` is set, the initial state must match the state in etcd, and the preflight check
-    is skipped because the cluster has already run it. ``fingerprint`` identifies the
-    members' secret.
+    Args:
+        client: The etcd client.
+        root: The etcd prefix of the registry.
+        cluster: The registry's cluster id.
+        epoch: The epoch whose log to open.
+        node: This node's name.
+        state: Returns this node's encoded registry state.
+        local_version: The version of the head key that corresponds to this node's last entry. With
+            ``EMPTY_LOG_VERSION``, the node is exactly at the start of the log and may create it.
+        chain: The header checksum of the entry that precedes the log.
+        is_member: Whether the node has its own copy of the data. Its state must then match the
+            initial state in etcd. It skips the preflight check, which the cluster has already run.
+        fingerprint: The fingerprint of the members' secret.
 
     Raises:
         CorruptData: The log in etcd belongs to another epoch, starts from a different state or was
@@ -201,32 +216,24 @@ async def open_epoch(
         Unavailable: Another node must create the log first.
     """
     keys = keys_of(root, cluster, epoch)
-    base_index = epoch.first - 1
     current = current_key(root)
     uploaded: State | None = None
     for _ in range(_ATTEMPTS):
-        await require_not_restored(client, keys, version=held)
-        found = await read(client, keys, None, held=held)
-        if found is not None:
-            if is_member and found.init.registry_id:
+        await require_not_restored(client, keys, version=local_version)
+        contents = await read(client, keys, None, local_version=local_version)
+        if contents is not None:
+            if is_member and contents.init.registry_id:
                 raise restore_error(client, "a node without a data directory has accepted the loss")
-            _compare(keys, found.init, epoch)
-            is_own_upload = uploaded is not None and uploaded.digest == found.init.digest
-            if is_member and held == 1 and not is_own_upload:
-                await _compare_state(keys, found.init, state())
-            return found
+            _require_same_epoch(keys, contents.init, epoch)
+            is_own_upload = uploaded is not None and uploaded.digest == contents.init.digest
+            if is_member and local_version == EMPTY_LOG_VERSION and not is_own_upload:
+                await _require_same_state(keys, contents.init, state())
+            return contents
 
-        # The log does not exist. If this node has entries from it, etcd has lost data. If this node
-        # lacks earlier entries (version 0), it cannot supply the initial state.
-        if held > 1:
-            raise loss_error(keys)
-        if not held:
-            raise Unavailable(
-                f"The log under {keys.prefix} has not been created yet. This node will retry."
-            )
-
+        # The log does not exist. Create it, and read it back in the next iteration.
+        _require_initial_state(keys, local_version)
         current_kv = (await client.range(rpc.range_request(current))).one
-        _check_root(root, cluster, current, current_kv)
+        _require_own_prefix(root, cluster, current, current_kv)
         if not is_member:
             await _require_never_created(client, keys, current, current_kv)
             await check(client, root)
@@ -234,7 +241,7 @@ async def open_epoch(
         uploaded = await upload(client, keys.chunk, in_chunks(state()))
         init = Init(
             format=FORMAT,
-            s=base_index,
+            s=epoch.first - 1,
             seal_ballot=epoch.seal_ballot,
             digest=uploaded.digest,
             ulid=uploaded.ulid,
@@ -244,27 +251,53 @@ async def open_epoch(
             chain=chain,
             fingerprint=fingerprint if is_member else "",
         )
-
-        try:
-            response = await client.txn(
-                [
-                    rpc.created_at(keys.init, 0),
-                    rpc.created_at(keys.head, 0),
-                    rpc.modified_at(current, current_kv.mod_revision),
-                ],
-                [
-                    rpc.put(keys.init, msgspec.json.encode(init)),
-                    rpc.put(keys.head, b"init"),
-                    rpc.put(current, _current(cluster, epoch, has_log=True)),
-                ],
-            )
-        except TimedOut:
-            continue  # Read the key again to check whether the write succeeded.
-        if not response.succeeded:
-            # Another node was faster, so delete the chunks that this node has uploaded.
-            prefix = keys.chunk + uploaded.ulid.encode()
-            await client.delete(prefix + b"/", prefix + b"0")
+        new_current = _encode_current(cluster, epoch, has_log=True)
+        await _try_to_create_log(client, keys, init, current, new_current, current_kv.mod_revision)
     raise TimedOut(f"Timed out creating the log in etcd at {client.endpoint}. Try again.")
+
+
+def _require_initial_state(keys: Keys, local_version: int) -> None:
+    """Raise an error unless this node is at the start of the missing log, so it can create it."""
+    if local_version > EMPTY_LOG_VERSION:
+        raise loss_error(keys)  # This node has entries of the log, so etcd has lost data.
+    if local_version == NO_LOCAL_COPY:
+        raise Unavailable(
+            f"The log under {keys.prefix} has not been created yet. This node will retry."
+        )
+
+
+async def _try_to_create_log(
+    client: EtcdClient,
+    keys: Keys,
+    init: Init,
+    current: bytes,
+    new_current: bytes,
+    current_revision: int,
+) -> None:
+    """Create the log and set the key ``current`` to ``new_current``, in one transaction.
+
+    Nothing is written if the log exists, or if ``current`` has changed since ``current_revision``.
+    """
+    try:
+        response = await client.txn(
+            [
+                rpc.created_at(keys.init, 0),
+                rpc.created_at(keys.head, 0),
+                rpc.modified_at(current, current_revision),
+            ],
+            [
+                rpc.put(keys.init, msgspec.json.encode(init)),
+                rpc.put(keys.head, b"init"),
+                rpc.put(current, new_current),
+            ],
+        )
+    except TimedOut:
+        return  # The caller's next read shows whether the write succeeded.
+
+    if not response.succeeded:
+        # Another node was faster, so delete the chunks that this node has uploaded.
+        prefix = keys.chunk + init.ulid.encode()
+        await client.delete(prefix + b"/", prefix + b"0")  # "0" is the character that follows "/".
 
 
 async def clear(client: EtcdClient, keys: Keys) -> None:
@@ -288,20 +321,24 @@ async def upload(client: EtcdClient, prefix: bytes, chunks: Iterable[bytes]) -> 
     digest = hashlib.sha256()
     count = size = 0
     for chunk in chunks:
-        request = [rpc.put(chunk_key(prefix, ulid, count), chunk)]
-        for attempt in range(_ATTEMPTS):
-            try:
-                await client.txn([], request)  # Retrying is safe, because the write is idempotent.
-                break
-            except TimedOut:
-                if attempt == _ATTEMPTS - 1:
-                    raise
+        await _put_with_retries(client, chunk_key(prefix, ulid, count), chunk)
         digest.update(chunk)
         count += 1
         size += len(chunk)
 
     await read_chunks(client, prefix, ulid, count, digest.hexdigest())
     return State(ulid, count, digest.hexdigest(), size)
+
+
+async def _put_with_retries(client: EtcdClient, key: bytes, value: bytes) -> None:
+    request = [rpc.put(key, value)]
+    for attempt in range(_ATTEMPTS):
+        try:
+            await client.txn([], request)  # Retrying is safe, because the write is idempotent.
+            return
+        except TimedOut:
+            if attempt == _ATTEMPTS - 1:
+                raise
 
 
 def in_chunks(chunks: Iterable[bytes]) -> Iterable[bytes]:
@@ -316,7 +353,7 @@ def in_chunks(chunks: Iterable[bytes]) -> Iterable[bytes]:
         yield bytes(rest)
 
 
-def _check_root(root: str, cluster: str, key: bytes, current_kv: rpc.KeyValue) -> None:
+def _require_own_prefix(root: str, cluster: str, key: bytes, current_kv: rpc.KeyValue) -> None:
     """Raise ``Invalid`` if the current key exists and names another cluster."""
     if current_kv.create_revision and decoded(current_kv.value, Current, key).cluster != cluster:
         raise Invalid(
@@ -330,13 +367,14 @@ async def _require_never_created(
     client: EtcdClient, keys: Keys, key: bytes, current_kv: rpc.KeyValue
 ) -> None:
     """Raise ``CorruptData`` if the log that a diskless node is about to create was deleted."""
-    is_new = current_kv.create_revision and not decoded(current_kv.value, Current, key).has_log
-    # Another node may have created the log since this node found it missing.
-    if not is_new and await read_registry_id(client, keys) is None:
+    if current_kv.create_revision and not decoded(current_kv.value, Current, key).has_log:
+        return  # The registry is new, so no log is expected.
+    # Check again, because another node may have created the log since this node found it missing.
+    if await read_registry_id(client, keys) is None:
         raise loss_error(keys)
 
 
-def _compare(keys: Keys, init: Init, epoch: Epoch) -> None:
+def _require_same_epoch(keys: Keys, init: Init, epoch: Epoch) -> None:
     """Raise an error if the stored log belongs to a different epoch."""
     if init.format != FORMAT:
         raise unsupported_format(f"The etcd log under {keys.prefix}", init.format, FORMAT)
@@ -348,7 +386,7 @@ def _compare(keys: Keys, init: Init, epoch: Epoch) -> None:
         )
 
 
-async def _compare_state(keys: Keys, init: Init, state: Iterable[bytes]) -> None:
+async def _require_same_state(keys: Keys, init: Init, state: Iterable[bytes]) -> None:
     """Raise ``CorruptData`` if ``state`` differs from the initial state in etcd."""
     digest = hashlib.sha256()
     for chunk in state:
@@ -361,6 +399,6 @@ async def _compare_state(keys: Keys, init: Init, state: Iterable[bytes]) -> None
         )
 
 
-def _current(cluster: str, epoch: Epoch, *, has_log: bool) -> bytes:
+def _encode_current(cluster: str, epoch: Epoch, *, has_log: bool) -> bytes:
     """Encode the value of the current key."""
     return msgspec.json.encode(Current(FORMAT, cluster, encode_epoch(epoch), has_log))

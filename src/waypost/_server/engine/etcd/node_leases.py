@@ -173,7 +173,7 @@ class NodeLeases:
 
         if not expirer.kvs:
             await self._apply_for_expirer()
-        elif expirer.one.value == _value(self._node, self._lease):
+        elif expirer.one.value == _expirer_value(self._node, self._lease):
             # This node already holds the expirer key. An earlier transaction created the key, but
             # the response may have been lost.
             self.guard = (keys.expirer, expirer.one.create_revision)
@@ -184,14 +184,17 @@ class NodeLeases:
         request = rpc.watch_request(keys.alive, keys.expirer + b"\0", start)
         async for update in self._client.watch(request):
             for event in update.events:
-                if event.kv.key.startswith(keys.alive):
-                    if event.is_delete:
-                        self._mark_lost(self._name(event.kv.key))
-                    else:
-                        self._mark_alive(event.kv)
-                    self._on_change()
-                elif event.kv.key == keys.expirer and event.is_delete:
-                    await self._apply_for_expirer()
+                await self._handle_event(event)
+
+    async def _handle_event(self, event: rpc.Event) -> None:
+        if event.kv.key.startswith(self._keys.alive):
+            if event.is_delete:
+                self._mark_lost(self._name(event.kv.key))
+            else:
+                self._mark_alive(event.kv)
+            self._on_change()
+        elif event.kv.key == self._keys.expirer and event.is_delete:
+            await self._apply_for_expirer()
 
     def _mark_alive(self, kv: rpc.KeyValue) -> str:
         name = self._name(kv.key)
@@ -202,7 +205,8 @@ class NodeLeases:
         return name
 
     def _mark_lost(self, name: str) -> None:
-        if (lost := self.alive.pop(name, None)) is not None:
+        lost = self.alive.pop(name, None)
+        if lost is not None:
             self.lost_ns[name] = self._clock()
             if lost.is_stopping:
                 self._stopped.add(name)
@@ -213,7 +217,7 @@ class NodeLeases:
     async def _apply_for_expirer(self) -> None:
         """Try to become the expirer by creating the expirer key, and update ``guard``."""
         key = self._keys.expirer
-        value = _value(self._node, self._lease)
+        value = _expirer_value(self._node, self._lease)
         response = await self._client.txn(
             [rpc.created_at(key, 0)], [rpc.put(key, value, lease=self._lease)]
         )
@@ -223,6 +227,6 @@ class NodeLeases:
         return key[len(self._keys.alive) :].decode()
 
 
-def _value(node: str, lease: int) -> bytes:
+def _expirer_value(node: str, lease: int) -> bytes:
     """Return a value for the expirer key that is unique to this node and lease."""
     return f"{node} {lease:x}".encode()

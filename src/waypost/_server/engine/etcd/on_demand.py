@@ -12,7 +12,8 @@ from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.runtime.imports import import_in_thread
 
 if TYPE_CHECKING:
-    from waypost._server.engine.etcd.external_log import EtcdEpoch, EtcdLogs
+    from waypost._server.engine.etcd.epoch_connection import EtcdEpoch
+    from waypost._server.engine.etcd.external_log import EtcdLogs
 
 
 class EtcdOnDemand:

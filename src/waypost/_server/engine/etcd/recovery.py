@@ -18,7 +18,7 @@ from waypost._server.catalog.failed_entry import FailedEntry, describe_loss
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.engine.etcd.layout import NO_MEMBER, ballot_in, keys_of
-from waypost._server.engine.etcd.log_reader import Found, read
+from waypost._server.engine.etcd.log_reader import LogContents, read
 from waypost._server.engine.etcd.log_setup import open_epoch
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
@@ -29,7 +29,7 @@ _POLL_S: Final = 1.0
 """How often a recovery looks for running nodes. The lease of a crashed node lasts a few seconds."""
 
 
-def log_loss(found: Found, failed: FailedEntry) -> None:
+def log_loss(found: LogContents, failed: FailedEntry) -> None:
     """Log the writes that a recovery discards."""
     batches = _batches(found)
     discarded = [payload for index, payload in batches.items() if index >= failed.index]
@@ -81,7 +81,7 @@ async def discard_failed_entry(
     )
 
 
-def _failure_in(found: Found) -> FailedEntry | None:
+def _failure_in(found: LogContents) -> FailedEntry | None:
     try:
         _state_before(found, found.init.s + found.position.version)
     except FailedEntry as failed:
@@ -89,7 +89,7 @@ def _failure_in(found: Found) -> FailedEntry | None:
     return None
 
 
-def _batches(found: Found) -> dict[int, bytes]:
+def _batches(found: LogContents) -> dict[int, bytes]:
     """Return the payloads of the batches that are not empty, by log index."""
     batches: dict[int, bytes] = {}
     for entry in found.entries:
@@ -99,7 +99,7 @@ def _batches(found: Found) -> dict[int, bytes]:
     return batches
 
 
-def _state_before(found: Found, end: int) -> Catalog:
+def _state_before(found: LogContents, end: int) -> Catalog:
     catalog = load(iter(found.chunks))
     for index, payload in _batches(found).items():
         if index < end:
