@@ -17,7 +17,8 @@ from pathlib import Path
 
 from waypost._net.event_loop import new_event_loop
 from waypost._protocol.native.commands import Command, Outcome, Register, encode_part
-from waypost._server.cluster.startup import NodeConfig, open_node
+from waypost._server.cluster.node_config import NodeConfig
+from waypost._server.cluster.startup import open_node
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.node import Node
 from waypost._server.runtime.garbage import tune_gc

@@ -26,7 +26,7 @@ from waypost._protocol.native import wire
 from waypost._protocol.native.commands import Command, PutKey, Register
 from waypost._protocol.native.frames import FrameReader, encode_frame
 from waypost._server.app import Server
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.runtime.garbage import Collector, tune_gc
 from waypost._server.runtime.scheduler import scheduler

@@ -11,7 +11,7 @@ from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.server import NativeServer
 from waypost._server.catalog.history import History
 from waypost._server.catalog.state import Catalog
-from waypost._server.cluster.startup import engine_in_memory
+from waypost._server.cluster.engine_factory import engine_in_memory
 from waypost._server.registry.engine import Engine, EngineStatus
 from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node

@@ -21,7 +21,7 @@ from tests.support.waiting import TIMEOUT_S
 from waypost._net.event_loop import new_event_loop
 from waypost._net.host_port import split_host_port
 from waypost._server.app import Server, ServerThread
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost.model import Health, Instance
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import waypost
 from tests.virtual.programs import Node, Program
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 
 
 async def start_node(data_dir: Path | None = None) -> Node:

@@ -30,6 +30,7 @@ LOGGERS = {
     "_server/engine/etcd/": "waypost.consensus.etcd",
     "_server/engine/": "waypost.consensus",
     "_server/cluster/site_link.py": "waypost.cluster.sites",
+    "_server/cluster/site_updates.py": "waypost.cluster.sites",
     "_server/cluster/": "waypost.cluster",
     "_server/transport/peers.py": "waypost.cluster",
     "_server/features/agents/machines.py": "waypost.health_checks",

@@ -48,7 +48,7 @@ from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.native.provider_wire import Drained
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.operator_token import operator_token
 from waypost._server.registry.auth.seen_clients import RECENT_S
 from waypost.errors import WaypostError

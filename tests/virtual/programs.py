@@ -38,7 +38,7 @@ from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.routing.readiness import ReadyRequest
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.app import Server
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.config import NATIVE_PORT, ServerConfig
 from waypost.integrations.httpx2 import AsyncTransport
 

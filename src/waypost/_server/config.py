@@ -9,7 +9,7 @@ import msgspec
 from waypost._net.ip import is_loopback
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.catalog.eviction import HOLD_MS
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.settings import KEYS_BYTES_MAX
 
@@ -84,4 +84,5 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
         """
         if port is not None or plaintext_port is None or is_loopback(self.host):
             return port
+        # If the plaintext port is 0, which picks a free port, pick a free TLS port too.
         return default if plaintext_port else 0

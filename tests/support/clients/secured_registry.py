@@ -9,7 +9,7 @@ from tests.support.nodes import server_config
 from tests.support.processes import Cli
 from waypost._net.event_loop import new_event_loop
 from waypost._server.app import ServerThread
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 
 
 class Secured:

@@ -11,7 +11,7 @@ import pytest
 from tests.support.nodes import secured_config, server_in_thread
 from tests.support.processes import Cli
 from waypost._protocol.access.identities import Grants, grants_text
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 
 TOKEN = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"

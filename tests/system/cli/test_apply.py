@@ -14,8 +14,8 @@ from tests.support.processes import Cli, Result
 from tests.support.secured import bearer, connection_string_for
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
 from waypost._server.app import Server
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
-from waypost._server.cluster.startup import NodeConfig
 from waypost._server.transport.allowed_addresses import ANYWHERE
 
 ORDERS = """

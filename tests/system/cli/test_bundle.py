@@ -25,7 +25,7 @@ from waypost._protocol.native import commands, wire
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.features.diagnostics import bundle
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.registry.auth.principals import Principal

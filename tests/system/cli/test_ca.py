@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.support.nodes import server_in_thread
 from tests.support.processes import Cli
 from tests.support.waiting import TIMEOUT_S
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 
 

@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until
 from tests.system.processes.steady_load import SteadyLoad, describe_verdict
 from tests.virtual.programs import Node
 from waypost._protocol.native.admin_wire import ClusterRequest
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 
 pytestmark = pytest.mark.virtual_time
 

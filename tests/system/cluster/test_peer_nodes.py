@@ -154,7 +154,7 @@ async def test_only_the_responding_node_has_a_last_contact_of_zero(
     leader = cluster.up[await cluster.leader()]
     links = leader.node.peers
     assert isinstance(links, peer_nodes.Cluster)
-    monkeypatch.setattr(links.peers, "last_contact_ns", lambda _: links._clock())
+    monkeypatch.setattr(links.peers, "last_contact_ns", lambda _: leader.node.clock())
 
     state = await leader.registry.cluster(ClusterRequest("status"))
 

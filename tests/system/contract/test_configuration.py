@@ -10,8 +10,8 @@ from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._server.app import Server
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
-from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 
 

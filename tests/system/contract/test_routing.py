@@ -10,8 +10,8 @@ from tests.system.contract.engines import DURABLE, REPLICATED, on
 from waypost._protocol.native.wire import Inspect
 from waypost._protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.app import Server
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
-from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 
 SHARES = {"1": 95.0, "2": 5.0}

@@ -6,7 +6,7 @@ from typing import Any
 
 from tests.support.etcd import etcd_epoch
 from tests.support.nodes import LocalServer, server_config
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.engine.etcd.epoch_connection import EtcdEpoch
 from waypost._server.interop.etcd.settings import EtcdSettings
 

@@ -19,8 +19,8 @@ from waypost._protocol.health_checks import Check
 from waypost._protocol.native import admin_wire
 from waypost._protocol.native.commands import Register, encode_part
 from waypost._protocol.native.frames import encode_frame
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.peer_nodes import Cluster
-from waypost._server.cluster.startup import NodeConfig
 from waypost._server.engine.etcd.log_setup import create_registry
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings

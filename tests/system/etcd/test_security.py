@@ -18,7 +18,7 @@ from tests.system.etcd.nodes import diskless, running
 from waypost._client.admin import read_status
 from waypost._client.link.backoff import Backoff
 from waypost._protocol.native.admin_wire import ClusterRequest
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.engine.etcd.log_setup import create_registry
 from waypost._server.engine.etcd.preflight import preflight
 from waypost._server.interop.etcd import client as etcd_client

@@ -13,7 +13,7 @@ from tests.support.sites import SiteNetwork, ids
 from tests.support.waiting import wait_until
 from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.native.commands import Register
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost.errors import Denied, UnknownInstance
 from waypost.model import Instance
 

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.ports import free_port
 from waypost._server.app import Server
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.config import HTTPS_PORT, ServerConfig
 from waypost._server.listeners import DnsListener
 

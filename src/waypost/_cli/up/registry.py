@@ -19,7 +19,7 @@ from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
 from waypost._server.app import ServerThread
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.pki.operator_token import operator_token
 from waypost.errors import Denied, Invalid, Rejected

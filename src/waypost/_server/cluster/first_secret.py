@@ -16,7 +16,7 @@ from waypost._protocol.access.identities import sha256_of
 from waypost._server.cluster.bootstrap_requests import redeem_invite
 from waypost._server.cluster.data_files import check_data_files
 from waypost._server.cluster.directory_identity import DirectoryIdentity, member_identity
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.cluster_secret import (
     ClusterSecret,
     generate_cluster_secret,

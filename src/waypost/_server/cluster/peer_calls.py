@@ -85,6 +85,7 @@ class PeerCalls:
     async def call(
         self, nid: int, method: str, body: bytes, within_s: float = RESPONSE_TIMEOUT_S
     ) -> bytes:
+        """Call a method on the node with the id ``nid``, and return the response body."""
         self._last_request_id += 1
         request_id = self._last_request_id
         future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -146,8 +147,12 @@ class PeerCalls:
             task.cancel()
 
     def _resolve(self, src: int, request_id: int, body: bytes, error: WaypostError | None) -> None:
-        nid, future = self._waiting.get(request_id, (0, None))
-        if future is None or future.done() or nid != src:
+        """Complete an outgoing call with ``body``, or with ``error`` if there is one."""
+        waiting = self._waiting.get(request_id)
+        if waiting is None:
+            return
+        nid, future = waiting
+        if future.done() or nid != src:
             return
         if error is None:
             future.set_result(body)
@@ -180,10 +185,10 @@ class PeerCalls:
             log.exception(
                 "The call %r from node %s failed unexpectedly.", call.method, self._name_of(src)
             )
-            mistake = Unavailable(
+            failure = Unavailable(
                 f"The peer call {call.method!r} failed on the remote node. Check that node's log."
             )
-            await self._send_response(src, CALL_FAULT, _fault(call.request_id, mistake))
+            await self._send_response(src, CALL_FAULT, _fault(call.request_id, failure))
         else:
             if call.request_id == _ONE_WAY:
                 return  # The response to a one-way call would only wake up the peer.

@@ -4,18 +4,22 @@ Every node regularly sends its peers its own log position and the members that i
 node therefore also knows about broken links between other members, and a lagging member is detected
 even if the leader's record of its progress is wrong. The reports also carry the cluster time and
 the wall clock, measure the round trip, and introduce the learners to each other.
+
+A *member* is a node that votes, and a *learner* follows the log without voting. ``nid`` is a node
+id, and ``src`` is the id of the node that sent a report.
 """
 
 from collections.abc import Callable, Collection, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from waypost._balance._averages import median
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._protocol.problems import CLOCK_POOR_S, NodeProblem, Severity
-from waypost._server.cluster.membership import AWAY_NS
+from waypost._server.cluster.cluster_status import AWAY_NS
 from waypost._server.cluster.peer_calls import PeerCalls
+from waypost._server.cluster.round_trips import RoundTrips
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.node import Node
 from waypost._server.runtime.wakeups import wakeups
@@ -49,15 +53,34 @@ class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     sent_ns: int
     """The sender's monotonic time."""
     echo_ns: int
-    """The ``sent_ns`` of the recipient's latest report plus the time since its arrival, or 0.
-
-    The recipient subtracts this value from its own clock to get the round trip.
-    """
+    """The value from which the recipient computes the round trip (see ``round_trips``)."""
     learners: dict[int, tuple[str, str]]
     """From a member, the name and address of each learner that is connected to it."""
 
 
 _decode_report: Final = msgspec.msgpack.Decoder(HealthReport).decode
+
+
+class _MemberReport(NamedTuple):
+    arrived_ns: int
+    report: HealthReport
+
+
+class _LearnerPosition(NamedTuple):
+    arrived_ns: int
+    last_index: int
+    """The index up to which the learner has the log."""
+
+
+class _Target(NamedTuple):
+    """A committed entry that a lagging node lacks.
+
+    A busy node is always slightly behind the newest entry. Its target therefore stays the same
+    until the node has reached it, and only a target that remains for too long is a problem.
+    """
+
+    missing_index: int
+    since_ns: int
 
 
 def missing_members(listed: Collection[str], epoch: Epoch, me: int) -> Iterator[NodeProblem]:
@@ -79,7 +102,11 @@ def missing_members(listed: Collection[str], epoch: Epoch, me: int) -> Iterator[
 
 
 class PeerHealth:
-    """One node's view of the health of the cluster's members."""
+    """One node's view of the health of the cluster's members.
+
+    ``_take_report`` stores the reports as they arrive. From them and from the state of the links,
+    ``_check`` periodically derives ``_unreachable`` and ``_targets``, which ``problems`` describes.
+    """
 
     def __init__(
         self,
@@ -98,20 +125,17 @@ class PeerHealth:
         self._clock = node.clock
         self._me = peers.me.nid
 
-        self._reports: dict[int, tuple[int, HealthReport]] = {}
-        """The time and content of each member's latest report."""
-        self._learners: dict[int, tuple[int, int]] = {}
-        """The time of each learner's latest report, and the index up to which it has the log."""
+        self._reports: dict[int, _MemberReport] = {}
+        """The latest report of each member."""
+        self._learners: dict[int, _LearnerPosition] = {}
+        """The latest reported position of each learner."""
         self._connected_ns: dict[int, int] = {}
         """The last time at which both connections to each member worked, or when it was added."""
-        self._targets: dict[int, tuple[int, int]] = {}
-        """The index that each lagging node must reach next, and since when it has been missing."""
+        self._targets: dict[int, _Target] = {}
+        """The entry that each lagging node must reach next."""
         self._unreachable: list[int] = []
         """The members whose time in ``_connected_ns`` is more than ``AWAY_NS`` ago."""
-        self._offsets_ns: dict[int, int] = {}
-        """For each connected peer, the ``sent_ns`` of its latest report minus the arrival time."""
-        self.round_trips_ns: dict[int, int] = {}
-        """The shortest round trip to each connected peer. The longer ones include queueing."""
+        self.round_trips = RoundTrips()
         self._checked_ns = node.clock()
         """The time of the latest ``_check``, which shows whether this node itself has stalled."""
         calls.serve(HEALTH, self._take_report)
@@ -133,15 +157,6 @@ class PeerHealth:
         wall_ms = self._node.wall_ms()
         now_ns = self._clock()
 
-        members = engine.members
-        offset_ns = self._offsets_ns.get(nid)
-
-        learners = dict[int, tuple[str, str]]()
-        if self._me in members:
-            for hello in self._peers.present:
-                if hello.nid not in members and hello.nid != nid and hello.has_disk:
-                    learners[hello.nid] = (hello.name, hello.address)
-
         report = HealthReport(
             applied=engine.applied,
             durable=durable,
@@ -149,15 +164,20 @@ class PeerHealth:
             cluster_ms=cluster_ms,
             wall_ms=wall_ms,
             sent_ns=now_ns,
-            echo_ns=0 if offset_ns is None else now_ns + offset_ns,
-            learners=learners,
+            echo_ns=self.round_trips.echo_ns(nid, now_ns),
+            learners=self._learners_to_introduce(nid),
         )
         self._calls.send_oneway(nid, HEALTH, peer_frames.encode(report))
 
-    def peer_left(self, nid: int) -> None:
-        """Forget the round trip to a peer, which may return on another machine."""
-        self._offsets_ns.pop(nid, None)
-        self.round_trips_ns.pop(nid, None)
+    def _learners_to_introduce(self, recipient: int) -> dict[int, tuple[str, str]]:
+        """Return the names and addresses of the connected learners, if this node is a member."""
+        members = self._engine.members
+        learners = dict[int, tuple[str, str]]()
+        if self._me in members:
+            for hello in self._peers.present:
+                if hello.nid not in members and hello.nid != recipient and hello.has_disk:
+                    learners[hello.nid] = (hello.name, hello.address)
+        return learners
 
     def introduced(self) -> dict[int, Peer]:
         """Return the learners that the other members have reported to this node."""
@@ -172,22 +192,25 @@ class PeerHealth:
         now_ns = self._clock()
 
         if self._peers.hello_of(src) is not None:
-            self._offsets_ns[src] = report.sent_ns - now_ns
-            # An echo that was meant for this node's previous process can lie in the future.
-            if 0 < report.echo_ns <= now_ns:
-                took_ns = now_ns - report.echo_ns
-                self.round_trips_ns[src] = min(took_ns, self.round_trips_ns.get(src, took_ns))
+            self.round_trips.record(
+                src, sent_ns=report.sent_ns, echo_ns=report.echo_ns, now_ns=now_ns
+            )
 
         if src in self._engine.members:
-            _, previous = self._reports.get(src, (0, None))
-            self._reports[src] = (now_ns, report)
-            if report.learners or (previous and previous.learners):
-                self._on_introduction()
-            if report.cluster_ms:
-                self._node.writes.cluster_clock.follow(report.cluster_ms, now_ns)
+            self._take_member_report(src, report, now_ns)
         else:
-            self._learners[src] = now_ns, min(report.applied, report.durable)
+            self._learners[src] = _LearnerPosition(now_ns, min(report.applied, report.durable))
         return b""
+
+    def _take_member_report(self, src: int, report: HealthReport, now_ns: int) -> None:
+        previous = self._reports.get(src)
+        self._reports[src] = _MemberReport(now_ns, report)
+
+        had_learners = previous is not None and bool(previous.report.learners)
+        if report.learners or had_learners:
+            self._on_introduction()
+        if report.cluster_ms:
+            self._node.writes.cluster_clock.follow(report.cluster_ms, now_ns)
 
     def _check(self, now_ns: int) -> None:
         """Forget the old reports, and update which nodes are unreachable or lagging."""
@@ -197,11 +220,11 @@ class PeerHealth:
             return  # The peers' messages are still waiting to be read.
 
         members = self._engine.members
-        for nid, (at_ns, _) in list(self._reports.items()):
-            if now_ns - at_ns > AWAY_NS:
+        for nid, latest in list(self._reports.items()):
+            if now_ns - latest.arrived_ns > AWAY_NS:
                 del self._reports[nid]
-        for nid, (at_ns, _) in list(self._learners.items()):
-            if now_ns - at_ns > AWAY_NS or nid in members:
+        for nid, position in list(self._learners.items()):
+            if now_ns - position.arrived_ns > AWAY_NS or nid in members:
                 del self._learners[nid]
 
         self._connected_ns = {
@@ -218,13 +241,14 @@ class PeerHealth:
         positions = self._positions()
         newest = self._newest()
 
-        targets = dict[int, tuple[int, int]]()
+        targets = dict[int, _Target]()
         for nid, index in positions.items():
             if index >= newest:
                 continue
-            target, since_ns = self._targets.get(nid, (newest, now_ns))
-            has_reached_target = index >= target
-            targets[nid] = (newest, now_ns) if has_reached_target else (target, since_ns)
+            target = self._targets.get(nid)
+            if target is None or index >= target.missing_index:
+                target = _Target(missing_index=newest, since_ns=now_ns)
+            targets[nid] = target
         self._targets = targets
 
     def _last_connected_ns(self, nid: int, now_ns: int) -> int:
@@ -250,12 +274,16 @@ class PeerHealth:
         reachable = self._connected_ns.keys() - self._unreachable
         own = min(self._engine.applied, status.durable)
         members = {nid: positions[nid] for nid in positions.keys() & reachable}
-        learners = {nid: index for nid, (_, index) in self._learners.items()}
+        learners = {nid: position.last_index for nid, position in self._learners.items()}
         return members | learners | {self._me: own}
 
     def problems(self) -> Iterator[NodeProblem]:
         """Yield the unreachable members, the broken links and the lagging nodes."""
         members = self._engine.members
+        yield from self._link_problems(members)
+        yield from self._lag_problems(members)
+
+    def _link_problems(self, members: dict[int, Peer]) -> Iterator[NodeProblem]:
         for nid in members.keys() & self._unreachable:
             yield self._link_problem(self._me, nid, members)
 
@@ -266,6 +294,7 @@ class PeerHealth:
                 if src in members and not is_reported:
                     yield self._link_problem(src, nid, members)
 
+    def _lag_problems(self, members: dict[int, Peer]) -> Iterator[NodeProblem]:
         nodes = {hello.nid: Peer(hello.name, hello.address) for hello in self._peers.present}
         nodes |= members
         for nid, (index, since_ns) in self._targets.items():
@@ -299,7 +328,7 @@ class PeerHealth:
         own_ms = self._node.wall_ms()
         clocks_ms = [own_ms, *self._wall_clocks_ms().values()]
         if len(clocks_ms) % 2 == 0:
-            clocks_ms.append(own_ms)  # This node's clock decides a tie.
+            clocks_ms.append(own_ms)  # Count this node twice, so that the median is one clock.
         return (median(clocks_ms) - own_ms) / 1000
 
     def _wall_clocks_ms(self) -> dict[int, int]:

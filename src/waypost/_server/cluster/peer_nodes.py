@@ -17,17 +17,17 @@ from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState, MemberView
 from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.versions import Build
-from waypost._server.cluster.client_rebalance import ClientRebalance
-from waypost._server.cluster.learners import MISSING_NS, NEAR_NS, Learners
+from waypost._server.cluster.client_counts import ClientCounts
+from waypost._server.cluster.cluster_status import ClusterStatus
 from waypost._server.cluster.log_replication import LOG_FRAMES, LogReplication
 from waypost._server.cluster.member_search import MemberSearch
 from waypost._server.cluster.membership import Membership
 from waypost._server.cluster.peer_calls import (
     RENEW,
     RESPONSE_TIMEOUT_S,
-    SEEN,
     PeerCalls,
 )
+from waypost._server.cluster.peer_drains import PeerDrains
 from waypost._server.cluster.peer_health import PeerHealth
 from waypost._server.cluster.security import ClusterSecurity
 from waypost._server.engine.etcd.on_demand import EtcdOnDemand
@@ -35,7 +35,6 @@ from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.node_keys import peer_credentials
 from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import Channel, Receiver
-from waypost._server.registry.reads.drains import Confirmations
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
@@ -48,16 +47,18 @@ from waypost._server.transport.peer_frames import (
     PeerHello,
 )
 from waypost._server.transport.peers import Peers
-from waypost.errors import ProtocolViolation, Unavailable, UnknownSession, WaypostError
+from waypost.errors import ProtocolViolation, Unavailable, UnknownSession
 
 log = logging.getLogger("waypost.cluster")
 
-_decode_drain = msgspec.msgpack.Decoder(tuple[str, int, int, str]).decode
-_decode_seen = msgspec.msgpack.Decoder(tuple[Confirmations, list[str]]).decode
-
 
 class Cluster:
-    """One node's connections to the rest of its cluster, as the node's ``PeerNodes``."""
+    """One node's connections to the rest of its cluster.
+
+    The class implements the ``PeerNodes`` interface, through which the node reaches its peers. It
+    creates one object for each concern, such as membership, health or log replication, and passes
+    requests and incoming frames to the right one.
+    """
 
     are_possible = True
     """Whether other nodes can join. The value is False only in ``NoPeers``."""
@@ -84,23 +85,29 @@ class Cluster:
         self._me = me
         self._node = node
         self._engine = engine
-        self._clock = clock
-        self._started_ns = clock()
         self._addresses = addresses
 
         self.peers = Peers(me, self, clock=clock, random=random, keys=node.keys)
         self.calls = PeerCalls(self.peers.send, self.name_of)
         self.security = ClusterSecurity(node, engine, self.peers, self.calls)
         self._health = PeerHealth(node, engine, self.peers, self.calls, self._reconnect)
+        self._status = ClusterStatus(
+            me,
+            engine,
+            self.peers,
+            self.security,
+            clock=clock,
+            reported_positions=self._health.reported_positions,
+        )
         self.membership = Membership(
             me,
             engine,
             self.peers,
             self.calls,
-            self.security,
-            external_logs,
+            security=self.security,
+            status=self._status,
+            external_logs=external_logs,
             clock=clock,
-            reported_positions=self._health.reported_positions,
         )
         self._replication = (
             None
@@ -108,8 +115,14 @@ class Cluster:
             else LogReplication(node, engine, snapshots, self.peers, self.name_of)
         )
 
-        self._rebalance = ClientRebalance(random)
-        self._learners = Learners()
+        self._client_counts = ClientCounts(me, node, engine, self.peers, random)
+        self._drains = PeerDrains(
+            node,
+            self.peers,
+            self.calls,
+            serving=lambda: self.serving,
+            last_contact_ns=self.last_contact_ns,
+        )
         self._has_handed_over = False
         """True once a planned shutdown has begun, whether or not this node was the leader."""
 
@@ -122,7 +135,6 @@ class Cluster:
         self._start(self.security.keep_recording(), "node key recorder")
         self._start(self._health.run(), "member monitor")
         self.calls.serve(RENEW, self._handle_renew)
-        self.calls.serve(SEEN, self._handle_seen)
         engine.on_change.append(self._reconnect)
 
     def join(self) -> None:
@@ -152,7 +164,7 @@ class Cluster:
         await cancel_all(self._tasks)
         self.calls.close()
         if self._has_handed_over:
-            self._report_clients(None)  # Tell the peers that this node has stopped.
+            self._client_counts.report(None)  # Tell the peers that this node has stopped.
         if self._replication is not None:
             await self._replication.close()
         await self.peers.close()
@@ -193,61 +205,11 @@ class Cluster:
     async def all_seen(
         self, service: str, revision: int, deadline_ms: int, instance_id: str = ""
     ) -> Drained:
-        """Wait until all watchers of a service on the other nodes have applied ``revision``.
-
-        This method does not wait for a node that is not connected, because every drain would then
-        last until its deadline while one node is down. It lists that node in ``unreached`` if the
-        node may still have clients. That is the case if the node has been silent for less than
-        ``MISSING_NS``, or if one of the peers is still connected to it.
-        """
-        body = peer_frames.encode((service, revision, deadline_ms, instance_id))
-        within_s = deadline_ms / 1000 + RESPONSE_TIMEOUT_S
-        connected = list(self.peers.present)
-
-        recent_ns = self._clock() - MISSING_NS
-        connected_names = {hello.name for hello in connected}
-        absent = self.serving - {self._me.name} - connected_names
-
-        unreached = set[str]()
-        for name in absent:
-            # This node cannot know whether the other was silent before this node started.
-            silent_since_ns = max(self._started_ns, self.last_contact_ns(name))
-            if silent_since_ns > recent_ns:
-                unreached.add(name)
-
-        async def count_at(peer: PeerHello) -> Confirmations:
-            """Return the counts of a peer's watchers, and add to ``unreached``."""
-            try:
-                response = await self.calls.call(peer.nid, SEEN, body, within_s)
-            except WaypostError as error:
-                log.info("A peer did not confirm the drain of %s: %s", service, error)
-                unreached.add(peer.name)
-                return Confirmations(watchers=0, unseen=0)
-            counts, its_peers = _decode_seen(response)
-            unreached.update(absent.intersection(its_peers))
-            return counts
-
-        counts = await asyncio.gather(*map(count_at, connected))
-        return Drained(
-            revision,
-            watchers=sum(count.watchers for count in counts),
-            unseen=sum(count.unseen for count in counts),
-            connections=sum(count.connections for count in counts),
-            unreached=tuple(sorted(unreached)),
-        )
-
-    async def _handle_seen(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
-        """Answer a peer's ``all_seen`` with the watchers' counts and the connected nodes' names."""
-        service, revision, deadline_ms, instance_id = _decode_drain(body)
-        # Catch up with the log first. This node cannot send a revision to its watchers until the
-        # node has applied that revision.
-        await self._node.barrier()
-        watches = self._node.observers.watches
-        counts = await watches.drains.all_seen(service, revision, deadline_ms / 1000, instance_id)
-        return peer_frames.encode((counts, [hello.name for hello in self.peers.present]))
+        """Wait until all watchers of a service on the other nodes have applied ``revision``."""
+        return await self._drains.all_seen(service, revision, deadline_ms, instance_id)
 
     def members(self) -> list[MemberView]:
-        return self.membership.state().members
+        return self._status.state().members
 
     def builds(self) -> dict[str, Build]:
         return {hello.name: hello.build for hello in self.peers.present}
@@ -292,22 +254,12 @@ class Cluster:
         """The names of the nodes that may have clients, including the unreachable ones."""
         introduced_learners = {peer.name for peer in self._health.introduced().values()}
         members = self._engine.serving
-        ready_learners = self._learners.serving(self._clock())
+        ready_learners = self._client_counts.serving_learners()
         return members | ready_learners | introduced_learners
 
     def learner_addresses(self) -> tuple[str, ...]:
         """Return the addresses of the learners that this node's clients should use."""
-        members = self._engine.members
-        round_trips_ns = self._health.round_trips_ns
-
-        near = list[PeerHello]()
-        for hello in (self._me, *self.peers.present):
-            round_trip_ns = round_trips_ns.get(hello.nid)
-            has_short_round_trip = round_trip_ns is not None and round_trip_ns < NEAR_NS
-            is_near = hello is self._me or has_short_round_trip
-            if is_near and hello.nid not in members:
-                near.append(hello)
-        return self._learners.offered(near, self._clock())
+        return self._client_counts.learner_addresses(self._health.round_trips.shortest_ns)
 
     @property
     def are_reachable(self) -> bool:
@@ -319,35 +271,7 @@ class Cluster:
 
         Return one target address for each client that should be redirected to another node.
         """
-        me = self._me
-        members = self._engine.members
-        # The sources of an epoch are the members of the previous epoch.
-        was_removed = me.nid not in members and me.nid in self._engine.member_status.epoch.sources
-        if not was_removed:  # The peers redirect clients only to the nodes that report a count.
-            self._report_clients(own)
-        return self._rebalance.due(own, self._clock())
-
-    def _report_clients(self, count: int | None) -> None:
-        """Send this node's client count to the peers. None means that this node has stopped."""
-        self._note_learner(self._me, count)
-        body = peer_frames.encode(count)
-        for hello in self.peers.present:
-            self.peers.send(hello.nid, CLIENTS, body)
-
-    def _note_learner(self, hello: PeerHello, clients: int | None) -> None:
-        """Record a learner with a client count as ready. Forget a stopped node or a member."""
-        if clients is None or hello.nid in self._engine.members:
-            self._learners.stopped(hello.name)
-        else:
-            self._learners.ready(hello.name, self._clock())
-
-    def _take_clients(self, hello: PeerHello, clients: int | None) -> None:
-        """Handle a peer's client count, which is None if the peer has stopped."""
-        self._note_learner(hello, clients)
-        if clients is not None:
-            self._node.liveness.others_serve(self._clock())
-            if hello.address in self._node.client_addresses:
-                self._rebalance.reported(hello.address, clients, self._clock())
+        return self._client_counts.share(own)
 
     # New connections
 
@@ -370,7 +294,10 @@ class Cluster:
         return self.peers.removal
 
     def handle_bootstrap(self, transport: asyncio.BaseTransport, body: bytes) -> bytes:
-        """Respond to a bootstrap request, or raise ``Invalid`` if the sender is not trusted."""
+        """Describe this cluster to a node that is looking for one.
+
+        Raise ``Invalid`` if the sender is not trusted, or if no node can join through this one.
+        """
         credentials = peer_credentials(transport)
         self.peers.require_secret(credentials)
         request = peer_frames.decode_bootstrap_request(body)
@@ -435,8 +362,9 @@ class Cluster:
         if CALL <= kind <= CALL_FAULT:  # The frame kinds of peer calls have consecutive numbers.
             self.calls.take(src, kind, body)
         elif kind == CLIENTS:
-            if (hello := self.peers.hello_of(src)) is not None:
-                self._take_clients(hello, peer_frames.decode_clients(body))
+            hello = self.peers.hello_of(src)
+            if hello is not None:
+                self._client_counts.take(hello, peer_frames.decode_clients(body))
         elif kind != PEER_PING:
             log.debug(
                 "Ignoring a frame of unknown kind %d from node %s, which may run a newer version.",
@@ -452,8 +380,8 @@ class Cluster:
     def peer_left(self, src: int) -> None:
         """Fail the pending calls and any snapshot transfer to a peer that has disconnected."""
         self.calls.lost(src)
-        self._health.peer_left(src)
-        self._rebalance.retain({hello.address for hello in self.peers.present})
+        self._health.round_trips.forget(src)
+        self._client_counts.forget_departed()
         if self._replication is not None:
             self._replication.lost(src)
 

@@ -33,7 +33,9 @@ RETRY_S: Final = 60.0
 One minute is short enough to recover quickly and long enough not to flood the log with errors.
 """
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
-RETENTION: Final = {_STAMP: 12, "%F": 7, "%G-%V": 8}
+_DAY: Final = "%F"
+_WEEK: Final = "%G-%V"
+RETENTION: Final = {_STAMP: 12, _DAY: 7, _WEEK: 8}
 """The number of backups to retain: the 12 most recent, 7 daily and 8 weekly backups.
 
 Each key is a ``strftime`` format that identifies a period. This policy covers about two months with
@@ -47,12 +49,15 @@ def worth_keeping(times: Collection[datetime], now: datetime) -> set[datetime]:
     retained: set[datetime] = set()
     for group in (past, set(times) - past):
         for period, count in RETENTION.items():
+            # A later backup replaces an earlier one of the same period.
             newest = {saved_at.strftime(period): saved_at for saved_at in sorted(group)}
             retained.update(list(newest.values())[-count:])
     return retained
 
 
 class ScheduledBackups:
+    """Saves a backup in ``folder`` every ``every_s`` seconds, and reports overdue backups."""
+
     def __init__(self, registry: NodeRegistry, folder: Path, every_s: float) -> None:
         node = registry.node
         self._node = node
@@ -74,12 +79,7 @@ class ScheduledBackups:
         while True:
             try:
                 if not self._has_read_folder:
-                    age_s = await asyncio.to_thread(self._age_on_disk_s)
-                    # Without a backup, assume that one interval has passed, so one is due now.
-                    self._saved_s = time.monotonic() - (self._every_s if age_s is None else age_s)
-                    self._has_read_folder = True
-                    self._has_backup = age_s is not None
-
+                    await self._resume_schedule()
                 await asyncio.sleep(self._saved_s + self._every_s - time.monotonic())
                 await self._save()
                 self._saved_s = time.monotonic()
@@ -89,6 +89,14 @@ class ScheduledBackups:
                 self._last_error = f"Could not save a backup in {self._folder}: {error}"
                 log.error("%s", self._last_error)
                 await asyncio.sleep(min(RETRY_S, self._every_s))
+
+    async def _resume_schedule(self) -> None:
+        """Take the time of the latest backup from the files in the folder."""
+        age_s = await asyncio.to_thread(self._age_on_disk_s)
+        # Without a backup, assume that one interval has passed, so one is due now.
+        self._saved_s = time.monotonic() - (self._every_s if age_s is None else age_s)
+        self._has_read_folder = True
+        self._has_backup = age_s is not None
 
     def _age_on_disk_s(self) -> float | None:
         """Return the age of the newest backup file, or None if there is none.
@@ -149,7 +157,8 @@ class ScheduledBackups:
         known = self._known()
         for saved_at in known.keys() - worth_keeping(known, now):
             known[saved_at].unlink()
-        if (latest := max(known, default=now)) > now:
+        latest = max(known, default=now)
+        if latest > now:
             log.warning(
                 "The backup %s is dated in the future, so it is not the newest one. Correct this "
                 "node's clock, or delete the backups with wrong dates.",

@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._consensus.core.epoch import Epoch
 from waypost._protocol.access.certificates import key_hash, requested_key
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.member_names import validate_member_name
@@ -83,6 +84,7 @@ class ClusterSecurity:
         Return the names of the nodes to which the secret had to be sent in plaintext.
         ``may_send`` allows that, but only for a secret that this call has generated.
         """
+        # Prefer the secret that is in use, and then the one from --secret-file.
         known = self._keys.present or self._keys.given
         if known is None:
             self._require_disks()
@@ -90,9 +92,10 @@ class ClusterSecurity:
 
         lacking = dict[int, str]()
         for nid, name in (self._other_members() | self._learners()).items():
-            if not await self._stage_at(nid, name, secret.fingerprint):
+            if not await self._stage_on_peer(nid, name, secret.fingerprint):
                 lacking[nid] = name
-        if lacking and (known or not may_send):
+        may_send_plaintext = may_send and not known
+        if lacking and not may_send_plaintext:
             raise Rejected(
                 f"The cluster secret is missing on {', '.join(lacking.values())}. Restart the "
                 "nodes one at a time with --secret-file, then try again."
@@ -156,7 +159,9 @@ class ClusterSecurity:
     def _recipients(self, without: tuple[str, ...], learners: tuple[str, ...]) -> dict[int, str]:
         """Validate the names passed to ``rotate``, and return the recipients' names by id."""
         members = self._other_members()
-        for name in set(without) - set(members.values()):
+        unknown = set(without) - set(members.values())
+        if unknown:
+            name = next(iter(unknown))
             raise Invalid(
                 f"Invalid name for --without. {none_of(name, members.values())}", field="without"
             )
@@ -178,8 +183,11 @@ class ClusterSecurity:
         return staying | named
 
     async def _commit_secret(self, command: Secure | RotateSecret) -> None:
+        """Activate a staged secret through the log, and store it on this node's disk."""
         principal = PRINCIPAL.get() or self._itself
         operator = principal if isinstance(principal, OperatorPrincipal) else self._itself
+        # The new secret invalidates the operator's token. While this count is above 0, the token is
+        # not rechecked, so the operator still receives the response.
         operator.changes_of_secret += 1
 
         try:
@@ -203,11 +211,12 @@ class ClusterSecurity:
         return {hello.nid: hello.name for hello in self._peers.present if hello.nid not in members}
 
     async def _stage(self, secret: ClusterSecret, nodes: dict[int, str]) -> None:
+        """Stage a secret on this node and on ``nodes``, which has the peers' names by id."""
         await self._keys.stage(secret)
         for nid, name in nodes.items():
-            await self._stage_at(nid, name, secret.fingerprint, secret.text)
+            await self._stage_on_peer(nid, name, secret.fingerprint, secret.text)
 
-    async def _stage_at(self, nid: int, name: str, fingerprint: str, text: str = "") -> bool:
+    async def _stage_on_peer(self, nid: int, name: str, fingerprint: str, text: str = "") -> bool:
         """Return True if a node has the secret with this fingerprint.
 
         If ``text`` is given, the secret is sent to the node first.
@@ -260,8 +269,9 @@ class ClusterSecurity:
         key = key_hash(requested_key(invited.request, invite))
         command = AdmitNode(key, invited.name, invite=invite)
         # Validate the invite locally first, so that a forged invite cannot cause a log write.
-        if refusal := node.catalog.trust.refusal_of(command, node.catalog.now_ms):
-            unwrap(refusal)
+        refusal = node.catalog.trust.refusal_of(command, node.catalog.now_ms)
+        if refusal:
+            unwrap(refusal)  # This raises the error for the refusal.
 
         principal = OperatorPrincipal(node.writes, protocol="invite")
         principal.address = address
@@ -296,7 +306,8 @@ class ClusterSecurity:
         This method must run before every membership change. An epoch lists only the nodes that the
         most recent change removed, so after another change, their keys could no longer be found.
         """
-        if commands := self._unrecorded():
+        commands = self._unrecorded()
+        if commands:
             await self._commit(self._itself, commands)
 
     async def dismiss_learner(self, name: str) -> bool:
@@ -315,10 +326,19 @@ class ClusterSecurity:
 
     def _unrecorded(self) -> list[Command]:
         """Return the commands that admit the new nodes and dismiss the removed members."""
-        trust = self._node.catalog.trust
         status = self._engine.member_status
+        commands = self._admissions(status.epoch)
+        # Revoke the keys of removed members only after a majority of the new members has stored the
+        # old log entries. Until then, the new members may need to fetch those entries from the
+        # removed members.
+        if status.released:
+            commands += self._dismissals(status.epoch)
+        return commands
+
+    def _admissions(self, epoch: Epoch) -> list[Command]:
+        """Return a command for each member or connected node whose key the log does not have."""
+        trust = self._node.catalog.trust
         me = self._peers.me
-        epoch = status.epoch
 
         nodes = {nid: (peer.key, peer.name) for nid, peer in epoch.members.items()}
         # A diskless node has a new key after every start, and publishes that key in etcd instead.
@@ -330,19 +350,18 @@ class ClusterSecurity:
 
         recorded = [key for key, node in trust.admitted.items() if node.nid]
         known = {b"", *trust.dismissed, *recorded}  # A node without a key has nothing to record.
-        commands: list[Command] = [
-            AdmitNode(key, name, nid) for nid, (key, name) in nodes.items() if key not in known
-        ]
+        return [AdmitNode(key, name, nid) for nid, (key, name) in nodes.items() if key not in known]
 
-        # Revoke the keys of removed members only after a majority of the new members has stored the
-        # old log entries. Until then, the new members may need to fetch those entries from the
-        # removed members.
-        if status.released:
-            removed = epoch.sources.keys() - epoch.members.keys()
-            for nid in removed:
-                key = trust.key_of(nid, epoch.sources)
-                if key and key not in trust.dismissed:
-                    commands.append(DismissNode(key, epoch.sources[nid].name, epoch.number))
+    def _dismissals(self, epoch: Epoch) -> list[Command]:
+        """Return a command for each member that ``epoch`` has removed and whose key is valid."""
+        trust = self._node.catalog.trust
+        previous_members = epoch.sources
+
+        commands: list[Command] = []
+        for nid in previous_members.keys() - epoch.members.keys():
+            key = trust.key_of(nid, previous_members)
+            if key and key not in trust.dismissed:
+                commands.append(DismissNode(key, previous_members[nid].name, epoch.number))
         return commands
 
     def admitted_by(self, nid: int) -> str:

@@ -15,31 +15,28 @@ import asyncio
 import contextlib
 import itertools
 import logging
-import math
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
 
-from waypost._client.consumer.hold_timer import HOLD_S
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection, error_of
 from waypost._client.settings.options import ConnectOptions
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.native import wire
-from waypost._protocol.routing.rules import RoutingRule, validate_rule
-from waypost._protocol.routing.unconfirmed import HOLD_MAX_S, is_awaited
+from waypost._protocol.native.wire import NodeStatus
+from waypost._server.cluster.site_updates import SiteUpdater
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.node import Node
 from waypost._server.registry.sites.all_sites import Sites
-from waypost._server.registry.sites.site import Rules, Site, Updates
+from waypost._server.registry.sites.site import Site
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.tasks import cancel_all
 from waypost.errors import Invalid, TooStale, WaypostError
-from waypost.model import InstanceKey, Query, Record, Revision, ServiceName, validate_instance
+from waypost.model import Query, Revision
 
 log = logging.getLogger("waypost.cluster.sites")
 
@@ -77,13 +74,10 @@ QUEUED_MAX: Final = 20_000
 If the queue reaches this size, the link reconnects and fetches a new snapshot, which bounds memory
 use.
 """
-_ROWS_AT_ONCE: Final = 5_000
-"""The number of instances to apply before yielding to the event loop.
-
-Yielding regularly prevents a large snapshot from stalling the node.
-"""
+_NO_WATCH: Final = 0
+"""The watch id while no watch is running. The next poll may start one."""
 _REFUSED: Final = -1
-"""A sentinel watch id, which indicates that no watch may be started on the connection."""
+"""The watch id once no further watch may be started on the current connection."""
 
 
 class SiteLinks:
@@ -137,11 +131,8 @@ class SiteLink:
     """Replicates one remote site through a connection to any of its reachable nodes.
 
     ``_poll`` starts a watch once the remote node is recent enough. The events of the watch pass
-    through ``_queue`` to ``_take``. The snapshot is collected in ``_parts``, and then replaces the
-    replica. All later events are changes to the replica.
-
-    If the remote cluster's id has changed, the site was recreated or restored, and a *hold* begins.
-    During a hold, the instances that a snapshot lacks or lists as unconfirmed keep their old state.
+    through ``_queue`` to ``_take``, which hands them to the ``SiteUpdater``. A watch delivers a
+    snapshot first, and then changes. The link is up while ``site.unready_reason`` is empty.
     """
 
     def __init__(self, name: str, address: str, why_duplicate: Callable[[Site, str], str]) -> None:
@@ -157,28 +148,14 @@ class SiteLink:
         self._tasks: set[asyncio.Task[None]] = set()
         self._watching: NodeConnection | None = None
         """The connection that delivered the latest snapshot and now delivers the changes."""
-        self._watch_id = 0
-        """The id of the current watch, 0 if the next poll may start one, or ``_REFUSED``."""
+        self._watch_id = _NO_WATCH
+        """The id of the current watch, or else ``_NO_WATCH`` or ``_REFUSED``."""
         self._watched_at_s = 0.0
         """The time at which the remote node was last known to be up to date when the watch started.
         """
-        self._parts: Updates = {}
-        """The instances of a snapshot that has not arrived completely yet."""
-        self._rules: dict[ServiceName, RoutingRule | None] = {}
-        """The rules that take effect with the next event of the watch."""
-        self._held: Updates = {}
-        """The instances that were lost or unconfirmed when the site was recreated or restored.
-
-        This node delays these updates, so that the providers have time to register again.
-        """
-        self._awaited: set[InstanceKey] = set()
-        """The usable instances that the remote site lists as unconfirmed."""
+        self._updater = SiteUpdater(self.site)
         self.workers: list[asyncio.Task[None]] = []
         """The tasks that run for as long as the link is open."""
-        self._held_since_s = -math.inf
-        """The time at which the latest hold began."""
-        self._changed_at_s = 0.0
-        """The time at which the replica was last updated."""
         self._queue: asyncio.Queue[Callable[[], Awaitable[None]] | asyncio.Event] = asyncio.Queue()
         """The steps that ``_work`` runs in order. An ``Event`` is set when its turn comes."""
 
@@ -196,7 +173,7 @@ class SiteLink:
     # Channel callbacks
 
     def connected(self, connection: NodeConnection) -> None:
-        self._watch_id = 0
+        self._watch_id = _NO_WATCH
         connection.on_event = partial(self._enqueue, connection)
         task = asyncio.create_task(self._follow(connection))
         self._tasks.add(task)
@@ -241,38 +218,44 @@ class SiteLink:
         if connection is not self._channel.connection:
             return
 
+        # The time at which the remote node was last known to be in sync with its cluster.
         current_at_s = requested_s - status.age_ms / 1000
-        is_behind = status.revision < site.revision or site.cluster not in ("", status.cluster)
-        # Don't watch a remote node that is behind the replica or has another cluster id, unless the
-        # site was restored from a backup. A restore is assumed if the remote node was in sync with
-        # its cluster after the replica's last change. The remote data then replaces the replica.
-        is_older = is_behind and current_at_s < self._changed_at_s
-        # The first copy must come from a node with a quorum. Local clients may have cached a newer
-        # state of the site before this node started.
-        is_undated = not site.cluster and status.age_ms > CUT_OFF_MS
-        is_recent_enough = not is_older and not is_undated
-        if self._watch_id == 0 and is_recent_enough:
-            self._watch_id = connection.next_id()
-            self._watched_at_s = current_at_s
-            self._parts = {}
-            self._rules = {}
-            self._awaited = set()
-            watch = wire.Watch("", partial=True, rule=True)
-            connection.send_frame(wire.WATCH, self._watch_id, wire.encode(watch))
+        if self._watch_id == _NO_WATCH and self._is_recent_enough(status, current_at_s):
+            self._start_watch(connection, current_at_s)
 
         # A node on a slow etcd has old data too, but it still accepts writes.
         if status.age_ms > CUT_OFF_MS and not status.writable:
             self._set_unready_reason(f"The site's node {status.node} has lost quorum.")
             self._channel.leave()
-        elif connection is self._watching and not self._parts:
+        elif connection is self._watching and not self._updater.is_receiving_snapshot:
             site.current_at_s = max(site.current_at_s, current_at_s)
             self._set_unready_reason("")
-            if self._held and not self._is_holding():
-                self._queue.put_nowait(self._apply_held)
+            if self._updater.are_held_updates_due():
+                self._queue.put_nowait(self._updater.apply_held)
 
-    def _is_holding(self) -> bool:
-        hold_s = HOLD_MAX_S if self._awaited else HOLD_S
-        return time.monotonic() - self._held_since_s < hold_s
+    def _is_recent_enough(self, status: NodeStatus, current_at_s: float) -> bool:
+        """Return True if a snapshot from the remote node may replace the replica."""
+        site = self.site
+        # The first copy must come from a node with a quorum. Local clients may have cached a newer
+        # state of the site before this node started.
+        is_first_copy = not site.cluster
+        if is_first_copy and status.age_ms > CUT_OFF_MS:
+            return False
+
+        has_other_cluster_id = not is_first_copy and status.cluster != site.cluster
+        if status.revision < site.revision or has_other_cluster_id:
+            # Either this remote node is outdated, or the site was restored from a backup. Assume a
+            # restore if the node was in sync with its cluster after the replica's last change.
+            return current_at_s >= self._updater.changed_at_s
+        return True
+
+    def _start_watch(self, connection: NodeConnection, current_at_s: float) -> None:
+        """Request the instances and rules of all services."""
+        self._watch_id = connection.next_id()
+        self._watched_at_s = current_at_s
+        self._updater.begin_watch()
+        watch = wire.Watch("", partial=True, rule=True)
+        connection.send_frame(wire.WATCH, self._watch_id, wire.encode(watch))
 
     def _set_unready_reason(self, unready_reason: str) -> None:
         """Record why the link is down, or that it is up if the reason is empty. Log a change."""
@@ -305,7 +288,7 @@ class SiteLink:
                 # any delayed changes have arrived too.
                 await connection.fence()
                 await self._applied()
-                while self._parts:
+                while self._updater.is_receiving_snapshot:
                     await connection.fence()
                 await self._applied()
         except (TimeoutError, WaypostError):
@@ -329,6 +312,7 @@ class SiteLink:
         await reached.wait()
 
     async def _work(self) -> None:
+        """Run the queued steps forever, and let other tasks run from time to time."""
         async for _ in cooperatively(itertools.count()):
             step = await self._queue.get()
             if isinstance(step, asyncio.Event):
@@ -345,77 +329,35 @@ class SiteLink:
     async def _take(
         self, connection: NodeConnection, kind: int, watch_id: int, body: bytes
     ) -> None:
+        """Handle one event of a watch."""
         if watch_id != self._watch_id:
             return
-        if kind == wire.RULES:
-            self._note_rules(wire.decode_rules(body))
-            return
 
-        if kind == wire.SNAPSHOT:
+        if kind == wire.RULES:
+            self._updater.add_rules(wire.decode_rules(body))
+        elif kind == wire.SNAPSHOT:
             snapshot = wire.decode_snapshot(body)
-            for record in snapshot.records:
-                self._note(self._parts, record)
+            self._updater.add_snapshot_part(snapshot.records)
             if not snapshot.more:
-                await self._replace(connection, snapshot.revision)
+                await self._finish_snapshot(connection, snapshot.revision)
         elif kind == wire.CHANGES:
-            changes = wire.decode_changes(body)
-            updates = Updates()
-            for change in changes.changes:
-                self._note(updates, change.record, is_gone=change.kind == "down")
-            await self._update(changes.revision, updates, self._take_rules(updates))
+            await self._updater.apply_changes(wire.decode_changes(body))
         elif kind == wire.BOOKMARK:
-            await self._update(wire.decode_number(body), {}, self._take_rules({}))
+            await self._updater.advance_to(wire.decode_number(body))
         elif kind == wire.CONFIRM:
             self._loop.call_later(CONFIRM_AFTER_S, connection.send_frame, wire.SEEN, watch_id, body)
         elif kind == wire.FAULT:
-            self._watch_id = 0
+            self._watch_id = _NO_WATCH
             self._watching = None
             self._set_unready_reason(str(error_of(wire.decode_fault(body))))
 
-    def _note_rules(self, rules: Rules) -> None:
-        for name, rule in rules.items():
-            try:
-                self._rules[name] = None if rule is None else validate_rule(rule)
-            except Invalid as error:
-                log.debug("Skipping an invalid split from site %s: %s", self.site.name, error)
-
-    def _take_rules(self, updates: Updates) -> Rules:
-        """Return the rules that have arrived since the previous event, and clear them.
-
-        A service in ``updates`` for which no rule has arrived maps to None, which means no rule.
-        """
-        rules = self._rules
-        self._rules = {}
-        return dict.fromkeys(updates) | rules
-
-    def _note(self, updates: Updates, record: Record, *, is_gone: bool = False) -> None:
-        """Add a record to ``updates``, and update ``_held`` and ``_awaited`` for its instance."""
-        try:
-            instance = validate_instance(record.instance)
-        # Skip an invalid instance instead of failing. The remote site may run a newer Waypost
-        # version that accepts values that this version rejects.
-        except Invalid as error:
-            log.debug("Skipping an invalid instance from site %s: %s", self.site.name, error)
-            return
-
-        row = None if is_gone else self.site.row_of(replace(record, instance=instance))
-        updates.setdefault(instance.service, {})[instance.id] = row
-        self._held.get(instance.service, {}).pop(instance.id, None)
-
-        if not is_gone and is_awaited(record):
-            self._awaited.add((instance.service, instance.id))
-        elif self._awaited:
-            self._awaited.discard((instance.service, instance.id))
-
-    async def _replace(self, connection: NodeConnection, revision: Revision) -> None:
-        """Replace the replica with the snapshot whose parts have all arrived."""
+    async def _finish_snapshot(self, connection: NodeConnection, revision: Revision) -> None:
+        """Replace the replica with the complete snapshot, unless it is from the wrong cluster."""
         site = self.site
         cluster = connection.welcome.cluster
-        updates = self._parts
-        self._parts = {}
-        rules = self._take_rules(updates)
-
-        if why := self._why_duplicate(site, cluster):
+        why = self._why_duplicate(site, cluster)
+        if why:
+            self._updater.discard_snapshot()
             connection.send_frame(wire.UNWATCH, self._watch_id)
             self._watch_id = _REFUSED
             self._set_unready_reason(why)
@@ -424,19 +366,9 @@ class SiteLink:
         is_first = not site.cluster
         self.cluster = cluster
         if not is_first and cluster != site.cluster:
-            self._held_since_s = time.monotonic()
+            self._updater.begin_hold()  # The site was recreated or restored.
+        await self._updater.apply_snapshot(revision)
 
-        self._held = {}  # The snapshot decides again which updates are due.
-        # Removals and unconfirmed instances wait during a hold. Otherwise, they apply at once.
-        delayed = self._held if self._is_holding() else updates
-        async for name, service in cooperatively(site.catalog.services.by_name.items()):
-            for instance_id in service.rows.keys() - updates.get(name, {}).keys():
-                delayed.setdefault(name, {})[instance_id] = None
-        async for name, instance_id in cooperatively(list(self._awaited)):
-            if instance_id in (site.catalog.service(name) or ()):
-                delayed.setdefault(name, {})[instance_id] = updates[name].pop(instance_id)
-
-        await self._update(revision, updates, rules)
         site.cluster = cluster
         self._watching = connection
         site.current_at_s = max(site.current_at_s, self._watched_at_s)
@@ -444,26 +376,3 @@ class SiteLink:
             self._set_unready_reason("")
         if is_first:
             site.notify(())
-
-    async def _update(self, revision: Revision, updates: Updates, rules: Rules) -> None:
-        """Apply updates in chunks of whole services. Only the last chunk advances the revision."""
-        self._changed_at_s = time.monotonic()
-        chunk = Updates()
-        count = 0
-        for name in dict.fromkeys(itertools.chain(updates, rules)):
-            if count >= _ROWS_AT_ONCE:
-                self.site.update(self.site.revision, chunk, rules)
-                chunk = Updates()
-                count = 0
-                await asyncio.sleep(0)
-            rows = updates.get(name, {})
-            chunk[name] = rows
-            count += len(rows)
-
-        self.site.update(revision, chunk, rules)
-
-    async def _apply_held(self) -> None:
-        """Apply the updates that were delayed during a hold."""
-        held = self._held
-        self._held = {}
-        await self._update(self.site.revision, held, {})

@@ -25,7 +25,7 @@ import logging
 import time
 import zlib
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._consensus.core.contract import Ballot, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
@@ -82,6 +82,8 @@ and sends the whole file. The limit keeps the wait short after the peer has been
 
 _SEND_RETRY_S: Final = 0.05
 """How often a frame is sent again while the connection is not ready for it."""
+_NOT_ACCEPTED: Final = -1
+"""The requested offset until the receiver has accepted the offer."""
 
 Send = Callable[[int, int, bytes], bool]
 """Sends a frame, given the peer's id, the kind and the body. Returns False if it was not sent."""
@@ -90,6 +92,13 @@ Sent = Callable[[int, int, bool], None]
 """
 Staged = Callable[[int, SnapshotMeta, Epoch], None]
 """A callback for a snapshot that is stored but not installed yet. It receives the sender's id."""
+
+
+class _Attempts(NamedTuple):
+    """How often the snapshot that a peer requested last has been sent to that peer."""
+
+    snapshot_index: int
+    made: int
 
 
 class SnapshotSender:
@@ -113,8 +122,7 @@ class SnapshotSender:
         """Held while a thread verifies the snapshots, because the store is not thread-safe."""
         self._transfers: dict[int, _OutgoingSnapshot] = {}
         self._last_stream = 0
-        self._attempts: dict[int, tuple[int, int]] = {}
-        """The index of the last snapshot that each peer requested, and the number of attempts."""
+        self._attempts: dict[int, _Attempts] = {}
 
     def begin(self, nid: int, index: int, epoch: Epoch) -> None:
         """Start sending the newest snapshot to a peer. The outcome is reported to ``on_sent``.
@@ -130,17 +138,11 @@ class SnapshotSender:
 
     async def _run(self, transfer: "_OutgoingSnapshot", index: int, epoch: Epoch) -> None:
         """Run a transfer after a delay that grows with each attempt, and report the outcome."""
-        # A successful transfer also counts as an attempt, because the peer may fail to install the
-        # snapshot and request it again.
-        previous_index, attempts = self._attempts.get(transfer.nid, (index, 0))
-        if previous_index != index:
-            attempts = 0
-        attempts = min(attempts, len(RESEND_DELAYS_S) - 1)
-        self._attempts[transfer.nid] = index, attempts + 1
+        delay_s = self._count_attempt(transfer.nid, index)
 
         ok = False
         try:
-            await transfer.pause(RESEND_DELAYS_S[attempts])
+            await transfer.pause(delay_s)
             ok = await transfer.run(await self._newest(index), epoch)
         except (WaypostError, OSError) as error:
             log.warning(
@@ -153,6 +155,19 @@ class SnapshotSender:
             # The peer is down. Do not delay it when it returns.
             self._attempts.pop(transfer.nid, None)
         self._on_sent(transfer.nid, index, ok)
+
+    def _count_attempt(self, nid: int, index: int) -> float:
+        """Count an attempt to send a snapshot to a peer, and return the delay before that attempt.
+
+        A successful transfer also counts, because the peer may fail to install the snapshot and
+        request it again.
+        """
+        earlier = self._attempts.get(nid)
+        made = 0
+        if earlier is not None and earlier.snapshot_index == index:
+            made = min(earlier.made, len(RESEND_DELAYS_S) - 1)
+        self._attempts[nid] = _Attempts(index, made + 1)
+        return RESEND_DELAYS_S[made]
 
     async def _newest(self, index: int) -> StoredSnapshot:
         """Return the newest snapshot, or report damage and raise if it does not cover ``index``.
@@ -207,9 +222,9 @@ class _OutgoingSnapshot:
         self._send = send
         self._progress = asyncio.Event()
         """Set when the receiver requests a chunk, or when the transfer ends."""
-        self._wanted = -1
-        """The offset that the receiver requested last, or -1 until it accepts the offer."""
-        self._done: StreamDone | None = None
+        self._wanted = _NOT_ACCEPTED
+        """The offset that the receiver requested last. It has all bytes before that offset."""
+        self._outcome: StreamDone | None = None
         """The outcome, or None while the transfer is in progress."""
         self.is_unanswered = False
         """True if the receiver did not respond to the offer in time."""
@@ -221,7 +236,7 @@ class _OutgoingSnapshot:
 
     def done(self, done: StreamDone) -> None:
         """Record that the transfer has completed or was aborted."""
-        self._done = done
+        self._outcome = done
         self._progress.set()
 
     async def pause(self, seconds: float) -> None:
@@ -235,46 +250,54 @@ class _OutgoingSnapshot:
 
         Return False if the receiver declines the offer, and raise an error if the transfer fails.
         """
-        snap = stored.snap
-        chunks = stored.chunks
-        ballot = (snap.ballot.epoch, snap.ballot.round, snap.ballot.node)
-        # A snapshot from before a disaster recovery is part of the recovered log, but it records an
-        # epoch of the old lineage, which the receiver would reject.
-        known = encode_epoch(stored.epoch if stored.epoch.lineage == epoch.lineage else epoch)
-        begin = StreamBegin(self.stream, snap.index, ballot, snap.kind, snap.chain, known)
-        offer = peer_frames.encode(begin)
-
-        reader = _ChunkReader(chunks)
+        offer = self._encode_offer(stored, epoch)
+        reader = _ChunkReader(stored.chunks)
         await self._offer(offer)
-        was_accepted = self._wanted >= 0
-        if not was_accepted and self._done is not None:
+        was_accepted = self._wanted > _NOT_ACCEPTED
+        if not was_accepted and self._outcome is not None:
             # This is normal, because a joining node asks several members in turn.
-            log.info("Not sending a snapshot to node %s. %s", self._name, self._done.why)
+            log.info("Not sending a snapshot to node %s. %s", self._name, self._outcome.why)
             return False
 
-        log.info("Sending the snapshot at index %d to node %s.", snap.index, self._name)
+        log.info("Sending the snapshot at index %d to node %s.", stored.snap.index, self._name)
+        await self._send_chunks(reader)
+
+        # Do not send the end after an abort. Its size and digest cover only the bytes that were
+        # read, so the receiver could take an incomplete snapshot for a complete one.
+        if self._outcome is None:
+            end = StreamEnd(self.stream, reader.size, reader.digest)
+            await self._send_frame(STREAM_END, peer_frames.encode(end))
+
+        while self._outcome is None:
+            await self._wait()
+        if not self._outcome.ok:
+            raise Unavailable(f"The receiver did not accept the snapshot. {self._outcome.why}")
+        return True
+
+    def _encode_offer(self, stored: StoredSnapshot, newest_epoch: Epoch) -> bytes:
+        snap = stored.snap
+        ballot = (snap.ballot.epoch, snap.ballot.round, snap.ballot.node)
+        # A disaster recovery gives the log a new history id (lineage). An earlier snapshot is still
+        # valid, but the receiver would reject its epoch, which has the old lineage.
+        epoch = stored.epoch if stored.epoch.lineage == newest_epoch.lineage else newest_epoch
+        begin = StreamBegin(
+            self.stream, snap.index, ballot, snap.kind, snap.chain, encode_epoch(epoch)
+        )
+        return peer_frames.encode(begin)
+
+    async def _send_chunks(self, reader: "_ChunkReader") -> None:
+        """Send the chunks from the requested offset to the end, or until the transfer aborts."""
         offset = await asyncio.to_thread(reader.skip_to, self._wanted)
-        while self._done is None:
+        while self._outcome is None:
             data = await asyncio.to_thread(reader.take)
             if not data:
                 break
-            while offset - self._wanted >= WINDOW * CHUNK_BYTES and self._done is None:
+            # Wait while the receiver has not acknowledged a whole window of chunks.
+            while offset - self._wanted >= WINDOW * CHUNK_BYTES and self._outcome is None:
                 await self._wait()
             chunk = StreamChunk(self.stream, offset, zlib.crc32(data), data)
             await self._send_frame(STREAM_CHUNK, peer_frames.encode(chunk))
             offset += len(data)
-
-        # Do not send the end after an abort. Its size and digest cover only the bytes that were
-        # read, so the receiver could take an incomplete snapshot for a complete one.
-        if self._done is None:
-            end = StreamEnd(self.stream, reader.size, reader.digest)
-            await self._send_frame(STREAM_END, peer_frames.encode(end))
-
-        while self._done is None:
-            await self._wait()
-        if not self._done.ok:
-            raise Unavailable(f"The receiver did not accept the snapshot. {self._done.why}")
-        return True
 
     async def _offer(self, offer: bytes) -> None:
         """Repeat the offer until the receiver accepts or declines it, or raise ``Unavailable``."""
@@ -282,7 +305,7 @@ class _OutgoingSnapshot:
             self._progress.clear()
             self._send(self.nid, STREAM_BEGIN, offer)
             await self.pause(OFFER_RETRY_S)
-            if self._wanted >= 0 or self._done is not None:
+            if self._wanted > _NOT_ACCEPTED or self._outcome is not None:
                 return
         self.is_unanswered = True
         raise Unavailable(f"The receiver did not respond within {SILENT_S:g} s.")
@@ -414,46 +437,49 @@ class SnapshotReceiver:
             chunk = peer_frames.decode_stream_chunk(body)
             if chunk.stream == incoming.stream and chunk.offset == incoming.offset:
                 await asyncio.to_thread(incoming.add, chunk)
-                self._want(incoming)
+                self._request_chunk(incoming)
         else:
             end = peer_frames.decode_stream_end(body)
             if end.stream == incoming.stream:
                 snap, epoch = await asyncio.to_thread(incoming.finish, end)
                 self._incoming = None
-                self._done(src, end.stream, why="")
+                self._send_done(src, end.stream, why="")
                 self._on_staged(src, snap, epoch)
 
     async def _begin(self, src: int, begin: StreamBegin) -> None:
         """Respond to an offer by resuming the current transfer, declining, or starting anew."""
         snap = SnapshotMeta(begin.index, Ballot(*begin.ballot), begin.kind, begin.chain)
         incoming = self._incoming
-        if incoming is not None and (incoming.src, incoming.snap) == (src, snap):
+        if incoming is not None and incoming.src == src and incoming.snap == snap:
+            # The sender has reconnected, so resume at the current offset.
             incoming.stream = begin.stream
-            self._want(incoming)
+            self._request_chunk(incoming)
             return
 
         if incoming is not None and incoming.src != src and incoming.idle_s < SILENT_S:
-            self._done(src, begin.stream, "The receiver is already receiving another snapshot.")
+            self._send_done(
+                src, begin.stream, "The receiver is already receiving another snapshot."
+            )
             return
 
         await self._drop()
         if not self._is_allowed():
-            self._done(src, begin.stream, "The receiver is writing or installing a snapshot.")
+            self._send_done(src, begin.stream, "The receiver is writing or installing a snapshot.")
             return
 
         epoch = decode_epoch(begin.epoch)
         writer = await asyncio.to_thread(self._store.begin, snap, epoch)
         self._incoming = _IncomingSnapshot(src, begin.stream, snap, epoch, writer)
         log.info("Receiving the snapshot at index %d from node %s.", snap.index, self._name_of(src))
-        self._want(self._incoming)
+        self._request_chunk(self._incoming)
 
-    def _want(self, incoming: "_IncomingSnapshot") -> None:
+    def _request_chunk(self, incoming: "_IncomingSnapshot") -> None:
         """Request the next chunk, which also acknowledges all earlier ones."""
         incoming.requested_s = time.monotonic()
         want = StreamWant(incoming.stream, incoming.offset)
         self._send(incoming.src, STREAM_WANT, peer_frames.encode(want))
 
-    def _done(self, src: int, stream: int, why: str) -> None:
+    def _send_done(self, src: int, stream: int, why: str) -> None:
         """Tell a sender that its transfer has ended. An empty ``why`` means that it succeeded."""
         self._send(src, STREAM_DONE, peer_frames.encode(StreamDone(stream, not why, why)))
 
@@ -464,7 +490,9 @@ class SnapshotReceiver:
         if incoming is not None:
             with contextlib.suppress(WaypostError, OSError):
                 await asyncio.to_thread(incoming.writer.abort)
-            self._done(incoming.src, incoming.stream, why or "The receiver aborted the transfer.")
+            self._send_done(
+                incoming.src, incoming.stream, why or "The receiver aborted the transfer."
+            )
 
 
 class _IncomingSnapshot:

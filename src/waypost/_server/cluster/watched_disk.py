@@ -36,6 +36,7 @@ class WatchedDisk(RealDisk):
         # Some file systems keep an inode number only while the file is open, so only the segment
         # that is being written is also compared by inode.
         self._active: tuple[str, int] = "", 0
+        """The name and inode number of the newest segment. The name is "" until one is created."""
 
     def rename(self, old: str, new: str) -> None:
         self._segments.discard(old)
@@ -62,7 +63,8 @@ class WatchedDisk(RealDisk):
 
         def run() -> None:
             while not self._is_shut.wait(CHECK_EVERY_S) and not loop.is_closed():
-                if name := self.lost_segment():
+                name = self.lost_segment()
+                if name:
                     loop.call_soon_threadsafe(report, name)
                     return
 
@@ -78,6 +80,7 @@ class WatchedDisk(RealDisk):
                 is_lost = name == active and status.st_ino != inode
             except OSError as error:
                 is_lost = error.errno in _MISSING
+            # Check the set again, because this node may have deleted the segment in the meantime.
             if is_lost and name in self._segments:
                 return name
         return ""

@@ -16,7 +16,7 @@ from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import wait_until
 from waypost._client.admin import read_status
 from waypost._server.app import Server
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost.errors import Denied, Unauthenticated
 

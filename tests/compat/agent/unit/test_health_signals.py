@@ -12,7 +12,7 @@ from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
 from waypost._protocol.health_checks import ALIVE, Check, CheckStatus
 from waypost._protocol.native.commands import PutCheck
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.features.agents import survey
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]

@@ -25,8 +25,8 @@ from waypost._protocol.native.commands import (
 )
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog import nodes
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
-from waypost._server.cluster.startup import NodeConfig
 from waypost._server.features.agents import machines
 from waypost.errors import Rejected
 from waypost.model import Instance

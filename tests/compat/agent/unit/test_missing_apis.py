@@ -13,7 +13,7 @@ from tests.support.nodes import running_server
 from tests.support.tcp import Relay, relay_to
 from tests.support.waiting import wait_until
 from waypost._compat.agent import forwarding
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 
 pytestmark = pytest.mark.slow
 

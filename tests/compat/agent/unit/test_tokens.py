@@ -17,7 +17,7 @@ from waypost._protocol.access.identities import Grants
 from waypost._protocol.native import agent_wire, wire
 from waypost._protocol.native.commands import ReportCheck
 from waypost._server.app import Server
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.registry.auth.principals import using_principal
 from waypost.errors import Denied, Overloaded, Unauthenticated
 

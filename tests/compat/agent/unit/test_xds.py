@@ -33,7 +33,7 @@ from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._server.api.http_server.hosts import Hosts
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.operator_token import operator_token
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits

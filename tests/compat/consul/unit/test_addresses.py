@@ -11,7 +11,7 @@ from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
 from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce
 from waypost._server.api.http_server.hosts import main_address_of_this_machine
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 
 REGISTER = "/v1/agent/service/register"
 PROXIED = {"proxy_from": ["127.0.0.1"]}

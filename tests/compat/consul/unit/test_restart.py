@@ -6,7 +6,7 @@ import pytest
 
 from tests.compat.consul.unit.blocking import begin, index_of
 from tests.support.nodes import LocalServer, running_server
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ from tests.unit.server.api.tokens import act_as, token_for
 from waypost._compat.xds.resources import CDS, EDS
 from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.native.admin_wire import AccessRequest
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.auth.limits import Limits
 from waypost.errors import Rejected

@@ -10,7 +10,7 @@ import waypost
 from tests.support.nodes import running_server
 from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 

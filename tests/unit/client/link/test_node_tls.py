@@ -23,7 +23,7 @@ from waypost._protocol.access import certificates
 from waypost._protocol.access.certificates import node_certificate, registry_key
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.access.identities import token_of
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.pki.operator_token import operator_token
 from waypost.errors import Unavailable

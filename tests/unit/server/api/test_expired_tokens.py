@@ -17,7 +17,7 @@ from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.native import agent_wire, wire
 from waypost._protocol.native.commands import Register
 from waypost._protocol.routing.offers import serving
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost.model import Instance, is_pickable
 

@@ -24,7 +24,7 @@ from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster import bootstrap
 from waypost._server.cluster.inspection import inspect_directory
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost.errors import CorruptData, Rejected
 
 pytestmark = pytest.mark.slow

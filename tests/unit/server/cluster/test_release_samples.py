@@ -12,8 +12,8 @@ from tests.support.paths import SAMPLES
 from tests.support.release_sample import PARTS, token_of
 from tests.support.secured import bearer
 from waypost._server.cluster.inspection import inspect_directory, inspect_snapshot
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
-from waypost._server.cluster.startup import NodeConfig
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from waypost._consensus.storage import heads
 from waypost._server.catalog import snapshot_format
 from waypost._server.cluster.directory_identity import FORMAT
 from waypost._server.cluster.inspection import inspect_directory
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost.errors import CorruptData
 
 UNRELEASED = "was written by an earlier, unreleased build"

@@ -11,7 +11,7 @@ from tests.support.clusters import Cluster
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
 from waypost._server.cluster import watched_disk
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.watched_disk import WatchedDisk
 from waypost.errors import ReadOnly
 

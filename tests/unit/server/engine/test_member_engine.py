@@ -27,7 +27,8 @@ from waypost._protocol.native.commands import (
 )
 from waypost._protocol.native.wire import Resolve
 from waypost._server.catalog.state import Catalog
-from waypost._server.cluster.startup import NodeConfig, open_node
+from waypost._server.cluster.node_config import NodeConfig
+from waypost._server.cluster.startup import open_node
 from waypost._server.engine import state_snapshots
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.features.agents.machines import Machines

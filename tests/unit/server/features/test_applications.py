@@ -32,8 +32,8 @@ from waypost._protocol.native.applications import (
 )
 from waypost._protocol.native.commands import Apply, Attach, PutApplication, RecordRun
 from waypost._protocol.native.declarations import DeclaredWorker
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
-from waypost._server.cluster.startup import NodeConfig
 from waypost.errors import Denied, Invalid, Rejected, Unauthenticated
 from waypost.model import Instance
 

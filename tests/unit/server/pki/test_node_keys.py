@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from waypost._server.cluster.first_secret import open_keys
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.cluster_secret import ClusterSecret, generate_cluster_secret
 from waypost._server.pki.node_keys import NodeKeys, peer_credentials
 from waypost.errors import Invalid

@@ -13,7 +13,7 @@ from waypost._server.catalog.apply import COMMANDS, apply_entry
 from waypost._server.catalog.failed_entry import FailedEntry, names_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.disaster_recovery import force, plan
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.registry.reads.watcher import WatchOptions
 from waypost.errors import TimedOut, Unavailable
 from waypost.model import Instance

@@ -20,10 +20,10 @@ from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import Attach, Expire, Register
 from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost._server.catalog.snapshot_format import digest, dump, load
-from waypost._server.cluster import site_link
+from waypost._server.cluster import site_link, site_updates
 from waypost._server.cluster.disaster_recovery import force, plan
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
-from waypost._server.cluster.startup import NodeConfig
 from waypost.errors import Unavailable
 from waypost.model import Instance, Record
 
@@ -157,7 +157,7 @@ async def test_consumers_and_sites_keep_the_instances_that_they_knew(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(hold_timer, "HOLD_S", 0.001)
-    monkeypatch.setattr(site_link, "HOLD_S", 0.0)
+    monkeypatch.setattr(site_updates, "HOLD_S", 0.0)
     await lease(server, 1)
     await lease(server, 2)
     backup = (await server.request("/api/v1/snapshot")).content
@@ -192,7 +192,7 @@ async def test_consumers_and_sites_keep_the_instances_that_they_knew(
 async def test_link_does_not_bring_back_an_instance_that_left_while_it_was_down(
     server: LocalServer, network: SiteNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(site_link, "HOLD_S", 0.0)
+    monkeypatch.setattr(site_updates, "HOLD_S", 0.0)
     monkeypatch.setattr(site_link, "POLL_INTERVAL_S", 0.02)
     await lease(server, 1)
     relay = await network.relay(server)

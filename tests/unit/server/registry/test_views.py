@@ -19,7 +19,8 @@ from waypost._protocol.native.wire import Resolve
 from waypost._server.api.dns.catalog_view import CatalogView
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.state import Catalog
-from waypost._server.cluster.startup import NodeConfig, open_node
+from waypost._server.cluster.node_config import NodeConfig
+from waypost._server.cluster.startup import open_node
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import OperatorPrincipal
 from waypost._server.registry.operations.services import NodeRegistry

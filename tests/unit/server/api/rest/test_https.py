@@ -18,7 +18,7 @@ from tests.unit.server.pki.own_certificate import AUTHORITY_PEM, in_days, write_
 from waypost._protocol.access.identities import sha256_of, token_of
 from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._server.api.http_server.hosts import addresses_of_this_machine
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost.errors import Invalid
 

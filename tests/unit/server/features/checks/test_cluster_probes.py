@@ -9,7 +9,8 @@ import pytest
 from tests.support.waiting import wait_until
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import PutCheck
-from waypost._server.cluster.startup import NodeConfig, open_node
+from waypost._server.cluster.node_config import NodeConfig
+from waypost._server.cluster.startup import open_node
 from waypost._server.features.checks import probe_scheduler
 from waypost._server.features.checks import runner as runner_module
 from waypost._server.features.checks.peer_probes import PeerProbes

@@ -19,7 +19,8 @@ from waypost._protocol.health_checks import Check, CheckState
 from waypost._protocol.native.commands import Command, OpenLockSession, PutCheck, SetRouting
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.tables.ownership import Share
-from waypost._server.cluster.startup import NodeConfig, open_node
+from waypost._server.cluster.node_config import NodeConfig
+from waypost._server.cluster.startup import open_node
 from waypost._server.features.checks import probe
 from waypost._server.features.checks.http_probe import HttpResponseReader
 from waypost._server.features.checks.operations import CheckOperations

@@ -14,7 +14,8 @@ from waypost._protocol.native.commands import OpenLockSession, PutCheck, ReportC
 from waypost._protocol.routing.offers import serving
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.lock_sessions import bound_check
-from waypost._server.cluster.startup import NodeConfig, open_node
+from waypost._server.cluster.node_config import NodeConfig
+from waypost._server.cluster.startup import open_node
 from waypost._server.features.agents.sessions import AgentOperations
 from waypost._server.features.checks.expired_ports import ExpiredPorts
 from waypost._server.features.checks.operations import CheckOperations

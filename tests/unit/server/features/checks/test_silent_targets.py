@@ -17,7 +17,8 @@ from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.routing.offers import serving
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.snapshot_format import dump, load
-from waypost._server.cluster.startup import NodeConfig, open_node
+from waypost._server.cluster.node_config import NodeConfig
+from waypost._server.cluster.startup import open_node
 from waypost._server.features.checks import probe
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.runner import CheckRunner

@@ -21,7 +21,7 @@ from waypost._protocol.routing.rollout_plan import RolloutPlan, validate_plan
 from waypost._protocol.routing.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.cluster.disaster_recovery import force, plan
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.features.traffic.rollouts.controller import DECIDE_NS, LISTEN_NS
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost.errors import Invalid, Rejected

@@ -21,7 +21,7 @@ from waypost._client.registry import core_of
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rollouts import RolloutAction, RolloutRequest, RolloutStatus
 from waypost._server.cluster.disaster_recovery import force, plan
-from waypost._server.cluster.startup import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.features.checks import webhooks
 from waypost._server.features.traffic.rollouts import controller, external_checks, notifications
 from waypost._server.registry.auth.principals import principal_of, using_principal

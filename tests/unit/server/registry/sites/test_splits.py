@@ -16,7 +16,7 @@ from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.native.commands import Attach, Register, Suspect
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.native import watch
-from waypost._server.cluster import site_link
+from waypost._server.cluster import site_updates
 from waypost._server.registry import observers
 from waypost._server.registry.writes.errors import unwrap
 from waypost.model import NO_PORT, Attachment, Instance
@@ -124,7 +124,7 @@ async def test_link_copies_many_rules_and_frees_them(
 async def test_copy_follows_a_site_that_lost_its_data(
     network: SiteNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(site_link, "HOLD_S", 0.0)
+    monkeypatch.setattr(site_updates, "HOLD_S", 0.0)
     before, after = await network.site("b"), await network.site("b")
     await add(before, old=1, new=2)
     await split(before, old=100)

@@ -1,0 +1,128 @@
+"""Describe the cluster and its nodes for ``waypost cluster status``.
+
+A *member* is a node that votes, and a *learner* follows the log without voting. A node's *hello* is
+the handshake message with its id (``nid``), name and address.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from waypost._consensus.core.epoch import Peer
+from waypost._consensus.epochs.member import MemberStatus
+from waypost._protocol.native.admin_wire import (
+    UNREACHABLE,
+    ClusterState,
+    MemberView,
+)
+from waypost._server.cluster.leadership import ETCD
+from waypost._server.cluster.security import ClusterSecurity
+from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.transport.peer_frames import PeerHello
+from waypost._server.transport.peers import Peers
+
+AWAY_NS: Final = 2_000_000_000
+"""The time without contact after which a node is considered unreachable.
+
+The value equals ``CUT_OFF_MS``, which is how long an isolated node takes to conclude that it has
+lost quorum.
+"""
+_NEVER_HEARD: Final = -1
+"""The ``last_contact_ms`` of a node that has never sent a message to this node."""
+_THIS_NODE: Final = 0
+"""The ``last_contact_ms`` of the node that responds. Clients recognize that node by this value."""
+
+
+class ClusterStatus:
+    """Builds one node's view of the cluster."""
+
+    def __init__(
+        self,
+        me: PeerHello,
+        engine: MemberEngine,
+        peers: Peers,
+        security: ClusterSecurity,
+        *,
+        clock: Callable[[], int],
+        reported_positions: Callable[[], dict[int, int]],
+    ) -> None:
+        self._me = me
+        self._engine = engine
+        self._peers = peers
+        self._security = security
+        self._clock = clock
+        self._reported_positions = reported_positions
+        """Returns the index up to which each member has itself reported to have the log."""
+
+    def state(self) -> ClusterState:
+        """Return the cluster's state as seen by this node."""
+        status = self._engine.member_status
+        me = self._me
+        epoch = status.epoch
+        members = self._engine.members
+        learners = {
+            hello.nid: peer_of(hello)
+            for hello in (*self._peers.present, me)
+            if hello.nid not in members
+        }
+
+        # The engine's record of a node's log (``matches``) takes precedence over the node's report.
+        last_indexes = self._reported_positions() | dict(status.matches) | {me.nid: status.durable}
+        views = [
+            self._view(nid, peer, status, votes=nid in members, last_index=last_indexes.get(nid, 0))
+            for nid, peer in (members | learners).items()
+        ]
+
+        leader = epoch.members.get(status.leader) if epoch.engine != ETCD else None
+        return ClusterState(
+            node=me.name,
+            cluster=f"{me.lineage:016x}",  # Clients know the lineage as the cluster id.
+            engine=epoch.engine,
+            epoch=epoch.number,
+            released=status.released,
+            leader=leader.name if leader else "",
+            last=status.last,
+            commit=status.commit,
+            members=sorted(views, key=lambda view: (not view.votes, view.name)),
+        )
+
+    def _view(
+        self, nid: int, peer: Peer, status: MemberStatus, *, votes: bool, last_index: int
+    ) -> MemberView:
+        """Describe a node. ``last_index`` is the last log entry that it is known to have."""
+        last_contact_ms = self._last_contact_ms(nid, votes=votes)
+        has_no_contact = last_contact_ms in (_NEVER_HEARD, UNREACHABLE)
+
+        if has_no_contact or last_contact_ms * 1_000_000 > AWAY_NS:
+            role = "away"
+        elif not votes:
+            role = "learner"
+        elif status.epoch.engine == ETCD:
+            role = "member"
+        else:
+            role = "leader" if nid == status.leader else "follower"
+
+        admitted_by = self._security.admitted_by(nid)
+        return MemberView(
+            peer.name, nid, peer.address, role, votes, last_index, last_contact_ms, admitted_by
+        )
+
+    def _last_contact_ms(self, nid: int, *, votes: bool) -> int:
+        """Return the age of a node's last message, or the constant that says why it has none."""
+        if nid == self._me.nid:
+            return _THIS_NODE
+
+        # A member that has moved, or is behind a firewall, is heard but gets no messages.
+        is_one_way = self._peers.hello_of(nid) is not None and not self._peers.is_up(nid)
+        if is_one_way and votes:
+            return UNREACHABLE
+
+        last_contact_ns = self._peers.last_contact_ns(nid)
+        if not last_contact_ns:
+            return _NEVER_HEARD
+        elapsed_ms = (self._clock() - last_contact_ns) // 1_000_000
+        return max(1, elapsed_ms)  # 0 would mean ``_THIS_NODE``.
+
+
+def peer_of(hello: PeerHello) -> Peer:
+    """Build an entry for the member list from a peer's handshake message."""
+    return Peer(hello.name, hello.address, hello.key)

@@ -1,0 +1,142 @@
+"""Create a node's engine, and the consensus core for each epoch.
+
+An *epoch* is a section of the log with fixed members and a fixed consensus protocol, whose name is
+``epoch.engine``. A *core* is the state machine of that protocol. The ``MemberEngine`` runs one core
+after the other. ``Boot`` is the stored state from which a core starts, and the *lineage* is the id
+of the log's history.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from waypost._consensus.core.contract import Boot, Core
+from waypost._consensus.core.epoch import Epoch, Peer
+from waypost._consensus.core.paxos import PaxosCore
+from waypost._consensus.core.raft import RaftCore
+from waypost._consensus.core.replicated import ReplicatedCore
+from waypost._consensus.core.settings import Settings
+from waypost._consensus.core.solo import SoloCore
+from waypost._consensus.epochs.member import Member
+from waypost._os.rng import random
+from waypost._server.cluster.node_config import NodeConfig
+from waypost._server.engine.etcd.on_demand import EtcdOnDemand
+from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.engine.member_time import MemberTime
+from waypost._server.engine.state_snapshots import Storage
+from waypost._server.registry.node import Node
+from waypost.errors import Invalid
+
+ALONE: Final = "local"
+"""The name of the engine of a node without peers."""
+ETCD: Final = "etcd"
+_NID_IN_MEMORY: Final = 1
+REPLICATED: Final[dict[str, type[ReplicatedCore]]] = {"raft": RaftCore, "paxos": PaxosCore}
+
+
+def create_engine(
+    config: NodeConfig,
+    boot: Boot,
+    *,
+    me: int,
+    lineage: int,
+    applied: int,
+    storage: Storage | None,
+    node: Node,
+    external_logs: EtcdOnDemand | None,
+    on_fatal: Callable[[BaseException], None],
+) -> MemberEngine:
+    """Create the engine of the node with the id ``me``, without starting it.
+
+    ``applied`` is the index of the last entry that the node's catalog already contains. ``storage``
+    is None without a data directory, and ``external_logs`` is None if the node cannot use etcd.
+    """
+    settings = config.settings
+    member_time = MemberTime(node.clock)
+
+    def make(epoch: Epoch, boot: Boot, may_lead_first: bool) -> Core:
+        if epoch.engine == ETCD and external_logs is not None:
+            return external_logs.make(epoch, boot, member_time.now)
+        return make_core(
+            me, epoch, boot, may_lead_first=may_lead_first, now=member_time.now, settings=settings
+        )
+
+    member = Member(
+        me,
+        boot,
+        lineage=lineage,
+        applied=applied,
+        now=member_time.now,
+        make_core=make,
+        random=random,
+        settings=settings,
+    )
+
+    return MemberEngine(
+        member,
+        me=me,
+        name=config.name,
+        applied=applied,
+        storage=storage,
+        sink=node,
+        on_fatal=on_fatal,
+        time_of_member=member_time,
+        external_logs=external_logs,
+    )
+
+
+def make_core(
+    me: int, epoch: Epoch, boot: Boot, *, may_lead_first: bool, now: int, settings: Settings
+) -> Core:
+    """Create the consensus state machine for the engine that ``epoch`` specifies."""
+    if epoch.engine == ALONE:
+        return SoloCore(me, boot)
+
+    core_class = REPLICATED.get(epoch.engine)
+    if core_class is None:
+        raise Invalid(
+            f"Epoch {epoch.number} uses the engine {epoch.engine!r}, which this version does not "
+            "support. Upgrade this node.",
+            field="engine",
+        )
+
+    return core_class(
+        me,
+        epoch,
+        boot,
+        now=now,
+        may_lead_first=may_lead_first,
+        settings=settings,
+        random=random,
+    )
+
+
+def engine_in_memory(node: Node, on_fatal: Callable[[BaseException], None]) -> MemberEngine:
+    """Create and start the engine of an in-memory node."""
+    lineage = int(node.cluster, 16)
+    boot = Boot(epoch=single_node_epoch(lineage, _NID_IN_MEMORY, node.name))
+    config = NodeConfig(name=node.name)
+    engine = create_engine(
+        config,
+        boot,
+        me=_NID_IN_MEMORY,
+        lineage=lineage,
+        applied=0,
+        storage=None,
+        node=node,
+        external_logs=None,
+        on_fatal=on_fatal,
+    )
+    engine.start()
+    return engine
+
+
+def single_node_epoch(lineage: int, nid: int, name: str) -> Epoch:
+    """Build the first epoch of a node without peers."""
+    return Epoch(
+        lineage=lineage,
+        number=1,
+        engine=ALONE,
+        members={nid: Peer(name, address="")},
+        first=1,
+        first_leader=nid,
+    )
