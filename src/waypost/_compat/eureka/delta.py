@@ -19,7 +19,7 @@ from waypost._compat.eureka.bodies import Action
 from waypost._server.catalog.rows import Row
 from waypost._server.catalog.rows import pack as pack_row
 from waypost._server.catalog.tables.services import key_of
-from waypost._server.runtime.chunking import cooperatively
+from waypost._server.runtime.chunking import cooperatively, list_cooperatively
 from waypost.model import Change, ChangeKind, InstanceId, ServiceName
 
 _ACTIONS: Final[dict[ChangeKind, Action]] = {
@@ -48,7 +48,7 @@ async def recent_changes(
     async for change in cooperatively(history):
         key = key_of(change.record)
         latest[key] = DeltaEntry(*key, _ACTIONS[change.kind], pack_row(change.record))
-    entries = list(latest.values())
+    entries = await list_cooperatively(latest.values())
 
     changed_services = {service for service, _ in latest}
     async for service, view in cooperatively(views.items()):
