@@ -70,7 +70,8 @@ class ClientInstances:
     def offer(self, call: int, request: Message, principal: Principal | None, owner: Owner) -> bool:
         """Submit a simple registration to the log. Return False if it needs the slow path.
 
-        The node later calls ``owner.completed`` or ``owner.failed`` with the id ``call``.
+        The node calls ``owner.completed`` or ``owner.failed`` with the id ``call``. It may call
+        ``owner.failed`` before this method returns.
         """
         if type(request) is not InstanceRequest:
             return False
@@ -95,15 +96,18 @@ class ClientInstances:
             return False
 
         self._node.admit("register")
-        if principal is None:
-            self._node.offer(encode_part(commands), owner, call, None, NACOS)
-        else:
+        if principal is not None:
             principal.require(commands)
-            principal.offer(commands, owner, call)
 
+        # Record the write first, because a refusal calls ``owner.failed`` during the submission.
         self.writes.offers += 1
         self.writes.offered_names[call] = name
         self.writes.offered_by[call] = principal
+
+        if principal is None:
+            self._node.offer(encode_part(commands), owner, call, None, NACOS)
+        else:
+            principal.offer(commands, owner, call)
         return True
 
     # The slow path

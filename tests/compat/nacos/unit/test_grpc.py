@@ -13,6 +13,8 @@ from tests.compat.nacos.unit.harness import NacosHarness
 from tests.support.nacos_peer import ports
 from tests.support.tcp import reset_on_close
 from tests.support.waiting import wait_until
+from waypost._compat.nacos.connected_client import ConnectedClient
+from waypost._compat.nacos.listener import NacosListener
 from waypost._compat.nacos.names import read_name
 from waypost._protocol.native.commands import Suspect
 
@@ -81,6 +83,19 @@ async def test_registration_replaces_earlier_ones_of_its_connection(nacos: Nacos
     await peer.deregister("web", 3)
     await asyncio.gather(peer.register("web", 4), peer.register("web", 5))
     assert (await peer.find("web"), await peer.find("pay")) == ([5, 9], [8])
+
+
+async def test_registration_that_is_refused_at_once_is_forgotten(nacos: NacosHarness):
+    peer = await nacos.connect()
+    await peer.register("web", 1)
+    (client,) = nacos.server.listener(NacosListener).server.clients.open
+    assert isinstance(client, ConnectedClient)
+
+    nacos.server.node.writes.shut_out = ("Register",)
+    await peer.register("web", 1, 503)
+
+    writes = client._instances.writes
+    assert (writes.offers, writes.offered_names, writes.offered_by) == (0, {}, {})
 
 
 async def test_empty_batch_removes_the_silent_hosts_of_its_client(nacos: NacosHarness):
