@@ -29,19 +29,19 @@ from waypost._lifecycle.messages import InFlight
 from waypost._lifecycle.request_kinds import RequestKind
 from waypost._os.counter_lock import counter_lock
 from waypost._os.safe_logging import never_raises, report_fault
-from waypost._protocol.reports.routes import route_of
-from waypost._protocol.reports.statuses import CANCELED, FAILURES, REDIRECT
-from waypost._protocol.reports.tally import (
+from waypost._protocol.reports.attempt_keys import (
     FAILED,
     LONG_POLL,
     OVERDUE,
     PAGE_PART,
     AttemptKey,
     RouteKey,
-    Tally,
     bucket_for,
     long_poll_status,
 )
+from waypost._protocol.reports.routes import route_of
+from waypost._protocol.reports.statuses import CANCELED, FAILURES, REDIRECT
+from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import OVERDUE_S, bucket_of
 from waypost.model import LoadReport
 

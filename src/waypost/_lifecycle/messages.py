@@ -17,7 +17,7 @@ import msgspec
 from waypost._lifecycle.settings import InstanceSettings
 from waypost._lifecycle.sockets import Listening
 from waypost._os.concealed import reveal
-from waypost._protocol.reports.tally import AttemptKey, RouteKey
+from waypost._protocol.reports.attempt_keys import AttemptKey, RouteKey
 from waypost.model import LoadReport
 
 Phase = Literal["imported", "starting", "serving"]

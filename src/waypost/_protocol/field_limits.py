@@ -21,7 +21,8 @@ _LENGTHS: Final = {
     "departures": 1_500,  # 30 programs can leave 50 machines at once.
     "external": _limits.NOTES_CHARS_MAX,
     "failure": _limits.TEXT_CHARS_MAX,
-    **dict.fromkeys(("identities", "services", "workers", "jobs"), _limits.ENTRIES_MAX),
+    "identities": _limits.ENTRIES_MAX,
+    "jobs": _limits.ENTRIES_MAX,
     "jwt": JWT_CHARS_MAX,
     "key": _limits.KEY_BYTES_MAX + 64,  # A namespace and a slash precede the key.
     "notes": _limits.NOTES_CHARS_MAX,
@@ -31,13 +32,15 @@ _LENGTHS: Final = {
     "payload": _limits.PAYLOAD_BYTES_MAX,
     "query": 65_535,  # A DNS message has a 16-bit length.
     "service": _limits.SERVICE_CHARS_MAX,
+    "services": _limits.ENTRIES_MAX,
     "value": _limits.VALUE_BYTES_MAX,
     "why": _limits.WHY_CHARS_MAX,
+    "workers": _limits.ENTRIES_MAX,
 }
 """The maximum length of each field that does not use the default, by field name."""
 _ITEM_LENGTHS: Final = {"headers": _limits.HEADER_CHARS_MAX}
 """The maximum length of the items in each list or map that does not use the default."""
-_DEFAULT_RANGE: Final = -1, NUMBER_MAX
+_DEFAULT_RANGE: Final = (-1, NUMBER_MAX)
 """The range of a number. Many fields use -1 to mean that they are not set."""
 _RANGES: Final = {
     # Consul clients may use all 64 bits of a key's flags.
@@ -55,14 +58,14 @@ def validate_fields(value: msgspec.Struct, prefix: str = "") -> None:
         field = getattr(value, name)
         if not field:
             continue
-        # Most fields are short strings, which need no call.
+        # Most fields are short strings, so check those here to save a function call.
         is_short_text = type(field) is str and len(field) <= _LENGTHS.get(name, STRING_CHARS_MAX)
         if not is_short_text:
             _validate(field, prefix, name, _LENGTHS)
 
 
 def validate_json_size(body: bytes) -> None:
-    """Raise ``Invalid`` if a JSON body has too many values to be decoded in one step."""
+    """Raise ``Invalid`` if a JSON body has so many values that decoding it would take too long."""
     if _has_too_many_values(body):
         field = _largest_field(body)
         raise Invalid(
@@ -72,18 +75,21 @@ def validate_json_size(body: bytes) -> None:
 
 
 def _has_too_many_values(body: bytes) -> bool:
-    if len(body) <= JSON_VALUES_MAX:
+    """Estimate the number of values in a JSON text from its punctuation, without decoding it."""
+    if len(body) <= JSON_VALUES_MAX:  # Every value takes at least one byte.
         return False
 
-    # A value has at most four quotes, including those of its key.
-    quotes_max = 4 * JSON_VALUES_MAX
+    # Remove escaped backslashes and quotes, so that each remaining quote starts or ends a string.
     without_escapes = body.replace(b"\\\\", b"").replace(b'\\"', b"")
+
+    # A value has at most four quotes, as in "key": "text".
+    quotes_max = 4 * JSON_VALUES_MAX
     parts = without_escapes.split(b'"', quotes_max + 1)
     if len(parts) > quotes_max:
         return True
 
-    # Each value follows a comma or an opening bracket that is outside of all strings.
-    # The text was split at its quotes, so every second part is outside of the strings.
+    # The parts alternate between the outside and the inside of strings. Each value follows a comma
+    # or an opening bracket on the outside.
     outside_strings = b"".join(parts[::2])
     values = sum(outside_strings.count(mark) for mark in (b",", b"[", b"{"))
     return values > JSON_VALUES_MAX
@@ -121,7 +127,7 @@ def _validate(value: Any, prefix: str, name: str, lengths: Mapping[str, int]) ->
         validate_fields(value, "check." if name in ("check", "checks") else prefix)
     elif isinstance(value, bytes):
         _validate_length(value, prefix + name, lengths.get(name, STRING_CHARS_MAX), "bytes")
-    else:  # The value is a list or a map.
+    else:  # The value is a list, or a map whose keys and values are both checked.
         _validate_length(value, prefix + name, lengths.get(name, ITEMS_MAX), "entries")
         items = (*value.keys(), *value.values()) if hasattr(value, "values") else value
         for item in items:

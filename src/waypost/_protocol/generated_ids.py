@@ -1,11 +1,13 @@
 """The default ids of instances, and the name that identifies an instance across restarts.
 
 A default id is derived from the machine's name and the instance's address, so it survives a
-restart. It ends with the port and ten hexadecimal digits, by which nodes and consumers know it.
+restart. An example is ``orders-8080-5f0c31a9d2``. Nodes and consumers recognize a default id by its
+ending, which consists of the port and ten hexadecimal digits.
 
 Several processes can serve one address, during a reload or with SO_REUSEPORT. The newest one takes
-over the id, and each older one continues under a *secondary id*. Every process thus has its own
-record, whose health and removal do not affect the others.
+over the id, and each older one continues under a *secondary id*, such as
+``orders-8080-5f0c31a9d2.17``. Every process thus has its own record, whose health and removal do
+not affect the others.
 """
 
 import hashlib

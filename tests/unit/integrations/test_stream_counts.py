@@ -20,7 +20,7 @@ from tests.support.waiting import wait_until
 from tests.unit.integrations.test_traffic_counts import AttemptCounter
 from waypost._calls.open_websocket import Frames
 from waypost._protocol.reports import tally
-from waypost._protocol.reports.tally import UNTIMED
+from waypost._protocol.reports.attempt_keys import UNTIMED
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,8 @@ from tests.support.grpc_replicas import call_grpc, grpc_replicas, grpc_streams
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
 from waypost._calls import open_body
-from waypost._protocol.reports.tally import FAILED, UNTIMED, Tally
+from waypost._protocol.reports.attempt_keys import FAILED, UNTIMED
+from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import bucket_of
 
 pytestmark = pytest.mark.slow

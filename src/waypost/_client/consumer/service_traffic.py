@@ -23,9 +23,7 @@ from waypost._client.consumer.live_view import LiveView
 from waypost._client.consumer.traffic import FIRST_ATTEMPTS_MAX, TrafficReporter
 from waypost._os.counter_lock import counter_lock
 from waypost._os.safe_logging import never_raises, report_fault
-from waypost._protocol.reports.routes import route_of
-from waypost._protocol.reports.statuses import CANCELED
-from waypost._protocol.reports.tally import (
+from waypost._protocol.reports.attempt_keys import (
     FAILED,
     LONG_POLL,
     OVERDUE,
@@ -33,13 +31,12 @@ from waypost._protocol.reports.tally import (
     PAGE_PART,
     UNTIMED,
     AttemptKey,
-    CallResult,
-    PagePart,
-    Tally,
     bucket_for,
-    is_early,
     long_poll_status,
 )
+from waypost._protocol.reports.routes import route_of
+from waypost._protocol.reports.statuses import CANCELED
+from waypost._protocol.reports.tally import CallResult, PagePart, Tally, is_early
 from waypost._protocol.reports.traffic import bucket_of
 from waypost.model import SITE_KEY, Instance
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from waypost._client.settings.arguments import tuple_of
 from waypost._net.host_port import url_host
-from waypost._protocol import health_checks
+from waypost._protocol import check_validation, health_checks
 from waypost._protocol.calls.destinations import (
     Destination,
     GrpcPort,
@@ -118,7 +118,7 @@ def complete_checks(given: Sequence[Check], instance: Instance) -> tuple[health_
             definition = _complete_target(definition, instance, requires_tls=check.tls)
         definitions.append(definition)
 
-    health_checks.validate_checks(definitions)
+    check_validation.validate_checks(definitions)
     return tuple(definitions)
 
 

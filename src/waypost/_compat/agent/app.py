@@ -32,7 +32,8 @@ from waypost._protocol.access.connection_string import ConnectionString, parse_c
 from waypost._protocol.access.credentials import validate_token
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.calls.service_hosts import DOMAINS
-from waypost._protocol.health_checks import NodeEntry, validate_node
+from waypost._protocol.check_validation import validate_node
+from waypost._protocol.health_checks import NodeEntry
 from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
 from waypost._server.api.http_server.server import HttpServer
 from waypost._server.pki.private_files import create_private

@@ -47,7 +47,8 @@ from waypost._compat.consul.registration import (
 )
 from waypost._compat.consul.service_forms import ServiceForm, wanted_in_catalog
 from waypost._compat.consul.service_reads import read_service, reply_with_entries
-from waypost._protocol.health_checks import NodeEntry, validate_node
+from waypost._protocol.check_validation import validate_node
+from waypost._protocol.health_checks import NodeEntry
 from waypost._protocol.native.commands import (
     Command,
     Deregister,

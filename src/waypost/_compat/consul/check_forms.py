@@ -14,16 +14,15 @@ from msgspec import structs
 from waypost._compat.consul.bodies import Span, read_ns
 from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.names import Int
+from waypost._protocol.check_validation import FRAMING, validate_check
 from waypost._protocol.durations import format_duration, parse_go_duration
 from waypost._protocol.health_checks import (
-    FRAMING,
     INTERVAL_MS_DEFAULT,
     TIMEOUT_MS_DEFAULT,
     Check,
     CheckKind,
     CheckStatus,
     NodeName,
-    validate_check,
 )
 from waypost.errors import Invalid
 from waypost.model._limits import (

@@ -31,13 +31,13 @@ from waypost._compat.consul.kv import pair_view
 from waypost._compat.consul.names import node_of, qualified_id
 from waypost._compat.consul.service_forms import ServiceForm, wanted_in_catalog
 from waypost._protocol.access.key_names import full_key, short_key
-from waypost._protocol.health_checks import (
-    NodeEntry,
+from waypost._protocol.check_validation import (
     validate_check,
     validate_check_id,
     validate_node,
     validate_node_name,
 )
+from waypost._protocol.health_checks import NodeEntry
 from waypost._protocol.native.commands import (
     CheckKey,
     DropKey,

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import grpc
 
+from waypost._protocol.reports.attempt_keys import bucket_for
 from waypost._protocol.reports.statuses import (
     CANCELED,
     CONNECT,
@@ -20,7 +21,7 @@ from waypost._protocol.reports.statuses import (
     UNKNOWN,
     status_of_http,
 )
-from waypost._protocol.reports.tally import bucket_for, is_early
+from waypost._protocol.reports.tally import is_early
 
 NO_INSTANCE = "no_instance"
 REFUSED = "refused"

@@ -45,13 +45,13 @@ from waypost._compat.xds.report_reader import (
 )
 from waypost._compat.xds.schema import parse
 from waypost._net.host_port import join_host_port
+from waypost._protocol.reports.attempt_keys import FAILED, OVERDUE, RETRACTED
 from waypost._protocol.reports.statuses import (
     CANCELED,
     FAILURES,
     RESET,
     TIMEOUT,
 )
-from waypost._protocol.reports.tally import FAILED, OVERDUE, RETRACTED
 from waypost._protocol.reports.traffic import PATIENCE_S, STREAM_S, TrafficReport
 from waypost._server.runtime.chunking import Steps
 from waypost.model import InstanceId, ServiceName

@@ -21,6 +21,7 @@ from waypost.model import MTLS_KEY, SITE_KEY, Instance, InstanceId, Revision, Se
 LIFETIME_S: Final = 7 * 86_400
 """How long a certificate lasts. Clients renew it daily, so they survive an outage of six days."""
 RENEW_S: Final = 86_400
+"""The interval at which a client renews its certificate."""
 OVERDUE_S: Final = 2 * RENEW_S
 """The age at which a certificate needs attention. Until then, a failed renewal may be an outage."""
 BACKDATED_S: Final = 3_600
@@ -32,9 +33,12 @@ REMEMBERED_S: Final = 86_400
 MESSAGE_BYTES_MAX: Final = 128 << 10
 """The maximum size of a request, which fits all callers that an inbound proxy remembers."""
 SILENCE_S: Final = 1.0
-"""How long a caller is silent before an inbound proxy lets the program speak first."""
+"""How long an inbound proxy waits for a caller's first bytes.
+
+After that, it assumes a protocol in which the server sends first, and connects to the program.
+"""
 SPARE_S: Final = 60.0
-"""How long a TLS connection between two proxies waits for another use. Firewalls allow longer."""
+"""How long a TLS connection between two proxies stays open while it is unused."""
 NO_STAMP: Final = "0"
 """The stamp of an identity that the catalog does not store, and that therefore has no grant."""
 CHECK_CLOCKS: Final = (
@@ -42,14 +46,16 @@ CHECK_CLOCKS: Final = (
 )
 """The fix for a failed handshake."""
 
+# The protocol names that a TLS handshake negotiates (ALPN)
 HTTP1: Final = "http/1.1"
 HTTP2: Final = "h2"
 PROXIED: Final = "waypost"
-"""The ALPN name of the outbound proxy, to which the inbound proxy first sends a status line."""
+"""The caller is Waypost's outbound proxy, to which the inbound proxy first sends a status line."""
+
+# The first word of that status line. A reason follows ``DENIED`` and ``UNAVAILABLE``.
 ACCEPTED: Final = b"200"
 DENIED: Final = b"403"
 UNAVAILABLE: Final = b"503"
-"""The first word of that line. The reason follows ``DENIED`` and ``UNAVAILABLE``."""
 
 _IDENTITY: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,320}")
 _ADDRESS: Final = re.compile(r"[0-9a-f.:]{0,45}(%[\w.-]{1,16})?", re.ASCII)
@@ -130,7 +136,10 @@ class Admission(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stamps: dict[str, str]
     """The stamp of each identity whose ``calls`` grant covers the service."""
     fingerprints: tuple[str, str]
-    """The fingerprints of both cluster secrets. After a change, a renewal brings other roots."""
+    """The fingerprints of the current and the previous cluster secret.
+
+    If they change, the proxy must renew its certificate to receive the new root certificates.
+    """
     keeps_connections: bool = False
     """The service's call setting ``keep_connections``."""
 

@@ -1,55 +1,45 @@
-"""Trust rules, which map the claims of a JSON Web Token (JWT) to an identity and its grants.
+"""Trust rules, which let a workload log in with a JSON Web Token (JWT) from a trusted issuer.
 
-The identity of a workload is named ``NAME@RULE``. An admin cannot create a name that contains '@',
-so a login never takes over an identity that has a permanent token. All subjects that a rule maps to
-one name share that identity.
+A rule lists the claims that a JWT must have, each with a *glob* that the claim's value must match.
+One glob may contain the placeholder ``{name}``, whose text names the workload's identity and can be
+used in its grants. For example, if the rule ``ci`` requires ``sub`` to match ``repo:acme/{name}``,
+a JWT with the subject ``repo:acme/orders`` logs in as ``orders@ci``.
 
-A rule requires claims to match *globs*. One glob may contain the placeholder ``{name}``, and the
-text that it matches becomes the ``NAME``.
+All subjects that a rule maps to one name share that identity. An admin cannot create a name that
+contains '@', so a login never takes over an identity that has a permanent token.
 
-If several rules accept a JWT, the oldest one that has its signing key gets the login. A newer rule
-that gets a login because an older one lacks the key records a *precedent*. From then on, the newer
-rule comes first for that key, even if the older one obtains the key.
+If several rules match a JWT, the login uses the oldest one that has the JWT's signing key. If that
+skips older rules, the chosen rule records a *precedent* over each of them. It then keeps the logins
+with that key, even if an older rule obtains the key later.
 """
 
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
-from urllib.parse import urlsplit
 
 import msgspec
 
-from waypost._net.ip import is_loopback
 from waypost._protocol.access.claims import (
     NAME,
     Claims,
     are_disjoint,
     compile_glob,
-    fixes_first_part,
-    validate_claim,
 )
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.access.identity_validation import validate_grants
-from waypost.errors import Invalid
 from waypost.model._limits import NODE_CHARS_MAX
 
 RULES_MAX: Final = 64
 """The maximum number of trust rules. Each login compares its JWT with all of them."""
 PRECEDENTS_MAX: Final = 2 * RULES_MAX
-"""The number of precedents that a rule retains, which covers two keys against all other rules."""
-CLAIMS_MAX: Final = 8
-"""The maximum number of claims that a rule requires, which bounds the work for a login."""
+"""The number of precedents that a rule retains. With two keys, it can precede all other rules."""
 LIFETIME_MS: Final = 900_000
-"""The default for the longest time that a token outlives its login.
+"""The default for the maximum lifetime of a token that a login returns.
 
-A client renews when five minutes or more are left, which outlasts a failover.
+A client renews such a token while five minutes or more are left, which outlasts a failover.
 """
 LEEWAY_MS: Final = 60_000
 """The default for the tolerated difference between clocks. It covers a machine without NTP."""
-_LEEWAYS_MS: Final = range(3_600_000 + 1)
-"""The allowed leeways. A longer one would outlast most JWTs."""
-_LIFETIMES_MS: Final = range(3_000, 365 * 86_400_000 + 1)
-"""The allowed lifetimes. A shorter one leaves no time to renew. Nomad never renews its tokens."""
 _SERVICE_NAME: Final = "[a-z0-9][a-z0-9_-]{0,62}"
 """The text that ``{name}`` matches if it becomes a part of a service name.
 
@@ -60,20 +50,6 @@ _NAMESPACE: Final = "[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 """The text that ``{name}`` matches if it becomes a part of a namespace, which is a DNS label."""
 _HOST_NAME: Final = f"[a-z0-9][a-z0-9._-]{{0,{NODE_CHARS_MAX - 1}}}"
 """The text that ``{name}`` matches otherwise, which includes the names of machines."""
-_OWNER_CLAIMS: Final = {
-    "https://token.actions.githubusercontent.com": (
-        "repository_owner",
-        "repository_owner_id",
-        "repository",
-        "repository_id",
-        "enterprise",
-        "enterprise_id",
-        "sub",
-    ),
-    "https://gitlab.com": ("namespace_path", "namespace_id", "project_path", "project_id", "sub"),
-}
-"""The public issuers, each with the claims whose value starts with a repository's owner."""
-_RULE_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
 _TRUST_DOMAIN: Final = re.compile(r"spiffe://[^/]+")
 
 
@@ -103,9 +79,9 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     serial: int = 0
     """A number that changes with the rule and on a revocation, so that logins get new tokens."""
     since: int = 0
-    """The serial with which the rule was added or last widened. The oldest rule gets a login."""
+    """The ``serial`` at which the rule was added or last widened. A lower one is an older rule."""
     precedents: tuple[str, ...] = ()
-    """A digest for each older rule and each key of this rule that the older one did not have."""
+    """The rule's precedents. Each is a hash of an older rule and a key that this rule had first."""
 
     @property
     def globs(self) -> tuple[tuple[str, str], ...]:
@@ -119,7 +95,7 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def as_issued(self) -> "TrustRule":
-        """The rule without the state that logins change, on which no token may depend."""
+        """The rule without its precedents, which logins change and tokens must not depend on."""
         return msgspec.structs.replace(self, precedents=())
 
     @property
@@ -154,7 +130,11 @@ def claimed_issuer(payload: Mapping[str, object]) -> object:
 
 
 def match_claims(rule: TrustRule, claims: Claims) -> Match | Mismatch:
-    """Compare claims with the globs of a rule. A list matches if one of its items does."""
+    """Compare the claims of a JWT with the globs of a rule.
+
+    A claim whose value is a list matches if one of its items does. If several items match and give
+    different values for ``{name}``, the claim does not match, because the name would be ambiguous.
+    """
     name = rule.name
     matched = {"sub": claims.get("sub", "")}
     name_pattern = _name_pattern(rule)
@@ -164,14 +144,14 @@ def match_claims(rule: TrustRule, claims: Claims) -> Match | Mismatch:
         value = claims.get(claim, ())
         texts = (value,) if isinstance(value, str) else sorted(value)
         pattern = compile_glob(glob, name_pattern)
-        matches = [match for text in texts if (match := pattern.fullmatch(text))]
+        matches = [match for match in map(pattern.fullmatch, texts) if match is not None]
         if not matches:
             unmet.append((claim, glob))
             continue
 
         if NAME in glob:
             names = {match.group(1).lower() for match in matches}
-            if len(names) > 1:  # The order of a list must not choose among several names.
+            if len(names) > 1:
                 unmet.append((claim, glob))
                 continue
             name = names.pop()
@@ -187,14 +167,14 @@ def match_claims(rule: TrustRule, claims: Claims) -> Match | Mismatch:
 
 
 def can_have_name(rule: TrustRule, name: str) -> bool:
-    """Return True if ``match_claims`` may return a name for a rule."""
+    """Return True if a login through the rule could be given this name."""
     if any(NAME in glob for _, glob in rule.globs):
         return bool(re.fullmatch(_name_pattern(rule), name))
     return name == rule.name
 
 
 def oldest_first(rules: Iterable[TrustRule]) -> list[TrustRule]:
-    """Return rules in the order of their right to a login that several of them accept."""
+    """Sort rules by age, which is their priority if several of them accept a JWT."""
     return sorted(rules, key=lambda rule: rule.since)
 
 
@@ -210,9 +190,10 @@ def may_widen(before: TrustRule, rule: TrustRule) -> bool:
 
 
 def can_take_logins(rule: TrustRule, other: TrustRule) -> bool:
-    """Return True if the owner of one rule's key URL could take the logins of the other rule.
+    """Return True if two rules can match the same JWT, but fetch their keys from different URLs.
 
-    The owner would only have to publish the public keys of the other rule.
+    The owner of one URL could then take over the logins of the other rule, just by publishing that
+    rule's public keys.
     """
     accepts_same_jwts = rule.issuer == other.issuer and rule.audience == other.audience
     has_other_keys = rule.jwks_url != other.jwks_url
@@ -256,87 +237,3 @@ def grants_for(rule: TrustRule, name: str) -> Grants:
 
     namespace = rule.grants.namespace.replace(NAME, name)
     return validate_grants(msgspec.structs.replace(rule.grants, namespace=namespace, **filled))
-
-
-def is_safe_url(url: str) -> bool:
-    """Return True if the network cannot alter the keys that are fetched from a URL."""
-    try:
-        parts = urlsplit(url)
-    except ValueError:
-        return False
-    host = parts.hostname or ""
-    if not host:
-        return False
-    return parts.scheme == "https" or (parts.scheme == "http" and is_loopback(host))
-
-
-def validate_trust_rule(rule: TrustRule) -> None:
-    """Raise ``Invalid`` if a rule is malformed or unsafe."""
-    if not _RULE_NAME.fullmatch(rule.name):
-        raise Invalid(
-            "The rule name is invalid. Use 1 to 32 lowercase letters, digits, '_' or '-'.",
-            field="name",
-        )
-    for field in ("issuer", "audience"):
-        if not getattr(rule, field):
-            raise Invalid(f"The {field} is empty. Copy it from a JWT's claims.", field=field)
-
-    if rule.jwks_file and (rule.jwks_url or rule.ca_file or rule.token_file):
-        raise Invalid(
-            "A rule with --jwks-file sends no request to its issuer. Omit --jwks-url, "
-            "--issuer-ca-file and --issuer-token-file.",
-            field="jwks_file",
-        )
-    if not rule.jwks_file and not is_safe_url(rule.jwks_url or rule.issuer):
-        raise Invalid(
-            "The keys cannot be fetched safely. Use an https:// URL for --jwks-url or else for "
-            "--issuer, or pass --jwks-file.",
-            field="jwks_url" if rule.jwks_url else "issuer",
-        )
-
-    _validate_claims(rule)
-    if rule.grants.admin:
-        raise Invalid("A trust rule cannot grant admin. Use 'waypost allow'.", field="admin")
-    if rule.grants.deploy:
-        raise Invalid("A trust rule cannot grant deploy. Use 'waypost allow'.", field="deploy")
-
-    if rule.lifetime_ms not in _LIFETIMES_MS:
-        raise Invalid("The lifetime is out of range. Use 3 s to 365 days.", field="lifetime_ms")
-    if rule.leeway_ms not in _LEEWAYS_MS:
-        raise Invalid("The leeway is out of range. Use 0 s to 1 hour.", field="leeway_ms")
-    paths = (rule.jwks_file, rule.ca_file, rule.token_file)
-    if any(path and not path.startswith("/") for path in paths):
-        raise Invalid("A file name is relative. Use its absolute path on the nodes.", field="rule")
-
-    grants_for(rule, "name")  # This validates the grants, with an example for the placeholder.
-
-
-def _validate_claims(rule: TrustRule) -> None:
-    if not 0 < len(rule.globs) <= CLAIMS_MAX:
-        raise Invalid(
-            f"A rule must require 1 to {CLAIMS_MAX} claims. Pass --subject or --claim. To accept "
-            "every user of the issuer, pass --subject '*'.",
-            field="claims",
-        )
-    for claim, glob in rule.globs:
-        validate_claim(claim, glob)
-
-    placeholder_count = sum(glob.count(NAME) for _, glob in rule.globs)
-    if placeholder_count > 1:
-        raise Invalid("The claims use '{name}' more than once. Use '{any}'.", field="claims")
-    needs_placeholder = rule.lowercases_name or NAME in repr(rule.grants)
-    if needs_placeholder and not placeholder_count:
-        raise Invalid(
-            "The grants or --lowercase-name need '{name}', but no claim has it. Add it to a glob.",
-            field="claims",
-        )
-
-    # Everyone can get a JWT from a public issuer, so a glob must spell out the repository's owner.
-    owner_claims = _OWNER_CLAIMS.get(rule.issuer, ())
-    owner_globs = [glob for claim, glob in rule.globs if claim in owner_claims]
-    if owner_claims and not any(fixes_first_part(glob) for glob in owner_globs):
-        raise Invalid(
-            f"Anyone can obtain a JWT from {rule.issuer} that this rule accepts. Name your "
-            f"organization, as in --claim {owner_claims[0]}=acme.",
-            field="claims",
-        )

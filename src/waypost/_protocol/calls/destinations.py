@@ -3,10 +3,15 @@
 The port is the one that the caller asks for if the instance has it. Otherwise, it is the port
 that is named after the call's protocol, or else the main port.
 
-TLS verifies the name that the caller used, because a server must not choose the name that proves
-its identity (RFC 9525, section 6.1.1). ``Host`` is that name too, except that a plaintext request
-to an instance with a DNS name has the instance's name, by which an ingress may route it. The
-setting ``server_name``, which only an operator or the caller chooses, replaces both names.
+The name goes into the ``Host`` header, and TLS verifies the certificate for it. The first of these
+rules that applies decides:
+
+1. If the call setting ``server_name`` is set, that is the name. Only an operator or the caller can
+   choose it.
+2. With TLS, it is the name that the caller used, because a server must not choose the name that
+   proves its identity (RFC 9525, section 6.1.1).
+3. If the instance's host is a DNS name, it is that name, by which an ingress may route the request.
+4. Otherwise, it is the name that the caller used.
 """
 
 import re
@@ -28,7 +33,11 @@ class GrpcPort(NamedTuple):
 
 
 WantedPort = int | GrpcPort | None
-"""The port in a URL, the port of a gRPC call, or None for the HTTP port."""
+"""The port that a caller asks for.
+
+An ``int`` is the port in an HTTP URL, and None means that the URL has none. A gRPC call always
+passes a ``GrpcPort``, with or without a number.
+"""
 
 
 class Destination(msgspec.Struct, frozen=True, gc=False):
@@ -72,7 +81,7 @@ def destination_of(
     ``server_name`` is the call setting of that name, or "" if it is not set.
     """
     default_port = 443 if needs_tls else 80
-    if wanted == default_port:  # Some libraries drop this port from a URL.
+    if wanted == default_port:  # Treat it as absent, because some libraries drop it from a URL.
         wanted = None
     port, port_has_tls = _port_of(instance, wanted, needs_tls)
     has_tls = port_has_tls or needs_tls
@@ -86,15 +95,17 @@ def destination_of(
         is_renamed = server_name != called
         return Destination(host, port, has_tls, server_name, server_name, is_renamed)
     if has_tls or is_ip_address or name == called:
-        return Destination(host, port, has_tls, called, called, False)
+        is_renamed = False
+        return Destination(host, port, has_tls, called, called, is_renamed)
 
     # A plaintext request to an instance with another DNS name is addressed to that name.
     authority = name if port == 80 else f"{name}:{port}"
-    return Destination(host, port, False, name, authority, True)
+    is_renamed = True
+    return Destination(host, port, has_tls, name, authority, is_renamed)
 
 
 def tcp_destination_of(instance: Instance, wanted: int | None) -> Destination:
-    """Return the destination of a connection whose protocol and TLS are the caller's own."""
+    """Return the destination of a raw TCP connection, on which the caller handles any TLS."""
     port = wanted if wanted and wanted in instance.ports.values() else instance.port
     return Destination(instance.host, port, uses_tls=False, name="", authority="", is_renamed=False)
 
@@ -106,7 +117,7 @@ def offers_tls(instance: Instance) -> bool:
 
 
 def _port_of(instance: Instance, wanted: WantedPort, needs_tls: bool) -> tuple[int, bool]:
-    """Return a port and whether it declares TLS.
+    """Choose the port of an instance for a call, and return it with whether it declares TLS.
 
     A port that is named "secure" or after a scheme declares TLS by that name. Any other port uses
     TLS if the main port does.
@@ -120,6 +131,7 @@ def _port_of(instance: Instance, wanted: WantedPort, needs_tls: bool) -> tuple[i
     else:
         port = _http_port_of(instance, needs_tls)
 
+    # ``port`` is None if the instance has no suitable named port.
     if port is None or port == instance.port:
         return instance.port, declares_tls(instance)
     for name in ("secure", *SCHEMES):
@@ -129,19 +141,23 @@ def _port_of(instance: Instance, wanted: WantedPort, needs_tls: bool) -> tuple[i
 
 
 def _http_port_of(instance: Instance, needs_tls: bool) -> int | None:
-    """Return the named port for an HTTP call, or None for the main port."""
-    scheme = scheme_of(instance)
+    """Return the named port for an HTTP call, or None if the call should use the main port."""
+    main_scheme = scheme_of(instance)
     ports = instance.ports
-    if scheme in ("https", "wss"):
+    if main_scheme in ("https", "wss"):  # The main port serves HTTPS.
         return None
 
-    with_tls = ports.get("https", ports.get("secure"))
-    if needs_tls or scheme in TLS_SCHEMES:
-        return with_tls  # The port "http" would be a downgrade.
-    if scheme in ("http", "h2c", "ws"):
+    https_port = ports.get("https", ports.get("secure"))
+    if needs_tls or main_scheme in TLS_SCHEMES:
+        return https_port  # The port "http" would be a downgrade.
+    if main_scheme in ("http", "h2c", "ws"):  # The main port serves plain HTTP.
         return None
-    # A main port without a scheme usually serves HTTP, and needs no certificate to be trusted.
-    return ports.get("http", with_tls if scheme else None)
+    if main_scheme:  # The main port serves another protocol, such as gRPC.
+        return ports.get("http", https_port)
+
+    # A main port without a scheme usually serves HTTP. It is preferred to the HTTPS port, whose
+    # certificate the caller would have to trust.
+    return ports.get("http")
 
 
 def host_of(service: str) -> str:

@@ -19,12 +19,16 @@ DOMAINS: Final = ("consul", "waypost")
 DEFAULT_SITE: Final = "dc1"
 """Consul's default name for a datacenter."""
 
-_SITE: Final = r"(?:\.(?!(?:node|addr|ns)(?:\.|$))(?P<site>[^.]+)(?:\.dc)?)?"
-_LONG_FORM: Final = re.compile(
-    r"(?:_(?P<srv>.+)\._(?:tcp|udp|(?P<tag>[^.]*))(?:\.service)?|(?P<name>.+)\.service)"
-    rf"(?:\.(?P<namespace>[^.]+)\.ns)?{_SITE}"
-)
+_NOT_KEYWORD: Final = r"(?!(?:node|addr|ns)(?:\.|$))"
+"""Prevents the labels "node", "addr" and "ns" from being read as the name of a site."""
+_SITE: Final = rf"(?:\.{_NOT_KEYWORD}(?P<site>[^.]+)(?:\.dc)?)?"  # [.SITE[.dc]]
+_NAMESPACE: Final = r"(?:\.(?P<namespace>[^.]+)\.ns)?"  # [.NAMESPACE.ns]
+_CONSUL_NAME: Final = r"(?P<name>.+)\.service"  # [TAG.]NAME.service
+_SRV_NAME: Final = r"_(?P<srv>.+)\._(?:tcp|udp|(?P<tag>[^.]*))(?:\.service)?"  # _NAME._TAG
+_LONG_FORM: Final = re.compile(f"(?:{_SRV_NAME}|{_CONSUL_NAME}){_NAMESPACE}{_SITE}")
+"""The second and the third form of a host name, without the domain."""
 _MACHINE: Final = re.compile(rf".+\.(?:node|addr){_SITE}")
+"""The name of a machine instead of a service, such as "web-1.node"."""
 
 
 class Candidate(NamedTuple):
@@ -37,6 +41,9 @@ class Candidate(NamedTuple):
 def parse_service_host(labels: str) -> tuple[list[Candidate], str]:
     """Return the candidates and the site for the lowercase labels in front of the domain.
 
+    For example, "v2.orders.service.dc2" has the site "dc2" and two candidates: the service
+    "v2.orders", and the service "orders" with the tag "v2". The site is "" if none is named.
+
     The name of a machine has no candidates. The services are not validated.
     """
     match = _LONG_FORM.fullmatch(labels)
@@ -48,7 +55,9 @@ def parse_service_host(labels: str) -> tuple[list[Candidate], str]:
     name = match["srv"] or match["name"]
     site = match["site"] or ""
     prefix = f"{match['namespace']}/" if match["namespace"] else ""
-    # Templates append ".service" to a listed name, which may have a namespace already.
+
+    # A template may append ".service" to a name that has a namespace already, such as
+    # "orders.service.team.ns". The dots in such a name do not separate a tag.
     if match["srv"] or written_name(name) != name:
         return [Candidate(prefix + name, match["tag"] or "")], site
 

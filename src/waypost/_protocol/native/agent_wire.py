@@ -1,5 +1,11 @@
 """The native protocol's messages between an agent and a node.
 
+An *agent* runs on a machine, probes the machine's health checks, and forwards the requests of local
+programs to a registry node. It sends an ``AgentReport`` regularly to keep its *session* alive. If
+the session expires, the machine counts as dead.
+
+An *account* is the identity or address that a client's requests count toward in resource limits.
+
 ``wire`` defines the frame kinds and the encoding.
 """
 
@@ -12,7 +18,10 @@ from waypost.model import InstanceId, Revision
 
 
 class AgentReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request that opens or renews the session of an agent. No client can make it large."""
+    """A request that opens or renews the session of an agent.
+
+    Its size is bounded, however many instances and checks the agent's clients register.
+    """
 
     name: NodeName
     address: str
@@ -20,7 +29,10 @@ class AgentReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_first: bool = True
     """True until a report on this connection has succeeded."""
     has_unsent_failures: bool = False
-    """True if an expired session must stay expired, because the catalog lacks a failed probe."""
+    """True if a probe has failed, and the agent has not sent that result yet.
+
+    The node then does not revive an expired session, because the instance would look healthy.
+    """
     has_lost_checks: bool = False
     """True if the agent has long been unable to list its checks or to send their results."""
     key: bytes = b""
@@ -28,17 +40,20 @@ class AgentReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     run: str = ""
     """A random value that differs for each process of the agent."""
     accepted_by: str = ""
-    """The id of the latest registry that has accepted a report from this process."""
+    """The id of the latest cluster that has accepted a report from this process."""
     is_leaving: bool = False
-    """True to remove the machine instead, which is forced if there is no ``run``."""
+    """True to remove the machine instead of renewing its session. An empty ``run`` forces this."""
     failed_checks: list[bytes] | None = None
-    """With ``has_lost_checks``, the ``check_hash`` of some failed checks, or None for all."""
+    """With ``has_lost_checks``, the ``check_hash`` of each check that the node should fail.
+
+    None means that all of the agent's checks should fail.
+    """
     is_stopping: bool = False
-    """True to record a clean stop instead, after which the session's expiry is not an error."""
+    """True if the agent is stopping cleanly. The expiry of its session is then not an error."""
 
 
 class AgentResults(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A batch of results that differ from the states in the catalog."""
+    """A batch of check results that differ from the states in the catalog."""
 
     sender: AgentReport
     results: list[ReportCheck]
@@ -58,7 +73,8 @@ class AgentAccount(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class AgentEntries(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The instances and checks that the catalog lists on an agent's machine.
 
-    The ids in ``instances`` and ``ttls_ms``, and the outputs in ``probed``, are ``abbreviated``.
+    Long texts are replaced by their hashes (see ``health_checks.abbreviated``). This applies to the
+    ids in ``instances`` and ``ttls_ms``, and to the outputs in ``probed``.
     """
 
     instances: list[InstanceId]
@@ -92,7 +108,7 @@ class AgentQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
     query: bytes
     over_tcp: bool
     digest: bytes = b""
-    """The digest of the agent's copy of the answer."""
+    """The digest of the answer that the agent has cached, so that it need not be sent again."""
     may_forward: bool = True
     """False if the node must not wait for an upstream server."""
     namespace: str = ""
@@ -107,7 +123,10 @@ class AgentReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
     digest: bytes = b""
     """The digest of the complete answer, or b"" if the reply is an error or was forwarded."""
     copy: bytes = b""
-    """The complete answer, or b"" if the agent has it or no CNAME target could be resolved."""
+    """The complete answer, for the agent's cache.
+
+    It is b"" if the agent already has it, or if no CNAME target could be resolved.
+    """
     owner: str = ""
     """With ``copy`` or ``needs_upstream``, the identity that has registered the service, or ""."""
     needs_upstream: bool = False
@@ -125,7 +144,10 @@ class AgentTunnel(msgspec.Struct, frozen=True, array_like=True, gc=False):
     namespace: str = ""
     """The agent's namespace, or "" for that of its identity."""
     default_hash: bytes = b""
-    """The hash of the agent's default token, whose namespace ranks below the agent's."""
+    """The hash of the token that the agent adds to requests without one.
+
+    For requests with this token, ``namespace`` takes precedence over the token's own namespace.
+    """
 
     __repr__ = repr_without("token")
 

@@ -1,7 +1,12 @@
 """The record of a deployed application, which says what should run where.
 
-``waypost deploy`` writes the record, and the registry only stores it. The registry starts nothing.
-A deployed program asks the nodes for its *standing*, and stops if a later deploy has replaced it.
+An *application* is a set of programs (services, workers and jobs), and its name is its ``source``.
+Each run of ``waypost deploy`` is a *deploy*, and has a higher number than all earlier ones. It puts
+the application's files into a release *folder* on each machine, runs the programs from there as
+systemd *units*, and writes the record.
+
+The registry only stores the record, and starts nothing. A deployed program regularly asks the
+nodes whether a later deploy has replaced it, and stops if so (see ``supersession_of``).
 
 The structs are encoded by field name, because machines store them as JSON and a program can run an
 older build than the nodes. A record holds no secret. Programs have the names that their identities
@@ -16,30 +21,30 @@ import msgspec
 from waypost.model import ServiceName
 
 RECORD_BYTES_MAX: Final = 512 << 10
-"""The size of an encoded record, which fits 30 programs on 50 machines with their histories."""
+"""The maximum size of a record, which fits 30 programs on 50 machines with their histories."""
 APPLICATIONS_MAX: Final = 256
-"""The number of records, which together stay below 128 MiB."""
+"""The maximum number of records, which together stay below 128 MiB."""
 MACHINE_REPLICAS_MAX: Final = 50
-"""The number of a program's replicas on one machine. More are probably a mistake, at 30 MB each."""
+"""The maximum replicas of a program on one machine. Each needs 30 MB, so more suggest a mistake."""
 WRITE_INTERVAL_S: Final = 30.0
 """How often a deploy writes its record while it waits, which shows that it is still running."""
 VERSION_DIGITS: Final = 6
-"""The length of the hash in a version. It tells a folder's few definitions apart."""
+"""The hexadecimal digits that end a version. They are a hash of the program's definition."""
 _DEPLOYED_VERSION: Final = re.compile(rf".+-[0-9a-f]{{{VERSION_DIGITS}}}")
 
 
 class Placement(msgspec.Struct, frozen=True, kw_only=True):
-    """A program as one machine has accepted it."""
+    """The version of a program that was deployed to one machine."""
 
     version: str
     folder: str
     replicas: int
     build: str
-    """The build of Waypost that its units run."""
+    """The build of Waypost that the program's units run."""
     deploy: int
-    """The number of the deploy that last confirmed it."""
+    """The number of the latest deploy that has confirmed this version for the machine."""
     holder: str = ""
-    """The identity that has obtained its token, or "" if an admin has done so for the machine."""
+    """The identity that obtained the program's token for the machine, or "" if an admin did."""
 
 
 class RecordedProgram(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,23 +55,26 @@ class RecordedProgram(msgspec.Struct, frozen=True, kw_only=True):
     kind: Literal["service", "worker", "job"]
     is_scheduled: bool = False
     machines: dict[str, Placement] = {}
-    """The machines on which it should run."""
+    """The machines on which the program should run."""
     retired: dict[str, Placement] = {}
-    """The machines that may still have its units, but must not run them."""
+    """The machines that may still have the program's units, but must not run them."""
     deploy: int = 0
-    """The number of the latest deploy that has given it a new version or moved it."""
+    """The number of the latest deploy that has given the program a new version or moved it."""
     data: tuple[str, ...] = ()
-    """The machines that have its data."""
+    """The machines that have the program's data."""
     history: tuple[str, ...] = ()
-    """Its latest accepted versions."""
+    """The latest versions of the program that were accepted."""
     relocations: int = 0
-    """How often it had to leave a damaged folder. Its version's hash includes the number."""
+    """How often the program had to start again because the files in its folder had changed.
+
+    If the program sets its own version, the hash includes this number, so that it still changes.
+    """
     volumes: dict[str, tuple[str, ...]] = {}
-    """The paths of its volumes, by machine."""
+    """The paths of the program's volumes, by machine."""
 
 
 class RecordedRelease(msgspec.Struct, frozen=True, kw_only=True):
-    """A folder that a deploy has tried."""
+    """A release folder that a deploy has tried to run, with or without success."""
 
     folder: str
     is_accepted: bool = False
@@ -86,7 +94,10 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
     is_deploying: bool = False
     """Whether this deploy was still running. An interrupted deploy leaves it set."""
     stop_ms: int = 0
-    """The longest time that a program may take to stop. A cleanup blocks all writes that long."""
+    """The longest time that a program may take to stop.
+
+    A deploy cannot write the record while it stops old programs, so it may be silent that long.
+    """
     completed: int = 0
     """The number of the latest deploy that has succeeded."""
     current: str = ""
@@ -108,14 +119,14 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Departure(msgspec.Struct, frozen=True, kw_only=True):
-    """A program that has left a machine, or whose machine was left out."""
+    """A program that was removed from a machine, or whose machine a deploy has left out."""
 
     program: str
     """The name of the program's identity."""
     service: ServiceName
     machine: str
     holder: str
-    """As in ``Placement``."""
+    """The ``holder`` of the placement that has ended."""
 
 
 class ApplicationState(msgspec.Struct, frozen=True, kw_only=True):
@@ -137,15 +148,20 @@ class Confirmation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 Supersession = Literal["replaced", "moved", "left out"]
-"""Why a program must stop: its machine should run another version, a deploy has replaced or moved
-it without its machine, or a deploy has succeeded without the program on its machine."""
+"""The reason why a program must stop on its machine.
+
+- ``replaced``: a later deploy has given the machine another version of the program.
+- ``moved``: a later deploy, which did not include the machine, has replaced or moved the program.
+- ``left out``: a later deploy has succeeded, and did not place the program on the machine.
+"""
 
 
 def supersession_of(record: ApplicationRecord, own: Confirmation) -> Supersession | None:
     """Return the reason why a program must stop, or None if it may run.
 
-    Only an entry with a higher number stops a program. An outdated record, as on a node that has
-    just returned or after a restore, therefore never stops a program that a later deploy confirmed.
+    ``own`` is the confirmation that the program's machine stores. Only a deploy with a higher
+    number than ``own.deploy`` stops the program. An outdated record, as on a node that has just
+    returned or after a restore, therefore never stops a program that a later deploy confirmed.
     """
     program = record.programs.get(own.program)
 

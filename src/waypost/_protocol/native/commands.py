@@ -13,6 +13,9 @@ time in milliseconds.
 A *session* is the lease under which a provider's instances stay registered. A *lock session* holds
 locks on keys, as in Consul. In the commands for checks and transactions, a *node* is a machine on
 which instances run. Elsewhere, it is a server of the registry.
+
+An *identity* is a named client with tokens and *grants*, which are its permissions. A field named
+``cas`` (compare and set) makes a command depend on the revision of the value that it changes.
 """
 
 from collections.abc import Sequence
@@ -46,6 +49,8 @@ from waypost.model import (
     ServiceName,
     SessionId,
 )
+
+# Instances and services
 
 
 class Register(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
@@ -103,7 +108,7 @@ class OperatorValues(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_down: bool = False
     """Whether Eureka clients see the maintenance as DOWN instead of OUT_OF_SERVICE."""
     is_lasting: bool = False
-    """Whether the values outlive their instance for long enough to reboot its machine."""
+    """Whether the values are kept longer after the instance is gone, to survive a reboot."""
     is_inherited: bool = False
     """Whether the drain comes from ``DrainHost``. Only the catalog sets this field."""
 
@@ -125,10 +130,10 @@ class Override(msgspec.Struct, frozen=True, array_like=True, tag=48, gc=False):
 
 
 class DrainHost(msgspec.Struct, frozen=True, array_like=True, tag=77, gc=False):
-    """Make the instances that arrive at a host start drained, or end that. The command returns 0.
+    """Set whether new instances at a host start drained. The command returns 0.
 
-    It covers one service, one namespace or, if both are empty, all services. It does not change the
-    instances that are already there.
+    The setting covers one service, one namespace or, if both are empty, all services. It does not
+    change the instances that are already registered.
     """
 
     host: str
@@ -142,9 +147,12 @@ class SetRouting(msgspec.Struct, frozen=True, array_like=True, tag=49, gc=False)
     """Change a service's routing rule.
 
     With ``cas``, the command replaces the whole rule if the stored one has that revision. A value
-    of 0 requires that no rule exists. Without ``cas``, it sets only the split, or removes the split
-    if ``rule`` is None, and is rejected during a rollout. The command returns 1, or 0 if there was
-    nothing to remove.
+    of 0 requires that no rule exists.
+
+    Without ``cas``, it sets only the rule's *split*, which divides the calls among versions, or
+    removes the split if ``rule`` is None. This form is rejected during a rollout.
+
+    The command returns 1, or 0 if there was nothing to remove.
     """
 
     service: ServiceName
@@ -176,6 +184,9 @@ class RecordRun(msgspec.Struct, frozen=True, array_like=True, tag=73, gc=False):
     """How the process has failed, such as "exited with code 3", or "" if it has not."""
     due_in_ms: int | None = None
     """The time until the next run is due, if the process runs and is a job with a schedule."""
+
+
+# Sessions
 
 
 class Attach(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
@@ -220,13 +231,16 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
 
 
 class Sweep(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """Evict silent instances, and return their number.
+    """Remove instances with which the registry has lost contact, and return their number.
 
-    Each item has the revision of the instance's record, and the reason. An instance that has
-    changed since is not evicted.
+    Each eviction is ``(service, instance id, revision, reason)``. An instance stays if its record
+    has changed since that revision.
     """
 
     evictions: tuple[tuple[ServiceName, InstanceId, Revision, str], ...] = ()
+
+
+# Keys, locks, transactions and events
 
 
 class PutKey(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
@@ -387,6 +401,9 @@ not detect duplicates.
 """
 
 
+# Health checks, and the machines that they run on
+
+
 class PutCheck(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
     """Add or replace a health check. The command returns 0.
 
@@ -484,6 +501,9 @@ class RegisterChecked(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=F
     checks: tuple[Check, ...]
 
 
+# Identities, tokens and logins
+
+
 class PutIdentity(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
     """Create an identity, or replace its grants and credentials.
 
@@ -513,8 +533,10 @@ class AddCredential(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=Fal
     """Add a token to an identity. The command returns 0.
 
     The token gets the identity's lifetime. The older tokens expire after ``others_live_ms``
-    milliseconds. The tokens that have a holder are unaffected, unless that value is 0. Then they
-    end too, and so do the tokens that the identity has obtained with its grant ``deploy``.
+    milliseconds, except for those that belong to a holder (see ``ObtainToken``).
+
+    If ``others_live_ms`` is 0, the holders' tokens end too. So do the tokens of other identities
+    that this identity has obtained with its grant ``deploy``.
     """
 
     name: str
@@ -523,9 +545,11 @@ class AddCredential(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=Fal
 
 
 class ObtainToken(msgspec.Struct, frozen=True, array_like=True, tag=74, gc=False):
-    """Replace the token that one holder has of an identity. The command returns 0.
+    """Give a holder a new token for the identity ``name``. The command returns 0.
 
-    The token gets the identity's lifetime. Only an admin may name another holder than itself.
+    A *holder* is a machine that has its own token for an identity. The new token replaces the
+    holder's previous one, and gets the identity's lifetime. Only an admin may name another holder
+    than itself.
     """
 
     name: str
@@ -549,7 +573,10 @@ class RevokeIdentity(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=Fa
 
 
 class ExpireCredentials(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
-    """Mark the due tokens as expired, and forget old ones. The command returns the marked count."""
+    """Mark the tokens whose time is up as expired, and delete those that expired long ago.
+
+    The command returns the number of tokens that it has marked.
+    """
 
 
 class LogOut(msgspec.Struct, frozen=True, array_like=True, tag=56, gc=False):
@@ -575,7 +602,10 @@ class DropTrustRule(msgspec.Struct, frozen=True, array_like=True, tag=58, gc=Fal
 
 
 class PurgeRevoked(msgspec.Struct, frozen=True, array_like=True, tag=68, gc=False):
-    """Remove some resources of the identities that have lost their rule. The command returns 0."""
+    """Continue to remove the resources of identities whose trust rule no longer accepts them.
+
+    Each command does only a part of the work. The command returns 0.
+    """
 
 
 class LogIn(msgspec.Struct, frozen=True, array_like=True, tag=59, gc=False):
@@ -591,6 +621,7 @@ class LogIn(msgspec.Struct, frozen=True, array_like=True, tag=59, gc=False):
     address: str
     claims: Claims = {}
     is_shared: bool = True
+    """Whether other processes of the workload may receive the same token."""
     precedents: tuple[str, ...] = ()
     """The new entries for ``TrustRule.precedents``."""
 
@@ -617,6 +648,9 @@ class SetAccess(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
     Operators can use the secret for admin access. In that case, permissions can be enforced even if
     no admin identity exists.
     """
+
+
+# The cluster's secret, members and version
 
 
 class Secure(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
@@ -689,8 +723,9 @@ class DismissNode(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False
 
 
 class MarkRestored(msgspec.Struct, frozen=True, array_like=True, tag=63, gc=False):
-    """Make the instances unconfirmed and pause the rollouts, because the log has lost writes.
+    """Record that the registry was restored from a backup, and may have lost later writes.
 
+    The instances become unconfirmed, because they may no longer exist, and the rollouts pause.
     ``cluster`` is the id that the restore gave the registry. The command applies once for each id.
     """
 
@@ -750,10 +785,18 @@ TrustCommand = Secure | Reopen | RotateSecret | FinishRotation | PutInvite | Adm
 CheckCommand = PutCheck | DropCheck | ReportCheck | PutNode | DropNode
 
 
+# Configurations and deployed applications
+
+
 class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
-    """Store all entries of a configuration or none. The command returns the number of changes."""
+    """Store all entries of a configuration or none. The command returns the number of changes.
+
+    An *entry* is an item of ``services``, ``workers``, ``jobs``, ``identities`` or ``trust``. The
+    names of these fields are the values of ``EntryKind``.
+    """
 
     source: str
+    """The name of the configuration. Each stored entry records the source that it belongs to."""
     services: dict[ServiceName, DeclaredService] = {}
     prunes: bool = False
     """Whether to delete the source's earlier entries that the command omits."""
@@ -762,7 +805,7 @@ class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
     namespace: str = ""
     """The default namespace that the client has added to the names. It limits the pruning."""
     takes_over: bool = False
-    """Whether the entries move to this source from another source or none."""
+    """Whether to adopt existing entries that belong to another source, or to no source."""
     workers: dict[ServiceName, DeclaredWorker] = {}
     jobs: dict[ServiceName, DeclaredJob] = {}
 
@@ -800,6 +843,8 @@ class PutApplication(msgspec.Struct, frozen=True, array_like=True, tag=75, gc=Fa
     departures: tuple[Departure, ...] = ()
     """The programs whose tokens and instances on a machine end with this write."""
 
+
+# Groups of commands
 
 ServiceCommand = Deregister | SetHealth | Override | SetRouting
 """The commands with a ``service`` field that any client may send through ``ClientCore.write``."""
@@ -850,6 +895,8 @@ InternalCommand = (
 """The commands that nodes write without an identity, even while authentication is enforced."""
 
 
+# The outcome and the origin of a write
+
 IDENTITY_CHANGED: Final = "identity-changed"
 """The error code for a write whose identity was changed or revoked before the write was applied.
 
@@ -880,6 +927,9 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     client: str
     seq: int
+
+
+# The encoding of log entries
 
 
 class LogBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -968,9 +1018,8 @@ def decode_batch(payload: bytes | memoryview) -> LogBatch:
 
 def _array_head(count: int) -> bytes:
     """Return the header of a MessagePack array ("array format family" in the specification)."""
-
     if count < 16:
-        return bytes((0x90 | count,))
+        return bytes((0x90 | count,))  # fixarray
     if count < 65_536:
-        return b"\xdc" + count.to_bytes(2, "big")
-    return b"\xdd" + count.to_bytes(4, "big")
+        return b"\xdc" + count.to_bytes(2, "big")  # array 16
+    return b"\xdd" + count.to_bytes(4, "big")  # array 32

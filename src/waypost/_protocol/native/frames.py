@@ -13,8 +13,8 @@ from waypost.errors import ProtocolViolation
 _HEAD: Final = Struct(">IBI")
 _HEAD_BYTES: Final = _HEAD.size
 _LENGTH_BYTES: Final = 4
-_COUNTED: Final = _HEAD_BYTES - _LENGTH_BYTES
-"""The bytes of a head that its length includes."""
+_LEN_MIN: Final = _HEAD_BYTES - _LENGTH_BYTES
+"""The ``length`` of a frame without a body, which counts only the kind and the id."""
 _unpack = _HEAD.unpack_from
 
 HANDSHAKE_BYTES_MAX: Final = 4 << 10
@@ -29,7 +29,7 @@ Frame = tuple[int, int, bytes]
 
 
 def encode_frame(kind: int, frame_id: int, body: bytes = b"") -> bytes:
-    return _HEAD.pack(_COUNTED + len(body), kind, frame_id) + body
+    return _HEAD.pack(_LEN_MIN + len(body), kind, frame_id) + body
 
 
 class FrameReader:
@@ -62,9 +62,10 @@ class FrameReader:
             # Fast path for the common case, in which a chunk contains exactly one frame.
             if len(chunk) >= _HEAD_BYTES:
                 length, kind, frame_id = _unpack(chunk)
-                if len(chunk) == _LENGTH_BYTES + length and _COUNTED <= length <= self._bytes_max:
+                if len(chunk) == _LENGTH_BYTES + length and _LEN_MIN <= length <= self._bytes_max:
                     return [(kind, frame_id, chunk[_HEAD_BYTES:])]
         else:
+            # Continue the incomplete frame, and parse the buffer once it may be complete.
             self._buffer += chunk
             self._missing -= len(chunk)
             if self._missing > 0:
@@ -73,27 +74,27 @@ class FrameReader:
             self._buffer = bytearray()
 
         frames: list[Frame] = []
-        end = len(chunk)
-        at = 0
-        missing = 0
-        while end - at >= _HEAD_BYTES:
-            length, kind, frame_id = _unpack(chunk, at)
-            if not _COUNTED <= length <= self._bytes_max:
+        chunk_end = len(chunk)
+        start = 0
+        missing_from_body = 0
+        while chunk_end - start >= _HEAD_BYTES:
+            length, kind, frame_id = _unpack(chunk, start)
+            if not _LEN_MIN <= length <= self._bytes_max:
                 raise ProtocolViolation(
-                    f"The frame length {length} is outside the range of {_COUNTED} to "
+                    f"The frame length {length} is outside the range of {_LEN_MIN} to "
                     f"{self._bytes_max} bytes. Split the request, or check that this port uses "
                     "the native protocol."
                 )
 
-            after = at + _LENGTH_BYTES + length
-            if after > end:
-                missing = after - end
+            frame_end = start + _LENGTH_BYTES + length
+            if frame_end > chunk_end:
+                missing_from_body = frame_end - chunk_end
                 break
-            frames.append((kind, frame_id, chunk[at + _HEAD_BYTES : after]))
-            at = after
+            frames.append((kind, frame_id, chunk[start + _HEAD_BYTES : frame_end]))
+            start = frame_end
 
-        if at < end:
-            self._buffer += memoryview(chunk)[at:]
-            missing_from_head = _HEAD_BYTES - (end - at)
-            self._missing = missing or missing_from_head
+        if start < chunk_end:  # The chunk ends inside a frame's head or body.
+            self._buffer += memoryview(chunk)[start:]
+            missing_from_head = _HEAD_BYTES - (chunk_end - start)
+            self._missing = missing_from_body or missing_from_head
         return frames

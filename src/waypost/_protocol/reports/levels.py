@@ -1,7 +1,7 @@
 """The one rule by which all displays decide whether calls are failing.
 
-It applies to a caller's calls, to an instance's attempts, and to the colors of figures. Ejection
-and the verdicts of rollouts move traffic, so they have their own rules.
+It rates a caller's calls and an instance's attempts, and selects the colors of traffic figures.
+The decisions that move traffic, such as avoiding an instance or rolling back, have their own rules.
 """
 
 from typing import Final, Literal
@@ -9,15 +9,22 @@ from typing import Final, Literal
 Level = Literal["normal", "impaired", "failing"]
 
 FAILURES_MIN: Final = 3
-"""Fewer failures are noise. Callers eject an instance after three, so no more may follow."""
-SAMPLE_MIN: Final = 5
-"""The number of failures that shows a fault, although most calls succeed."""
-FAILING_SHARE: Final = 0.25
-"""One broken instance of three exceeds this share, but the first steps of a rollout do not."""
-_IMPAIRED_SHARE: Final = 0.05
-"""Many services fail a percent or two of their calls while nothing is wrong.
+"""The failures that show a fault if most calls fail. Fewer are noise.
 
-By chance, a few hundred of those calls can reach this share, so ``SAMPLE_MIN`` is added to it.
+The number cannot be higher, because callers stop calling an instance after three failures.
+"""
+SAMPLE_MIN: Final = 5
+"""The failures that are needed to show a fault if most calls succeed."""
+FAILING_SHARE: Final = 0.25
+"""The share of failed calls from which the level is "failing".
+
+One broken instance of three exceeds this share, but the first steps of a rollout do not.
+"""
+_IMPAIRED_SHARE: Final = 0.05
+"""The share of failed calls above which the level is "impaired".
+
+Many healthy services fail a percent or two of their calls. A small sample of those calls can reach
+this share by chance, so ``SAMPLE_MIN`` further failures are required.
 """
 
 

@@ -1,18 +1,17 @@
-"""Counts single attempts and calls, and turns them into traffic reports. All sources use it.
+"""Count attempts and calls until the next traffic report. Every source of reports uses a tally.
 
 A *call* is a request as the application sees it, and an *attempt* is one try of it at one instance.
-Attempts are counted under an ``AttemptKey``, two of whose fields can carry extra information:
+``attempt_keys`` describes the tuples under which attempts are counted.
 
-- The status is "" for a success. It may have a prefix, such as ``LONG_POLL``. Attempts with a
-  prefix get their own row in the report.
-- The latency bucket may be replaced by a negative marker, such as ``FAILED``.
+A *stream* is an attempt whose body can stay open for long. Its age decides how it counts:
+
+- If it ends before ``SERVED_S`` (10 s), it counts with its result, like any other attempt.
+- Once it has been open for ``SERVED_S``, it counts as a success.
+- If it then breaks before ``STREAM_S`` (60 s), a failure replaces that success (see
+  ``retractions``). After ``STREAM_S``, it remains a success however it ends.
 
 Any thread may count. If threads share a tally, a direct update of ``attempts`` or ``calls`` needs
 ``counter_lock``.
-
-A stream counts when it ends, or as a success once it has been open for ``SERVED_S``. If it then
-breaks before ``STREAM_S``, its error replaces a success. A report cannot take back an earlier one,
-so the tally omits one of the instance's next successes instead. This is called a *retraction*.
 """
 
 from collections import defaultdict
@@ -20,69 +19,46 @@ from collections.abc import Hashable, Iterable
 from typing import Final, Literal, NamedTuple
 
 from waypost._os.counter_lock import counter_lock
+from waypost._protocol.reports.attempt_keys import (
+    FAILED,
+    LONG_POLL,
+    PAGE_FAILURE,
+    PAGE_PART,
+    RETRACTED,
+    UNTIMED,
+    AttemptKey,
+    RouteKey,
+    Target,
+    bucket_for,
+)
+from waypost._protocol.reports.report_rows import build_rows
+from waypost._protocol.reports.retractions import Retractions
 from waypost._protocol.reports.routes import RouteCounts
 from waypost._protocol.reports.statuses import CANCELED, CONNECT, FAILURES, REDIRECT, REDIRECT_LOOP
 from waypost._protocol.reports.traffic import (
-    OVERDUE_S,
     ROWS_PER_REPORT_MAX,
     SERVED_S,
     STREAM_S,
     CallCounts,
-    Counts,
-    InstanceCounts,
-    PageRole,
     TrafficReport,
     TrafficSource,
-    bucket_of,
 )
 from waypost.model import InstanceId, ServiceName
 
-FAILED: Final = -1
-"""The value that replaces the latency bucket of an attempt that failed."""
-UNTIMED: Final = -2
-"""The value that replaces the latency bucket of an attempt that has no meaningful duration."""
-OVERDUE: Final = -3
-"""The value that replaces the latency bucket of an open attempt that is overdue."""
-RETRACTED: Final = -4
-"""The value that replaces the latency bucket of a success that has turned out to be an error."""
-LONG_POLL: Final = "long poll "
-"""The prefix of the status of an attempt that belongs into a row with ``is_long_poll``."""
-PAGE_PART: Final = "page part "
-_PAGE_FAILURE: Final = "page failure "
-_PAGE_ROLES: Final[dict[str, PageRole]] = {PAGE_PART: "part", _PAGE_FAILURE: "failure"}
-"""The prefixes of the statuses that belong into a row with a ``page_role``."""
-_FAILED_PAGES_MAX: Final = 4_096
-"""The number of failed page loads that are remembered. Clients can invent any number of them."""
-_RETRACTED_REPORTS: Final = 12
-"""The number of reports in which a retraction can find a success, which take about a minute."""
-OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 10**9)
-
 CallResult = Literal["answered", "failed", "no_instance"]
 _PageFault = Literal["error", "missing file", "client error"]
-_Row = tuple[ServiceName, InstanceId, str]
-"""A service, an instance and its version."""
-AttemptKey = tuple[ServiceName, InstanceId, str, str, int]
-"""A service, an instance, its version, a status and a latency bucket."""
-RouteKey = tuple[ServiceName, InstanceId, str, str, str]
-"""A service, an instance, its version, a status and a route."""
-_Series = tuple[ServiceName, InstanceId, str, str]
-"""An ``AttemptKey`` without its bucket."""
+
+_FAILED_PAGES_MAX: Final = 4_096
+"""The number of failed page loads that are remembered. Clients can invent any number of them."""
 _WITHOUT_ROUTE: Final = (CONNECT, PAGE_PART + CONNECT, LONG_POLL + CANCELED)
-"""A failed connection, or the end of a long poll, says nothing about a route."""
-
-
-class _Retraction(NamedTuple):
-    """The successes that are still to be omitted, and the number of reports left for that."""
-
-    successes: int
-    reports_left: int
+"""The statuses that are not counted by route, because the route is not their cause."""
 
 
 class PagePart(NamedTuple):
-    """An attempt that belongs to a web page. See ``PageRole``."""
+    """A request that a web page has made, such as for a script or an image."""
 
     load_id: bytes = b""
-    """The page load that the attempt can fail, or b"" if there is none."""
+    """The id of the page load that fails if this request fails, or b"" if there is none."""
     may_be_missing: bool = False
     """Whether the page works without the file, as it does without an image."""
     may_redirect: bool = True
@@ -99,33 +75,8 @@ def _page_fault(part: PagePart, status: str) -> _PageFault | None:
     return "error" if status in FAILURES else "client error"
 
 
-def _split_status(text: str) -> tuple[str, str]:
-    """Return the prefix of a key's status, which may be "", and the status itself."""
-    status = text.rpartition(" ")[2]
-    return text.removesuffix(status), status
-
-
-def bucket_for(status: str, latency_ns: int | None) -> int:
-    """Return the latency bucket of an attempt that has ended, or the value that replaces it."""
-    if status in FAILURES:
-        return FAILED
-    return UNTIMED if latency_ns is None else bucket_of(latency_ns)
-
-
-def long_poll_status(status: str, bucket: int) -> str:
-    """Return the status for the key of an attempt that may be a long poll.
-
-    The status gets the prefix ``LONG_POLL`` if the attempt was canceled, or if it has waited for
-    ``OVERDUE_S`` without an error.
-    """
-    has_waited = not status and (bucket == OVERDUE or bucket >= OVERDUE_BUCKET)
-    if has_waited or status == CANCELED:
-        return LONG_POLL + status
-    return status
-
-
 def is_early(age_ns: float) -> bool:
-    """Return True if a stream that breaks at this age has failed."""
+    """Return True if a stream is so young that a break counts as a failure."""
     return age_ns < STREAM_S * 1e9
 
 
@@ -133,7 +84,7 @@ class Tally:
     """The attempts and calls since the last report."""
 
     __slots__ = (
-        "_failed_pages", "_retracted", "attempts", "calls", "routes", "streams", "uncounted",
+        "_failed_pages", "_retractions", "attempts", "calls", "routes", "streams", "uncounted",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -146,10 +97,9 @@ class Tally:
         """The time at which each open stream began, in nanoseconds."""
         self.uncounted: dict[Hashable, AttemptKey] = {}
         """The open streams that have not been counted, and the success that each would count as."""
-        self._retracted: dict[_Series, _Retraction] = {}
-        """The retractions that have not yet found successes to omit. They outlast a report."""
+        self._retractions = Retractions()
         self._failed_pages: dict[tuple[bytes, _PageFault], None] = {}
-        """The latest page loads that have failed, and their faults. The oldest is first."""
+        """An ordered set of the (load id, fault) pairs that were counted, the oldest first."""
 
     def count(self, key: AttemptKey, count: int = 1) -> None:
         """Count attempts under a key."""
@@ -164,11 +114,11 @@ class Tally:
             if route and status not in _WITHOUT_ROUTE:
                 self.routes.add((service, instance_id, version, status, route), 1)
 
-    def judge_page(self, row: _Row, part: PagePart, status: str) -> None:
+    def judge_page(self, target: Target, part: PagePart, status: str) -> None:
         """Count a page load as failed if the status of one of its parts shows that it is broken.
 
-        A load fails at most once by each kind of fault. A missing file or a 401 that every version
-        has therefore cannot hide a fault of another kind.
+        A load is counted at most once for each kind of fault. If it were counted only once in all,
+        a file that is missing in every version could hide a server error of the new version.
         """
         if status == REDIRECT and not part.may_redirect:
             status = REDIRECT_LOOP
@@ -184,16 +134,20 @@ class Tally:
             if len(self._failed_pages) > _FAILED_PAGES_MAX:
                 oldest = next(iter(self._failed_pages))
                 del self._failed_pages[oldest]
-            self.attempts[*row, _PAGE_FAILURE + status, bucket] += 1
+            self.attempts[*target, PAGE_FAILURE + status, bucket] += 1
 
     def open_stream(self, stream: Hashable, success: AttemptKey, now_ns: int) -> None:
-        """Follow an attempt that has begun to stream. It must end with ``end_stream``."""
+        """Track an attempt that has begun to stream, until ``end_stream`` or ``forget_stream``.
+
+        ``stream`` is any value that identifies the attempt. ``success`` is the key under which it
+        is counted if it stays open for ``SERVED_S``.
+        """
         if stream not in self.streams:  # Its request may have begun to stream before its response.
             self.streams[stream] = now_ns
             self.uncounted[stream] = success
 
     def forget_stream(self, stream: Hashable) -> None:
-        """Stop following a stream that has turned out to be no attempt."""
+        """Stop tracking a stream, without counting its end."""
         self.streams.pop(stream, None)
         self.uncounted.pop(stream, None)
 
@@ -204,7 +158,8 @@ class Tally:
             if age_ns < SERVED_S * 1e9:
                 continue
             # ``pop`` is atomic, so either this thread or the one that ends the stream counts it.
-            if success := self.uncounted.pop(stream, None):
+            success = self.uncounted.pop(stream, None)
+            if success:
                 self.count(success)
 
     def end_stream(self, stream: Hashable, key: AttemptKey, now_ns: int, route: str = "") -> None:
@@ -216,18 +171,18 @@ class Tally:
         if bucket == FAILED and is_young:
             with counter_lock:
                 self.count_failure(key, route)
-                if success is None:  # The stream has already been counted as a success.
+                if success is None:  # Retract the success that ``count_open_streams`` has counted.
                     prefix = PAGE_PART if status.startswith(PAGE_PART) else ""
                     self.count((service, instance_id, version, prefix, RETRACTED))
-        elif success is not None:
+        elif success is not None:  # The stream has not been counted yet.
             # A stream that has lasted for ``STREAM_S`` is a success, however it has ended.
             self.count(key if is_young else success)
 
-    def revise(self, row: _Row, failure: str, count: int = 1) -> None:
+    def revise(self, target: Target, failure: str, count: int = 1) -> None:
         """Count failures in place of successes that have already been counted."""
         with counter_lock:
-            self.attempts[*row, failure, FAILED] += count
-            self.attempts[*row, "", RETRACTED] += count
+            self.attempts[*target, failure, FAILED] += count
+            self.attempts[*target, "", RETRACTED] += count
 
     def add(
         self,
@@ -247,26 +202,17 @@ class Tally:
     ) -> list[TrafficReport]:
         """Return the counts as reports of an allowed size, and reset them."""
         attempts, routes = self.take_attempts()
-        rows = list(self._rows_of(attempts).items())
+        self._retractions.apply_to(attempts)
+        rows = build_rows(attempts, routes)
         calls = list(self._take_calls().items())
-
-        routes_by_row = defaultdict[tuple[_Row, str], list[tuple[str, str, int]]](list)
-        for (service, instance_id, version, full_status, route), count in routes.items():
-            prefix, status = _split_status(full_status)
-            routes_by_row[(service, instance_id, version), prefix].append((route, status, count))
 
         reports: list[TrafficReport] = []
         for start in range(0, max(len(rows), len(calls)), ROWS_PER_REPORT_MAX):
-            part = slice(start, start + ROWS_PER_REPORT_MAX)
+            end = start + ROWS_PER_REPORT_MAX
             report = TrafficReport(
-                consumer, period_ms, services={}, calls=dict(calls[part]), source=source
+                consumer, period_ms, services={}, calls=dict(calls[start:end]), source=source
             )
-            for (key, prefix), counts in rows[part]:
-                service, instance_id, version = key
-                row_routes = routes_by_row.get((key, prefix), [])
-                row = InstanceCounts(instance_id, version, counts, row_routes)
-                row.is_long_poll = prefix == LONG_POLL
-                row.page_role = _PAGE_ROLES.get(prefix, "")
+            for service, row in rows[start:end]:
                 report.services.setdefault(service, []).append(row)
             reports.append(report)
         return reports
@@ -284,94 +230,22 @@ class Tally:
 
     def add_all(
         self,
-        row: _Row,
+        target: Target,
         attempts: Iterable[tuple[AttemptKey, int]],
         routes: Iterable[tuple[RouteKey, int]],
     ) -> None:
         """Add another tally's result of ``take_attempts``.
 
-        ``row`` replaces the service, the instance and the version in each of its keys.
+        ``target`` replaces the service, the instance and the version in each of its keys.
         """
         with counter_lock:
             for (_, _, _, status, bucket), count in attempts:
-                self.attempts[*row, status, bucket] += count
+                self.attempts[*target, status, bucket] += count
             for (_, _, _, status, route), count in routes:
-                self.routes.add((*row, status, route), count)
-
-    def _rows_of(self, attempts: dict[AttemptKey, int]) -> dict[tuple[_Row, str], Counts]:
-        """Apply the retractions, and sum up the attempts by row and status prefix.
-
-        Call this once per report, because it also ages the retractions.
-        """
-        rows = defaultdict[tuple[_Row, str], Counts](Counts)
-        for key, count in self._without_retracted(attempts).items():
-            service, instance_id, version, full_status, bucket = key
-            prefix, status = _split_status(full_status)
-            counts = rows[(service, instance_id, version), prefix]
-            if bucket == OVERDUE:
-                counts.overdue += count
-                continue
-
-            counts.requests += count
-            if status == REDIRECT:
-                counts.redirects += count
-                status = ""
-            if status:
-                counts.statuses[status] = counts.statuses.get(status, 0) + count
-
-            if bucket == FAILED:
-                counts.errors += count
-                continue
-            if status:  # The attempt has an error status, but has not failed.
-                counts.client_errors += count
-            if bucket != UNTIMED:
-                counts.latency[bucket] = counts.latency.get(bucket, 0) + count
-        return rows
-
-    def _without_retracted(self, attempts: dict[AttemptKey, int]) -> dict[AttemptKey, int]:
-        """Remove the retractions from the attempts, and as many successes as they cancel."""
-        self._note_retractions(attempts)
-        if self._retracted:
-            self._omit_successes(attempts)
-            self._age_retractions()
-        return attempts
-
-    def _note_retractions(self, attempts: dict[AttemptKey, int]) -> None:
-        """Move the counts with the marker ``RETRACTED`` from ``attempts`` to ``_retracted``."""
-        for key in list(attempts):
-            bucket = key[-1]
-            if bucket != RETRACTED:
-                continue
-
-            series = key[:-1]
-            successes = attempts.pop(key)
-            if series in self._retracted:
-                successes += self._retracted[series].successes
-            self._retracted[series] = _Retraction(successes, _RETRACTED_REPORTS)
-
-    def _omit_successes(self, attempts: dict[AttemptKey, int]) -> None:
-        """Subtract the retracted successes from ``attempts``, and keep any that are still owed."""
-        for key in list(attempts):
-            series = key[:-1]
-            bucket = key[-1]
-            if series not in self._retracted or bucket in (FAILED, OVERDUE):
-                continue
-
-            owed, reports_left = self._retracted[series]
-            count = attempts.pop(key)
-            self._retracted[series] = _Retraction(max(0, owed - count), reports_left)
-            if count > owed:
-                attempts[key] = count - owed
-
-    def _age_retractions(self) -> None:
-        """Count one report for each retraction, and forget those that are done or too old."""
-        remaining: dict[_Series, _Retraction] = {}
-        for series, (successes, reports_left) in self._retracted.items():
-            if successes and reports_left:
-                remaining[series] = _Retraction(successes, reports_left - 1)
-        self._retracted = remaining
+                self.routes.add((*target, status, route), count)
 
     def _take_calls(self) -> dict[ServiceName, CallCounts]:
+        """Return the counts of the calls by service, and reset them."""
         empty = defaultdict[tuple[ServiceName, CallResult], int](int)
         with counter_lock:
             calls = self.calls

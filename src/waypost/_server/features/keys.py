@@ -12,13 +12,13 @@ from itertools import chain
 from typing import Final, assert_never
 
 from waypost._protocol.access.key_names import short_key
-from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.health_checks import (
+from waypost._protocol.check_validation import (
     validate_check,
     validate_check_id,
     validate_node,
     validate_node_name,
 )
+from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.instance_address import refuse_mtls_key
 from waypost._protocol.native.commands import (
     CheckKey,

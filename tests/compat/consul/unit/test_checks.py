@@ -9,7 +9,8 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
-from waypost._protocol.health_checks import Check, validate_check
+from waypost._protocol.check_validation import validate_check
+from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import PutCheck
 from waypost.errors import Invalid
 

@@ -2,7 +2,8 @@
 
 import pytest
 
-from waypost._protocol.reports.tally import FAILED, UNTIMED, Tally
+from waypost._protocol.reports.attempt_keys import FAILED, UNTIMED
+from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import ROWS_PER_REPORT_MAX, CallCounts, Counts, bucket_of
 from waypost._server.features.traffic.report_validation import validate_report
 from waypost.errors import Invalid

@@ -5,7 +5,7 @@ An agent is a process on each machine that serves the local clients and runs the
 
 from functools import partial
 
-from waypost._protocol.health_checks import validate_node_name
+from waypost._protocol.check_validation import validate_node_name
 from waypost._protocol.native import agent_wire, wire
 from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.requester import Requester, Work, within_limits

@@ -5,8 +5,9 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from waypost._protocol.check_validation import validate_checks
 from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.health_checks import Check, validate_checks
+from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import (
     CheckCommand,
     ClientCommand,

@@ -13,7 +13,8 @@ from typing import Final, cast
 
 import msgspec
 
-from waypost._protocol.health_checks import NodeEntry, validate_node
+from waypost._protocol.check_validation import validate_node
+from waypost._protocol.health_checks import NodeEntry
 from waypost._protocol.native import agent_wire, wire
 from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX, Frame, FrameReader, encode_frame
 from waypost._protocol.native.standing import STANDING_INTERVAL_S

@@ -12,7 +12,8 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from waypost._protocol.health_checks import Check, validate_check_count, validate_checks
+from waypost._protocol.check_validation import validate_check_count, validate_checks
+from waypost._protocol.health_checks import Check
 from waypost._protocol.json_views import InstanceView
 from waypost._protocol.overrides import REASON_CHARS_MAX
 from waypost._server.api.rest.check_bodies import OwnCheck

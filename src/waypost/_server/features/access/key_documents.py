@@ -16,7 +16,8 @@ from urllib.request import getproxies_environment
 
 import httpx2
 
-from waypost._protocol.access.trust_rules import TrustRule, is_safe_url
+from waypost._protocol.access.trust_rule_validation import is_safe_url
+from waypost._protocol.access.trust_rules import TrustRule
 
 FETCH_S: Final = 3.0
 """The timeout for each step of a request to the issuer. Clients do not wait much longer."""

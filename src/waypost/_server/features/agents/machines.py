@@ -27,6 +27,7 @@ from typing import Final
 
 from msgspec import structs
 
+from waypost._protocol.check_validation import validate_node_name
 from waypost._protocol.health_checks import (
     ALIVE,
     SESSION_TTL_MS,
@@ -36,7 +37,6 @@ from waypost._protocol.health_checks import (
     NodeName,
     agent_session,
     is_live_agent,
-    validate_node_name,
 )
 from waypost._protocol.native import agent_wire, wire
 from waypost._protocol.native.commands import Command, PutCheck, PutNode, RemoveMachine

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from waypost._protocol.check_validation import validate_node
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import (
     ALIVE,
@@ -31,7 +32,6 @@ from waypost._protocol.health_checks import (
     check_hash,
     cut_output,
     is_live_agent,
-    validate_node,
 )
 from waypost._protocol.native import agent_wire, wire
 from waypost._protocol.native.change_counters import COUNTERS, EPOCH_BYTES, counter_of

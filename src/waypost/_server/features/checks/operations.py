@@ -10,6 +10,13 @@ from typing import Literal
 
 from msgspec import structs
 
+from waypost._protocol.check_validation import (
+    validate_check,
+    validate_check_id,
+    validate_check_owner,
+    validate_node,
+    validate_node_name,
+)
 from waypost._protocol.health_checks import (
     ALIVE,
     DIALLED_KINDS,
@@ -18,11 +25,6 @@ from waypost._protocol.health_checks import (
     NodeEntry,
     NodeName,
     cut_output,
-    validate_check,
-    validate_check_id,
-    validate_check_owner,
-    validate_node,
-    validate_node_name,
 )
 from waypost._protocol.native.commands import (
     CheckCommand,

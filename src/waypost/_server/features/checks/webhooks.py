@@ -7,7 +7,8 @@ check reveals too. Redirects are not followed, because they would send the body 
 
 from typing import Final
 
-from waypost._protocol.health_checks import Check, validate_check
+from waypost._protocol.check_validation import validate_check
+from waypost._protocol.health_checks import Check
 from waypost._server.features.checks.probe import Probes, where
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.transport.dialer import Dialer, NotDialled

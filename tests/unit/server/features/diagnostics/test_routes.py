@@ -6,7 +6,8 @@ import pytest
 from tests.unit.server.api.test_traffic import TrafficHarness, traffic_harness
 from tests.unit.server.api.tokens import enforce, token_for
 from waypost._protocol.access.identities import Grants
-from waypost._protocol.reports.tally import FAILED, Tally
+from waypost._protocol.reports.attempt_keys import FAILED
+from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficReport, TrafficSource
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.features.diagnostics.bundle import node_bundle
