@@ -35,7 +35,7 @@ LOGGERS = {
     "_server/transport/peers.py": "waypost.cluster",
     "_server/features/agents/machines.py": "waypost.health_checks",
     "_server/features/checks/": "waypost.health_checks",
-    "_server/registry/audit/trail.py": "waypost.audit",
+    "_server/registry/audit/": "waypost.audit",
     "_compat/sync/": "waypost.sync",
     "_server/": "waypost.server",
 }

@@ -27,6 +27,7 @@ from waypost._protocol.native.commands import (
 )
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Applied
+from waypost._server.registry.audit import line_files, records
 from waypost._server.registry.audit import trail as audit_log
 from waypost._server.registry.audit.retention import copy_fairly
 from waypost._server.registry.audit.trail import AuditTrail, time_text
@@ -105,8 +106,8 @@ def test_line_has_actor_address_time_and_commands_but_no_secret(
 def test_fast_and_generic_descriptions_are_equal(port: int, name: str) -> None:
     command = Register(Instance("orders", "i1", "10.0.0.1", port, node="web-1", name=name))
 
-    generic = {"what": "register"} | audit_log._fields(command)
-    assert msgspec.json.encode(audit_log._describe(command, 1)) == msgspec.json.encode(generic)
+    generic = {"what": "register"} | records._logged_fields(command)
+    assert msgspec.json.encode(records.command_record(command, 1)) == msgspec.json.encode(generic)
 
 
 def test_registration_on_a_node_is_logged_with_the_node(tmp_path: Path) -> None:
@@ -157,9 +158,9 @@ def test_entries_replayed_after_a_restart_are_logged_once(tmp_path: Path, torn: 
 def test_rotation_keeps_the_newest_lines_searchable_by_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(audit_log, "FILE_BYTES_MAX", 1_000)
-    monkeypatch.setattr(audit_log, "FILES_MAX", 3)
-    monkeypatch.setattr(audit_log, "_CHUNK_BYTES", 100)
+    monkeypatch.setattr(line_files, "FILE_BYTES_MAX", 1_000)
+    monkeypatch.setattr(line_files, "FILES_MAX", 3)
+    monkeypatch.setattr(line_files, "_CHUNK_BYTES", 100)
     trail = AuditTrail(str(tmp_path), lambda: WALL_MS)
     for revision, applied in entries(100):
         trail.applied(revision, applied)
@@ -195,7 +196,7 @@ def test_denials_are_merged_per_identity_and_minute(tmp_path: Path) -> None:
 def test_flood_of_writes_does_not_displace_other_lines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flood: str
 ) -> None:
-    monkeypatch.setattr(audit_log, "FILE_BYTES_MAX", 4_000)
+    monkeypatch.setattr(line_files, "FILE_BYTES_MAX", 4_000)
     trail, feed = AuditTrail(str(tmp_path), lambda: WALL_MS), Feed()
     feed.one(PutIdentity("pay", Grants(), SECRET))
     pay = ActFor("pay", feed.catalog.identities.by_name["pay"].generation)
@@ -213,7 +214,7 @@ def test_flood_of_writes_does_not_displace_other_lines(
     assert did[1].get("key") == "by-pay" or flood == "distinct"
     assert did.count({"what": AUDIT_GAPS}) == 1
     sizes = [file.stat().st_size for file in (tmp_path / audit_log.FOLDER).iterdir()]
-    assert len(sizes) == audit_log.FILES_MAX
+    assert len(sizes) == line_files.FILES_MAX
     assert max(sizes) < 4_500
 
 
@@ -221,7 +222,7 @@ def test_flood_of_writes_does_not_displace_other_lines(
 def test_flood_of_denials_does_not_displace_other_identities(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(audit_log, "FILE_BYTES_MAX", 2_000)
+    monkeypatch.setattr(line_files, "FILE_BYTES_MAX", 2_000)
     with contextlib.closing(AuditTrail(str(tmp_path), lambda: WALL_MS)) as trail:
         trail.saw("ann", "log-in", "http", "10.0.0.7", "")
         for number in range(300):

@@ -1,9 +1,13 @@
 """Choose the lines that are discarded when the audit log or the access log is full.
 
 Deleting the oldest lines would let any identity erase the whole log by writing enough. Instead, the
-oldest part of the log is divided by max-min fairness. Each tenant has two shares, one for its
-refused and repeated writes and one for the rest, and divides them among its subjects in the same
-way. Each identity keeps the newest lines that fit, so a flood displaces only its own lines.
+space for old lines is divided by max-min fairness (see ``_fair_limit``), in two steps:
+
+1. The space is divided among the tenants, which are groups of identities (see ``tenants``).
+2. Each tenant's part is divided among its identities.
+
+Refused and repeated writes compete separately from the other writes, so a tenant or an identity has
+up to two *shares*. Each share keeps its newest lines that fit, so a flood displaces only its own.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -19,11 +23,14 @@ _Share = tuple[bytes, bool]
 def copy_fairly(paths: Collection[Path], target: BinaryIO, bytes_max: int) -> bytes:
     """Copy at most ``bytes_max`` bytes of lines from ``paths`` to ``target``, in order.
 
-    Return the last line of the input if the copy has gaps, or b"" if only its start is missing.
+    Returns:
+        The last line of the input if the copy has gaps, which means that a line was dropped after
+        an earlier one was kept. Otherwise, b"".
     """
     shares, sizes = _classify(_lines(paths))
     allowed = _allowances(sizes, bytes_max)
 
+    # Drop the oldest lines of each share until its remaining size is within its allowance.
     has_gaps = False
     line = b""
     for share, line in zip(shares, _lines(paths), strict=True):
@@ -47,19 +54,21 @@ def _lines(paths: Iterable[Path]) -> Iterator[bytes]:
 
 def _classify(lines: Iterable[bytes]) -> tuple[list[_Share], dict[_Share, int]]:
     """Return the share of each line, and the total size of each share."""
-    seen: set[int] = set()
+    content_hashes: set[int] = set()
     shares: list[_Share] = []
     sizes: dict[_Share, int] = {}
-    known: dict[_Share, _Share] = {}  # Lines share these tuples, to save memory.
+    interned: dict[_Share, _Share] = {}  # Lines reuse these tuples, to save memory.
 
     for line in lines:
-        _, _, content = line.partition(b'"by":"')  # Skip the time and the revision.
+        # A line looks like {"time":"...","revision":7,"by":"IDENTITY",...}. The content starts at
+        # the identity, so it is the same for a write that is repeated later.
+        _, _, content = line.partition(b'"by":"')
         identity, _, _ = content.partition(b'"')
-        is_repeated_or_refused = hash(content) in seen or b'"refused":' in content
-        seen.add(hash(content))
+        is_repeated_or_refused = hash(content) in content_hashes or b'"refused":' in content
+        content_hashes.add(hash(content))
 
         share = identity, is_repeated_or_refused
-        shares.append(known.setdefault(share, share))
+        shares.append(interned.setdefault(share, share))
         sizes[share] = sizes.get(share, 0) + len(line)
 
     return shares, sizes
@@ -67,22 +76,29 @@ def _classify(lines: Iterable[bytes]) -> tuple[list[_Share], dict[_Share, int]]:
 
 def _allowances(sizes: dict[_Share, int], total: int) -> dict[_Share, int]:
     """Return the number of bytes that each identity's share may keep."""
-    tenants: dict[tuple[str, bool], dict[_Share, int]] = {}
+    sizes_by_tenant: dict[tuple[str, bool], dict[_Share, int]] = {}
     for share, size in sizes.items():
         identity, is_repeated_or_refused = share
         tenant = tenant_of(identity.decode(errors="replace"))
-        subjects = tenants.setdefault((tenant, is_repeated_or_refused), {})
-        subjects[share] = size
+        identity_sizes = sizes_by_tenant.setdefault((tenant, is_repeated_or_refused), {})
+        identity_sizes[share] = size
 
-    per_tenant = _fair_share([sum(subjects.values()) for subjects in tenants.values()], total)
+    tenant_totals = [sum(identity_sizes.values()) for identity_sizes in sizes_by_tenant.values()]
+    per_tenant = _fair_limit(tenant_totals, total)
+
     allowed: dict[_Share, int] = {}
-    for subjects in tenants.values():
-        allowed |= dict.fromkeys(subjects, _fair_share(subjects.values(), per_tenant))
+    for identity_sizes in sizes_by_tenant.values():
+        per_identity = _fair_limit(identity_sizes.values(), per_tenant)
+        allowed |= dict.fromkeys(identity_sizes, per_identity)
     return allowed
 
 
-def _fair_share(sizes: Collection[int], total: int) -> int:
-    """Return the highest limit per share with which the shares add up to at most ``total``."""
+def _fair_limit(sizes: Collection[int], total: int) -> int:
+    """Return the limit to which ``sizes`` must be cut, so that they add up to at most ``total``.
+
+    For the sizes 10, 60 and 90 and a total of 100, the limit is 45. The smallest size is kept, and
+    the other two divide the rest equally.
+    """
     for smaller_count, size in enumerate(sorted(sizes)):
         remaining_count = len(sizes) - smaller_count
         if size * remaining_count > total:

@@ -1,0 +1,168 @@
+"""Store a log of JSON lines in a directory of numbered files, with a limit on the total size.
+
+Every line starts with its time, as in ``{"time":"2025-01-31T12:00:00.000Z",...}``. The audit log
+and the access log each have such a directory (see ``trail``).
+"""
+
+import contextlib
+import logging
+import os
+from bisect import bisect
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from itertools import accumulate, pairwise
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from waypost._consensus.storage.files import sync_file
+from waypost._server.registry.audit.retention import copy_fairly
+from waypost.model import Revision
+
+log = logging.getLogger("waypost.audit")
+
+FILE_BYTES_MAX: Final = 16 << 20
+"""The file size at which a new log file is started.
+
+Files are small so that merging the two oldest files is quick and discards little of the log.
+"""
+FILES_MAX: Final = 8
+"""The number of files to retain, which limits each log to about 128 MiB of disk space."""
+_CHUNK_BYTES: Final = 1 << 20
+"""The read size for exporting a log, so that a whole file is never held in memory."""
+_LAST_BYTES: Final = 8 << 20
+"""The number of bytes at the end of a file that are searched for the last complete line.
+
+The value is larger than the longest possible line.
+"""
+
+
+class _LineStart(msgspec.Struct, gc=False):
+    """The fields that are decoded to validate a line. Access log lines have no revision."""
+
+    time: str
+    revision: Revision = 0
+
+
+_decode_line = msgspec.json.Decoder(_LineStart).decode
+
+
+class LineFiles:
+    """A directory of numbered log files. The oldest two are merged when there are too many.
+
+    A merge drops lines until the rest fits in one file (see ``retention``). The merged file has
+    *gaps* if lines are missing after the first line that was kept.
+    """
+
+    def __init__(self, folder: Path, gaps_line: Callable[[bytes], bytes] | None = None) -> None:
+        """Open a directory.
+
+        ``gaps_line`` receives the last line of two merged files, and returns a line that marks the
+        gaps. That line is appended to the merged file if it has gaps.
+        """
+        self._folder = folder
+        self.failure = ""
+        """The reason why the latest append failed, or "" if it succeeded."""
+        self._gaps_line = gaps_line
+        self.last_revision_at_start = self._repair()
+        """The revision of the last intact line when the directory was opened, or 0."""
+
+    def lines(self, since: str, written: Future[None]) -> Iterator[bytes]:
+        """Wait for ``written``, then yield the intact lines from the time ``since`` onward."""
+        written.result()
+        for path in self._files():
+            with path.open("rb") as file:
+                # ``readline`` completes the line in which the chunk would otherwise end.
+                while chunk := file.read(_CHUNK_BYTES) + file.readline():
+                    lines = chunk.splitlines(keepends=True)
+                    recent = [line for line in lines if time_of(line) >= since]
+                    intact = [line for line in recent if _parse(line) is not None]
+                    if intact:
+                        yield b"".join(intact)
+
+    def _files(self) -> list[Path]:
+        """Return the log files, oldest first."""
+        return sorted(self._folder.glob("[0-9]" * 20 + ".jsonl"))
+
+    def append(self, chunks: list[bytes]) -> None:
+        """Append lines. Disk errors are only recorded, because they must not stop the node."""
+        try:
+            while chunks:
+                flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
+                with os.fdopen(os.open(self._file_with_room(), flags, 0o600), "ab") as file:
+                    room = FILE_BYTES_MAX - file.tell()
+                    end_offsets = list(accumulate(map(len, chunks)))
+                    # Write the chunks that fit and one more, so that the file becomes full and
+                    # the next iteration starts a new one.
+                    count = bisect(end_offsets, room) + 1
+                    file.write(b"".join(chunks[:count]))
+                chunks = chunks[count:]
+            self.failure = ""
+        except OSError as error:
+            if not self.failure:
+                log.error("Some audit lines could not be written: %s", error)
+            self.failure = str(error)
+
+    def _file_with_room(self) -> Path:
+        """Return the file to append to. If a new one is needed, first merge the excess files."""
+        files = self._files()
+        if files and files[-1].stat().st_size <= FILE_BYTES_MAX:
+            return files[-1]
+
+        self._folder.mkdir(0o700, parents=True, exist_ok=True)
+        # The limit must cover the new file and one file into which the oldest ones are merged.
+        untouched_count = FILES_MAX - 2
+        oldest = files[:-untouched_count]
+        for older, newer in pairwise(oldest):
+            self._merge(older, newer)
+
+        number = int(files[-1].stem) + 1 if files else 1
+        return self._folder / f"{number:020}.jsonl"
+
+    def _merge(self, older: Path, newer: Path) -> None:
+        """Replace two files with one, whose space is shared fairly among the identities."""
+        merged = self._folder / "merging"
+        try:
+            flags = os.O_WRONLY | os.O_TRUNC | os.O_CREAT
+            with os.fdopen(os.open(merged, flags, 0o600), "wb") as file:
+                last_line = copy_fairly((older, newer), file, FILE_BYTES_MAX)
+                has_gaps = bool(last_line)  # ``copy_fairly`` returns b"" if there are no gaps.
+                if has_gaps and self._gaps_line is not None:
+                    file.write(self._gaps_line(last_line))
+                file.flush()
+                sync_file(file.fileno())
+            merged.replace(newer)
+        finally:
+            merged.unlink(missing_ok=True)
+        older.unlink()
+
+    def _repair(self) -> Revision:
+        """Truncate a partial line left by a power failure, and return the last intact revision."""
+        for path in reversed(self._files()):
+            with path.open("rb") as file:
+                start = max(0, file.seek(0, os.SEEK_END) - _LAST_BYTES)
+                file.seek(start)
+                *lines, partial = file.read().split(b"\n")
+                if partial:
+                    with contextlib.suppress(OSError):  # The file system may be read-only.
+                        os.truncate(path, file.tell() - len(partial))
+
+            for line in reversed(lines):
+                if (parsed := _parse(line)) is not None:
+                    return parsed.revision
+                log.warning("Ignoring a damaged line in %s.", path)
+        return 0
+
+
+def _parse(line: bytes) -> _LineStart | None:
+    """Return the first fields of a line, or None if the line is damaged."""
+    try:
+        return _decode_line(line.decode())
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return None
+
+
+def time_of(line: bytes) -> str:
+    """Extract the timestamp from the start of a line."""
+    return line[len('{"time":"') :].partition(b'"')[0].decode(errors="replace")
