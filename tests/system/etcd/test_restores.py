@@ -16,7 +16,7 @@ from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.engine.etcd.log_setup import create_registry, init_registry
 from waypost._server.engine.etcd.restores import read_registry_id
-from waypost._server.interop.etcd import client as etcd_client
+from waypost._server.interop.etcd import channels as etcd_channels
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.pki.cluster_secret import generate_cluster_secret
@@ -114,7 +114,7 @@ async def test_running_node_logs_in_again_and_names_the_restore(
     async with diskless(settings) as a:
         server.ctl("snapshot", "save", str(tmp_path / "backup"))
         await a.add(30)
-        monkeypatch.setattr(etcd_client, "CALL_S", 0.2)
+        monkeypatch.setattr(etcd_channels, "CALL_S", 0.2)
         await asyncio.to_thread(server.restore, tmp_path / "backup")
 
         await wait_until(lambda: a.fatal_errors)

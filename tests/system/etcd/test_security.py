@@ -21,6 +21,7 @@ from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.engine.etcd.log_setup import create_registry
 from waypost._server.engine.etcd.preflight import preflight
+from waypost._server.interop.etcd import channels as etcd_channels
 from waypost._server.interop.etcd import client as etcd_client
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
@@ -213,7 +214,7 @@ async def test_client_logs_in_again_after_a_timeout(
         await client.range(request)
         before = _logins(guarded)
         with monkeypatch.context() as patch:
-            patch.setattr(etcd_client, "CALL_S_MAX", 0.05)
+            patch.setattr(etcd_channels, "CALL_S_MAX", 0.05)
             guarded.pause()
             try:
                 with pytest.raises(TimedOut):
@@ -251,7 +252,7 @@ async def test_rejected_logins_back_off(
 async def test_timeout_grows_until_a_slow_etcd_can_respond(
     guarded: EtcdServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(etcd_client, "CALL_S", 0.005)  # A login takes ten times as long.
+    monkeypatch.setattr(etcd_channels, "CALL_S", 0.005)  # A login takes ten times as long.
     with closing(EtcdClient(_user(guarded))) as client:
         client.read_s = 60
 

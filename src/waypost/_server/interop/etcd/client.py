@@ -2,7 +2,7 @@
 
 A call that raises ``TimedOut`` may have been applied. A call that raises any other error has not
 been applied. Every response must carry the same etcd cluster id as the first response, or
-``CorruptData`` is raised.
+``CorruptData`` is raised. ``channels`` has the connections to the endpoints.
 
 The client uses grpcio with hand-encoded messages (see ``rpc``) instead of an etcd library. aetcd
 1.0 is no faster, has no type hints and requires the protobuf runtime. etcd's JSON gateway takes
@@ -14,18 +14,14 @@ event loop per process.
 import asyncio
 import contextlib
 import math
-import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from importlib import import_module
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
-from urllib.parse import urlsplit
 
 from waypost._client.link.backoff import Backoff
-from waypost._net.host_names import server_names
-from waypost._net.host_port import join_host_port
 from waypost._os.rng import random
 from waypost._server.interop.etcd import rpc
+from waypost._server.interop.etcd.channels import Channels, call_metadata, messages_of
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import (
     CorruptData,
@@ -40,17 +36,6 @@ from waypost.errors import (
 if TYPE_CHECKING:
     import grpc
 
-CALL_S: Final = 2.0
-"""The timeout for one attempt of an etcd call while etcd responds quickly.
-
-The value is below etcd's own 7 s timeout, so that the client switches to another endpoint sooner.
-"""
-CALL_S_MAX: Final = 8.0
-"""The longest timeout for one attempt while etcd is slow. By then, etcd has given up itself."""
-_CALL_FACTOR: Final = 3
-"""The timeout as a multiple of the slowest recent call, which leaves a margin for variation."""
-_CALL_HALF_LIFE_S: Final = 10.0
-"""The time in which a raised timeout halves, so that failover is soon fast again."""
 READ_S: Final = 5.0
 """The total time for which an idempotent call is retried.
 
@@ -66,33 +51,16 @@ Each login costs etcd about 100 ms of CPU for bcrypt, whether or not the passwor
 _TOKEN_LASTS_S: Final = 1.0
 """How long etcd must accept a token for the login to count as successful."""
 
-_OPTIONS: Final = (
-    ("grpc.max_receive_message_length", -1),
-    ("grpc.max_send_message_length", -1),
-    # Ping every 10 s, because etcd disconnects clients that ping more often than every 5 s.
-    ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.keepalive_timeout_ms", 5_000),
-    ("grpc.http2.max_pings_without_data", 0),
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    # Despite its name, this option is the connect timeout.
-    ("grpc.min_reconnect_backoff_ms", 3_000),
-    ("grpc.max_reconnect_backoff_ms", 1_000),
-    ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.enable_http_proxy", 0),
+_CREDENTIAL_CODES: Final = (
+    "PERMISSION_DENIED",
+    "UNAUTHENTICATED",
+    "FAILED_PRECONDITION",
+    "INVALID_ARGUMENT",
 )
-_NEEDS_LEADER: Final = ("hasleader", "true")
-"""The gRPC metadata that tells an etcd member to reject requests while it has no leader.
-
-Without this metadata, calls and watches would hang until a leader is elected.
-"""
-
-_READ_AHEAD: Final = 64
-"""The maximum number of watch messages to buffer.
-
-The limit bounds memory use if messages arrive faster than the event loop processes them.
-"""
-
-_Metadata = tuple[tuple[str, str], ...]
+"""The gRPC status codes with which etcd rejects a login or a user's permissions."""
+_CREDENTIALS_FIX: Final = (
+    "Check the username and password, and that the user's role can read and write under the prefix."
+)
 
 
 def load_grpc() -> None:
@@ -123,44 +91,22 @@ class EtcdClient:
 
     def __init__(self, settings: EtcdSettings) -> None:
         load_grpc()
-        self._settings = settings
-        self._targets = [_target(endpoint) for endpoint in settings.endpoints]
-        if not self._targets:
-            raise Invalid(
-                "No etcd endpoint is configured. Specify at least one, as http://host:port.",
-                field="etcd",
-            )
-        self._credentials = _credentials(settings)
-        self._channels: dict[int, grpc.Channel] = {}
-        self._current = 0
-        """The position of the endpoint in use. Methods call such a position ``number``."""
-        self._token = ""
-        self._login: asyncio.Task[str] | None = None
-        """The latest login, which all callers without a token wait for."""
-        self._failed_logins = 0
-        """The number of recent logins that failed, or whose token may not have lasted."""
-        self._logged_in_s = math.inf
-        """The loop time at which the latest login succeeded, or infinity if it has not."""
-        self._slowest_s = 0.0
-        """The duration of the slowest recent call, as of the loop time ``_slowest_at_s``."""
-        self._slowest_at_s = 0.0
+        self._channels = Channels(settings)
+        self._auth = _Authenticator(settings, self._channels)
         self.read_s = READ_S
+        """The total time for which an idempotent call is retried."""
         self.cluster_id = 0
         """The expected etcd cluster id, or 0 to adopt the id from the first response."""
 
     @property
     def endpoint(self) -> str:
         """The endpoint that is currently in use."""
-        return self._settings.endpoints[self._current]
+        return self._channels.urls[self._channels.current]
 
     def close(self) -> None:
         """Close all connections, failing any calls in progress."""
-        if self._login is not None:
-            self._login.cancel()
-        channels = self._channels
-        self._channels = {}
-        for channel in channels.values():
-            channel.close()
+        self._auth.cancel_login()
+        self._channels.close()
 
     # etcd operations
 
@@ -214,12 +160,13 @@ class EtcdClient:
     async def has_leader(self) -> bool:
         """Return True if the current endpoint responds and has a leader. This never fails over."""
         # Unlike reads, lease renewals and the status, the member list does not wait for a disk.
+        index = self._channels.current
         try:
-            call, _ = await self._attempt(self._current, rpc.MEMBER_LIST, b"", self._token)
+            call, _ = await self._channels.call(index, rpc.MEMBER_LIST, b"", self._auth.token)
         except TimedOut:
             return False
-        # Since 3.6.9, etcd requires a token here, but a login does wait for the disk. The refusal
-        # is enough, because etcd checks for a leader before it checks the token.
+        # Since 3.6.9, etcd requires a token for this call. A login would wait for the disk, so none
+        # is made. etcd checks for a leader first, so a refusal for a missing token also proves one.
         return call.code().name == "OK" or "user name is empty" in (call.details() or "")
 
     async def database_bytes(self) -> int:
@@ -239,32 +186,31 @@ class EtcdClient:
 
         Raise ``Compacted`` if etcd no longer has the start revision.
         """
-        number = self._current
-        token = await self._authenticated()
+        index = self._channels.current
+        token = await self._auth.current_token()
 
         # Watch is a bidirectional streaming RPC, but only one request is sent, so it can be called
         # as a server-streaming RPC.
-        to_stream: grpc.UnaryStreamMultiCallable[bytes, bytes]
-        to_stream = (await self._channel(number)).unary_stream(rpc.WATCH)
-        call = to_stream(request, metadata=_metadata(token))
+        start_watch = await self._channels.streaming_method(index, rpc.WATCH)
+        call = start_watch(request, metadata=call_metadata(token))
 
         try:
-            async with contextlib.aclosing(_messages_of(call)) as messages:
+            async with contextlib.aclosing(messages_of(call)) as messages:
                 async for encoded in messages:
                     response = rpc.parse_watch(encoded)
                     self._check_cluster_id(response.header)
                     if response.compact_revision:
                         raise Compacted
                     if response.canceled:
-                        self._token = ""
+                        self._auth.token = ""
                         raise Unavailable(f"etcd canceled the watch ({response.cancel_reason}).")
                     yield response
-            self._discard_refused_token(call, token)
-            raise self._translate_error(call, number)
+            self._auth.discard_if_refused(call, token)
+            raise _translate_error(call, self._channels, index)
         finally:
             call.cancel()
 
-    # Retries, authentication and failover
+    # Retries and checks
 
     async def _call_with_retries(self, method: str, request: bytes) -> bytes:
         """Retry a call until it succeeds or ``read_s`` seconds have passed."""
@@ -282,151 +228,15 @@ class EtcdClient:
 
     async def _call(self, method: str, request: bytes) -> bytes:
         """Call an RPC method. If etcd rejects the auth token, retry once with a new token."""
-        number = self._current
-        for is_last in (False, True):
-            token = await self._authenticated()
-            call, response = await self._attempt(number, method, request, token)
+        index = self._channels.current
+        for is_last_attempt in (False, True):
+            token = await self._auth.current_token()
+            call, response = await self._channels.call(index, method, request, token)
             if call.code().name == "OK":
                 return response
-            if is_last or not self._discard_refused_token(call, token):
+            if is_last_attempt or not self._auth.discard_if_refused(call, token):
                 break
-        raise self._translate_error(call, number)
-
-    async def _authenticated(self) -> str:
-        """Return the auth token. Concurrent callers without a token share one login."""
-        if self._token or not self._settings.user:
-            return self._token
-        if self._login is None or self._login.done():
-            self._login = asyncio.create_task(self._log_in())
-        login = self._login
-        # Retrieve the error even if all callers are canceled, so that asyncio does not log it.
-        login.add_done_callback(lambda done: done.cancelled() or done.exception())
-        await asyncio.wait([login])
-        if login.cancelled():
-            raise Unavailable("The connection to etcd was closed.")
-        return login.result()
-
-    async def _log_in(self) -> str:
-        """Obtain a new token, after a backoff that grows with ``_failed_logins``.
-
-        Even a login that succeeds counts as failed at first. The next login resets the count if the
-        token has lasted for ``_TOKEN_LASTS_S``.
-        """
-        loop = asyncio.get_running_loop()
-        settings = self._settings
-        if loop.time() - self._logged_in_s > _TOKEN_LASTS_S:
-            self._failed_logins = 0
-        self._logged_in_s = math.inf
-        await asyncio.sleep(LOGIN.wait_ms(self._failed_logins, random()) / 1000)
-
-        number = self._current
-        request = rpc.authenticate_request(settings.user, settings.password)
-        call, response = await self._attempt(number, rpc.AUTHENTICATE, request, "")
-
-        # An unreachable endpoint has done no work, so the next endpoint can be tried immediately.
-        if call.code().name != "UNAVAILABLE":
-            self._failed_logins += 1
-        if call.code().name != "OK":
-            raise self._translate_error(call, number)
-
-        self._token = rpc.parse_token(response)
-        self._logged_in_s = loop.time()
-        return self._token
-
-    def _discard_refused_token(self, call: "grpc.Call", token: str) -> bool:
-        """Discard the auth token if etcd has rejected it, and return True in that case.
-
-        The token is also discarded after a timeout, but the result is then False. A token contains
-        a Raft index, and etcd blocks the call until it has applied that index, which may never
-        happen after a restore has reset the index.
-        """
-        message = call.details() or ""
-        is_refused = "invalid auth token" in message or "auth store is old" in message
-        if (is_refused or call.code().name == "DEADLINE_EXCEEDED") and self._token == token:
-            self._token = ""
-        return is_refused and bool(token)
-
-    async def _attempt(
-        self, number: int, method: str, request: bytes, token: str
-    ) -> "tuple[grpc.Call, bytes]":
-        """Make one gRPC call, and return the finished call object and the response.
-
-        The response is empty if the call failed.
-        """
-        to_call: grpc.UnaryUnaryMultiCallable[bytes, bytes]
-        to_call = (await self._channel(number)).unary_unary(method)
-
-        loop = asyncio.get_running_loop()
-        began_s = loop.time()
-        wanted_s = _CALL_FACTOR * self._recent_slowest_s(began_s)
-        timeout_s = min(max(CALL_S, wanted_s), CALL_S_MAX)
-        call = to_call.future(request, timeout=timeout_s, metadata=_metadata(token))
-        ended = asyncio.Event()
-
-        def notify(_: object) -> None:
-            # Ignore the RuntimeError that a closed event loop raises. No task is waiting for the
-            # result in that case.
-            with contextlib.suppress(RuntimeError):
-                loop.call_soon_threadsafe(ended.set)
-
-        call.add_done_callback(notify)
-
-        try:
-            await ended.wait()
-        except asyncio.CancelledError:
-            call.cancel()
-            raise
-
-        now_s = loop.time()
-        self._slowest_s = max(self._recent_slowest_s(now_s), now_s - began_s)
-        self._slowest_at_s = now_s
-        response = call.result() if call.code().name == "OK" else b""
-        return call, response
-
-    def _recent_slowest_s(self, now_s: float) -> float:
-        """Return ``_slowest_s``, halved for each ``_CALL_HALF_LIFE_S`` since it was recorded."""
-        return self._slowest_s * math.exp2((self._slowest_at_s - now_s) / _CALL_HALF_LIFE_S)
-
-    async def _channel(self, number: int) -> "grpc.Channel":
-        """Return the channel to an endpoint, and open it if necessary.
-
-        The host name is resolved here, because gRPC would count its lookup toward the timeout of
-        the call, and would forget the result whenever the channel is closed.
-        """
-        if number in self._channels:
-            return self._channels[number]
-        import grpc
-
-        host, port, is_secure = self._targets[number]
-        try:
-            target = _grpc_target(await server_names().resolve(host), port)
-        except (OSError, UnicodeError) as error:
-            self._fail_over(number)
-            raise TimedOut(f"Cannot resolve the name of {self._shown(number)} ({error}).") from None
-
-        if number not in self._channels:
-            options = (*_OPTIONS, ("grpc.default_authority", join_host_port(host, port)))
-            self._channels[number] = (
-                grpc.secure_channel(target, self._credentials, options)
-                if is_secure
-                else grpc.insecure_channel(target, options)
-            )
-        return self._channels[number]
-
-    def _fail_over(self, number: int) -> None:
-        """Switch to the next endpoint, and abort all calls to the failed endpoint.
-
-        If the calls were not aborted, a watch on an unresponsive endpoint would hang for 15 s,
-        until the keepalive timeout.
-        """
-        if self._current == number:
-            self._current = (number + 1) % len(self._targets)
-        channel = self._channels.pop(number, None)
-        if channel is not None:
-            channel.close()
-
-    def _shown(self, number: int) -> str:
-        return f"etcd at {self._settings.endpoints[number]}"
+        raise _translate_error(call, self._channels, index)
 
     def _check_cluster_id(self, header: rpc.ResponseHeader) -> None:
         if not self.cluster_id:
@@ -438,129 +248,124 @@ class EtcdClient:
                 "been replaced or restored from a backup. Check the etcd endpoints."
             )
 
-    def _translate_error(self, call: "grpc.Call", number: int) -> WaypostError:
-        """Return the Waypost error for a failed gRPC call.
 
-        If the failure suggests that the endpoint is down, also switch to the next endpoint.
+class _Authenticator:
+    """Logs in to etcd with a user name and a password, and keeps the resulting token."""
+
+    def __init__(self, settings: EtcdSettings, channels: Channels) -> None:
+        self._settings = settings
+        self._channels = channels
+        self.token = ""
+        """The token from the latest login, or "" if there is none or it has been discarded."""
+        self._login: asyncio.Task[str] | None = None
+        """The latest login, which all callers without a token wait for."""
+        self._recent_logins = 0
+        """The number of logins since the last one whose token lasted for ``_TOKEN_LASTS_S``."""
+        self._logged_in_s = math.inf
+        """The loop time at which the latest login succeeded, or infinity if it has not."""
+
+    def cancel_login(self) -> None:
+        if self._login is not None:
+            self._login.cancel()
+
+    async def current_token(self) -> str:
+        """Return the token, after a login if necessary, or "" if no user is configured.
+
+        Concurrent callers share one login.
         """
-        code = call.code().name
-        message = call.details() or code
-        where = self._shown(number)
+        if self.token or not self._settings.user:
+            return self.token
+        if self._login is None or self._login.done():
+            self._login = asyncio.create_task(self._log_in())
+        login = self._login
+        login.add_done_callback(_retrieve_error)
+        await asyncio.wait([login])
+        if login.cancelled():
+            raise Unavailable("The connection to etcd was closed.")
+        return login.result()
 
-        if code == "OUT_OF_RANGE":
-            raise Compacted
-        if code == "RESOURCE_EXHAUSTED":
-            if "space" in message:
-                return ReadOnly(
-                    f"{where} is full ({message}). Compact and defragment it, then disarm its "
-                    "alarm."
-                )
-            return Overloaded(f"{where} is overloaded ({message}). Try again shortly.")
-        if code == "DATA_LOSS":
-            return ReadOnly(
-                f"{where} has raised its corruption alarm ({message}). Replace the corrupt "
-                "member, then disarm the alarm."
-            )
-        if code == "INVALID_ARGUMENT" and "too large" in message:
-            return Invalid(
-                f"{where} rejected the batch ({message}). Send a smaller batch.", field="batch"
-            )
-        if code in _CREDENTIALS:
-            return Invalid(f"{where} rejected the credentials ({message}). {_REMEDY}", field="etcd")
-        if code == "UNIMPLEMENTED":
-            return Invalid(
-                f"{where} does not implement the required API ({message}). Use etcd 3.4 or later.",
-                field="etcd",
-            )
-        self._fail_over(number)
-        return TimedOut(f"{where} did not respond ({message}).")
+    async def _log_in(self) -> str:
+        """Obtain a new token, after a backoff that grows with ``_recent_logins``."""
+        loop = asyncio.get_running_loop()
+        settings = self._settings
+        has_token_lasted = loop.time() - self._logged_in_s > _TOKEN_LASTS_S
+        if has_token_lasted:
+            self._recent_logins = 0
+        self._logged_in_s = math.inf
+        await asyncio.sleep(LOGIN.wait_ms(self._recent_logins, random()) / 1000)
+
+        index = self._channels.current
+        request = rpc.authenticate_request(settings.user, settings.password)
+        call, response = await self._channels.call(index, rpc.AUTHENTICATE, request, "")
+
+        # An unreachable endpoint has done no work, so the next endpoint can be tried immediately.
+        if call.code().name != "UNAVAILABLE":
+            self._recent_logins += 1
+        if call.code().name != "OK":
+            raise _translate_error(call, self._channels, index)
+
+        self.token = rpc.parse_token(response)
+        self._logged_in_s = loop.time()
+        return self.token
+
+    def discard_if_refused(self, call: "grpc.Call", token: str) -> bool:
+        """Discard the auth token if etcd has rejected it, and return True in that case.
+
+        The token is also discarded after a timeout, but the result is then False. A token contains
+        a Raft index, and etcd blocks the call until it has applied that index, which may never
+        happen after a restore has reset the index.
+        """
+        message = call.details() or ""
+        is_refused = "invalid auth token" in message or "auth store is old" in message
+        has_timed_out = call.code().name == "DEADLINE_EXCEEDED"
+        if (is_refused or has_timed_out) and self.token == token:
+            self.token = ""
+        return is_refused and bool(token)
 
 
-_CREDENTIALS: Final = (
-    "PERMISSION_DENIED",
-    "UNAUTHENTICATED",
-    "FAILED_PRECONDITION",
-    "INVALID_ARGUMENT",
-)
-_REMEDY: Final = (
-    "Check the username and password, and that the user's role can read and write under the prefix."
-)
+def _retrieve_error(task: asyncio.Task[str]) -> None:
+    """Read a login's error, so that asyncio does not log it if all callers were canceled."""
+    if not task.cancelled():
+        task.exception()
 
 
-async def _messages_of(call: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
-    """Yield the messages of a streaming gRPC call.
+def _translate_error(call: "grpc.Call", channels: Channels, index: int) -> WaypostError:
+    """Return the Waypost error for a failed call to the endpoint ``index``.
 
-    Reading from the call blocks, so a separate thread reads the messages into a bounded buffer.
+    If the failure suggests that the endpoint is down, also switch to the next endpoint.
+
+    Raises:
+        Compacted: The call has asked for a revision that etcd no longer has.
     """
-    import grpc
+    code = call.code().name
+    message = call.details() or code
+    where = channels.describe(index)
 
-    loop = asyncio.get_running_loop()
-    messages: asyncio.Queue[bytes | None] = asyncio.Queue()
-    room = threading.Semaphore(_READ_AHEAD)
-
-    def read() -> None:
-        # A closed event loop raises RuntimeError. In that case, let the thread exit silently.
-        with contextlib.suppress(RuntimeError):
-            try:
-                for message in call:
-                    loop.call_soon_threadsafe(messages.put_nowait, message)
-                    room.acquire()
-            except grpc.RpcError:
-                pass  # The caller reads the error from the call object.
-            finally:
-                loop.call_soon_threadsafe(messages.put_nowait, None)  # The stream has ended.
-
-    threading.Thread(target=read, name="waypost-etcd-watch", daemon=True).start()
-    try:
-        while (message := await messages.get()) is not None:
-            room.release()
-            yield message
-    finally:
-        room.release()  # The thread may be waiting for room, and could otherwise never exit.
-
-
-def _metadata(token: str) -> _Metadata:
-    return (_NEEDS_LEADER, ("token", token)) if token else (_NEEDS_LEADER,)
-
-
-def _grpc_target(addresses: Sequence[str], port: int) -> str:
-    """Return a gRPC target that lists IP addresses, which must all be of the same family."""
-    if not any(":" in address for address in addresses):
-        return "ipv4:" + ",".join(f"{address}:{port}" for address in addresses)
-    mapped = (address if ":" in address else f"::ffff:{address}" for address in addresses)
-    return "ipv6:" + ",".join(join_host_port(address, port) for address in mapped)
-
-
-def _target(endpoint: str) -> tuple[str, int, bool]:
-    """Return an endpoint's host, its port and whether it uses TLS."""
-    parts = urlsplit(endpoint)
-    if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/"):
-        raise Invalid(
-            f"{endpoint!r} is not a valid etcd endpoint. Use http://host:port or "
-            "https://host:port.",
+    if code == "OUT_OF_RANGE":
+        raise Compacted
+    if code == "RESOURCE_EXHAUSTED":
+        if "space" in message:
+            return ReadOnly(
+                f"{where} is full ({message}). Compact and defragment it, then disarm its alarm."
+            )
+        return Overloaded(f"{where} is overloaded ({message}). Try again shortly.")
+    if code == "DATA_LOSS":
+        return ReadOnly(
+            f"{where} has raised its corruption alarm ({message}). Replace the corrupt "
+            "member, then disarm the alarm."
+        )
+    if code == "INVALID_ARGUMENT" and "too large" in message:
+        return Invalid(
+            f"{where} rejected the batch ({message}). Send a smaller batch.", field="batch"
+        )
+    if code in _CREDENTIAL_CODES:
+        return Invalid(
+            f"{where} rejected the credentials ({message}). {_CREDENTIALS_FIX}", field="etcd"
+        )
+    if code == "UNIMPLEMENTED":
+        return Invalid(
+            f"{where} does not implement the required API ({message}). Use etcd 3.4 or later.",
             field="etcd",
         )
-    return parts.hostname, parts.port or 2379, parts.scheme == "https"
-
-
-def _credentials(settings: EtcdSettings) -> "grpc.ChannelCredentials":
-    if bool(settings.cert) != bool(settings.key):
-        raise Invalid(
-            "An etcd client certificate and its key must be specified together.", field="etcd"
-        )
-
-    try:
-        ca = _read_optional(settings.ca)
-        key = _read_optional(settings.key)
-        cert = _read_optional(settings.cert)
-    except OSError as error:
-        raise Invalid(
-            f"Cannot read the etcd TLS file {error.filename}: {error}", field="etcd"
-        ) from None
-    import grpc
-
-    return grpc.ssl_channel_credentials(ca, key, cert)
-
-
-def _read_optional(path: str) -> bytes | None:
-    return Path(path).read_bytes() if path else None
+    channels.fail_over(index)
+    return TimedOut(f"{where} did not respond ({message}).")
