@@ -81,7 +81,7 @@ def hello(cluster: Cluster) -> bytes:
 
 async def is_accepted(cluster: Cluster, keys: NodeKeys | None = None) -> bool:
     """Return True if a new node with these keys, or with none, is accepted as a peer."""
-    tls = None if keys is None else keys.dials["ssl"]
+    tls = None if keys is None else keys.tls.dial_arguments["ssl"]
     if tls is not None:
         tls.verify_mode = 0  # An attacker does not verify the server.
     with contextlib.suppress(OSError, EOFError):

@@ -163,7 +163,7 @@ async def test_stalled_readers_are_disconnected(
     for _ in range(3):
         await send(server.addresses[protocol], data, tls)
     await wait_until(
-        lambda: sum(each._unread is not None for each in connections) == 3,
+        lambda: sum(each._unread_usage is not None for each in connections) == 3,
         "all three connections have unread responses",
     )
 

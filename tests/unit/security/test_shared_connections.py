@@ -137,7 +137,7 @@ async def test_slow_anonymous_bodies_give_way_to_a_new_request(
     slow.send("POST /nacos/v1/auth/login", body=bytes(22_000), more="content-length: 22001\r\n")
     present = server.registry.connection_tracker.present
     await wait_until(
-        lambda: any(size > 18_000 for each in present for _, size in each._held.values()),
+        lambda: any(size > 18_000 for each in present for _, size in each._held_bytes.values()),
         "the slow body has arrived",
     )
 

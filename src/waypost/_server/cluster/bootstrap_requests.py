@@ -49,7 +49,7 @@ async def send_request(
     with contextlib.closing(_SingleRequestConnection()) as connection:
         addresses = await server_names().resolve(host)
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
-            transport = await connect_to_any(connection, addresses, port, **keys.dials)
+            transport = await connect_to_any(connection, addresses, port, **keys.tls.dial_arguments)
             credentials = peer_credentials(transport)
             require_secret(credentials, keys.fingerprint)
             decode = peer_frames.decode_bootstrap_response

@@ -68,7 +68,7 @@ async def send_claim(address: str, claim: Claim, keys: NodeKeys) -> None:
     with contextlib.suppress(OSError, ValueError):
         host, port = split_host_port(address)
         try:
-            await send(keys.dials)
+            await send(keys.tls.dial_arguments)
         except (ssl.SSLError, ConnectionResetError):
             await send({})
 

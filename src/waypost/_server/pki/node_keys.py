@@ -1,4 +1,4 @@
-"""Store a node's keys in the ``keys`` subdirectory of its data directory, and build TLS contexts.
+"""Store a node's keys in the ``keys`` subdirectory of its data directory.
 
 The node's private key never leaves that directory. A cluster secret passes through four stages:
 
@@ -9,42 +9,43 @@ The node's private key never leaves that directory. A cluster secret passes thro
 
 Files are written atomically and are readable only by their owner. While the node runs, one thread
 writes them in order, so that a slow disk does not block the event loop.
+``node_contexts`` builds the TLS contexts for these keys.
 """
 
 import asyncio
 import logging
 import secrets
-import ssl
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from waypost._net.tls import load_chain
 from waypost._protocol.access.certificates import (
     generate_key,
     key_hash,
     key_pem,
-    node_certificate,
     registry_of_node,
 )
 from waypost._server.pki.cluster_secret import ClusterSecret, read_cluster_secret
+from waypost._server.pki.node_contexts import NodeContexts
 from waypost._server.pki.private_files import create_private, replace_private
 from waypost.errors import CorruptData, Invalid
 
 log = logging.getLogger("waypost.server")
 
 KEYS: Final = "keys"
+# The names of the files in ``KEYS``. A name that ends in "-" is followed by a fingerprint.
 _PRESENT: Final = "cluster-secret"
 _PREVIOUS: Final = "previous-secret"
 _STAGED: Final = "staged-"
 _RETIRED: Final = "retired-"
 _NODE: Final = "node.pem"
+"""The file that holds the node's private key."""
 _OPTIONAL: Final = "reopened"
 """The name of an empty file that exists while ``NodeKeys.is_optional`` is True."""
 _ANY_FINGERPRINT: Final = "?" * 32
@@ -65,35 +66,33 @@ class NodeKeys:
 
     def __init__(self, data_dir: str, name: str) -> None:
         """Load the keys from ``data_dir``. If ``data_dir`` is empty, keys exist only in memory."""
-        self._folder = Path(data_dir) / KEYS if data_dir else None
-        self._name = name
-        self._disk: ThreadPoolExecutor | None = None
-        """The writer thread. Most nodes never need it, so it starts with the first write."""
-        self._own: ec.EllipticCurvePrivateKey | None = None
-        self.present = self._read_one(_PRESENT)
+        self._folder = _KeyFolder(data_dir)
+        self._own_key: ec.EllipticCurvePrivateKey | None = None
+
+        self.present = self._folder.read_secret(_PRESENT)
         self.were_stored = self.present is not None
         """True if the node has restarted with the secret of an earlier run."""
-        self.previous = self._read_one(_PREVIOUS)
-        staged = self._read(_STAGED + _ANY_FINGERPRINT)
+        self.previous = self._folder.read_secret(_PREVIOUS)
+        staged = self._folder.read_secrets(_STAGED + _ANY_FINGERPRINT)
         self.staged = {secret.fingerprint: secret for secret in staged}
-        self._retired = {path.name.removeprefix(_RETIRED) for path in self._paths(f"{_RETIRED}*")}
+        """The staged secrets, by fingerprint."""
+        retired_paths = self._folder.paths(f"{_RETIRED}*")
+        self._retired = {path.name.removeprefix(_RETIRED) for path in retired_paths}
+        """The fingerprints of all secrets that have been rotated out."""
+
         self.given: ClusterSecret | None = None
         """The secret from ``--secret-file``, if the cluster is not using that secret yet."""
-        self.is_optional = self._folder is not None and (self._folder / _OPTIONAL).exists()
+        self.is_optional = self._folder.exists(_OPTIONAL)
         """True if the cluster accepts nodes that do not have the secret.
 
         The setting is stored on disk, so that its last known value is available at startup.
         """
-        self.on_change: list[Callable[[], None]] = []
-        self.accepts: ssl.SSLContext | None = None
-        """The TLS context for incoming connections. Only nodes need to present a certificate."""
-        self.dials: dict[str, Any] = {}
-        """The TLS arguments to pass to ``create_connection`` when connecting to a peer."""
-        self._by_server_name: dict[str | None, ssl.SSLContext] = {}
-        """Two server contexts per secret. Peers ask for its peer name, clients its fingerprint."""
-        self._for_unknown_names: ssl.SSLContext | None = None
         self._own_operator_key = secrets.token_bytes()
         """The key that signs operator tokens while there is no cluster secret."""
+
+        self.on_change: list[Callable[[], None]] = []
+        """Callbacks that run after the TLS contexts have been rebuilt for other secrets."""
+        self.tls = NodeContexts(name, lambda: self.own_key)
         self._rebuild_contexts()
 
     @property
@@ -112,9 +111,9 @@ class NodeKeys:
     @property
     def own_key(self) -> ec.EllipticCurvePrivateKey:
         """This node's private key, which is generated on first use."""
-        if self._own is None:
-            self._own = generate_key() if self._folder is None else _load_key(self._folder / _NODE)
-        return self._own
+        if self._own_key is None:
+            self._own_key = self._folder.load_or_generate_key()
+        return self._own_key
 
     @property
     def key_hash(self) -> bytes:
@@ -139,15 +138,18 @@ class NodeKeys:
 
         def store() -> None:
             _ = self.own_key  # The first use creates a file.
-            self._write(_STAGED + secret.fingerprint, secret.text)
+            self._folder.write(_STAGED + secret.fingerprint, secret.text)
 
-        before = self.fingerprint
-        if secret.fingerprint not in (before, *self.staged):
-            await asyncio.wrap_future(self._in_thread(store))
-            # A switch to another secret discards all staged secrets, including this one.
-            if self.fingerprint == before:
-                self.staged[secret.fingerprint] = secret
-                self._rebuild_contexts()
+        fingerprint_before = self.fingerprint
+        if secret.fingerprint == fingerprint_before or secret.fingerprint in self.staged:
+            return
+
+        await asyncio.wrap_future(self._folder.in_thread(store))
+        # If the node has switched to another secret meanwhile, that has discarded all staged
+        # secrets, including this one.
+        if self.fingerprint == fingerprint_before:
+            self.staged[secret.fingerprint] = secret
+            self._rebuild_contexts()
 
     def use(self, secret: ClusterSecret, previous: ClusterSecret | None = None) -> None:
         """Make ``secret`` the current cluster secret of a node that is starting.
@@ -172,39 +174,36 @@ class NodeKeys:
                 except OSError as error:
                     log.warning("Cannot store the switch to the new cluster secret yet: %s", error)
 
-            self._in_thread(store)
+            self._folder.in_thread(store)
             self._switch(secret, previous)
 
     def retire_previous(self) -> None:
         """Stop accepting clients that still use the fingerprint of the previous cluster secret."""
         if self.previous is not None:
             # If this fails, the next start deletes the file again.
-            self._in_thread(lambda: self._remove(_PREVIOUS))
+            self._folder.in_thread(lambda: self._folder.remove(_PREVIOUS))
             self.previous = None
             self._rebuild_contexts()
 
     async def set_optional(self, is_optional: bool) -> None:
+        """Store whether the cluster accepts nodes that do not have the secret."""
+
         def store() -> None:
             if is_optional:
-                self._write(_OPTIONAL, "")
+                self._folder.write(_OPTIONAL, "")
             else:
-                self._remove(_OPTIONAL)
+                self._folder.remove(_OPTIONAL)
 
-        await asyncio.wrap_future(self._in_thread(store))
+        await asyncio.wrap_future(self._folder.in_thread(store))
         self.is_optional = is_optional
 
     async def flush(self) -> None:
         """Wait until all earlier changes have been written, or have failed."""
-        if self._disk is not None:
-            # The thread works in order, so this empty job ends after all earlier ones.
-            await asyncio.wrap_future(self._in_thread(lambda: None))
+        await self._folder.flush()
 
     async def close(self) -> None:
         """Write the pending changes and stop the writer thread."""
-        disk = self._disk
-        self._disk = None
-        if disk is not None:
-            await asyncio.to_thread(disk.shutdown)
+        await self._folder.close()
 
     def _switch(self, secret: ClusterSecret, previous: ClusterSecret | None) -> None:
         if previous is not None:
@@ -216,105 +215,71 @@ class NodeKeys:
 
     def _store_switch(self, secret: ClusterSecret, previous: ClusterSecret | None) -> None:
         if previous is not None:
-            self._write(_RETIRED + previous.fingerprint, "")
-            self._write(_PREVIOUS, previous.text)
-        self._write(_PRESENT, secret.text)
-        for path in self._paths(f"{_STAGED}*"):
-            self._remove(path.name)
-
-    def _in_thread(self, work: Callable[[], None]) -> Future[None]:
-        if self._disk is None:
-            self._disk = ThreadPoolExecutor(1, "waypost-keys")
-        return self._disk.submit(work)
-
-    def _paths(self, pattern: str) -> list[Path]:
-        return [] if self._folder is None else sorted(self._folder.glob(pattern))
-
-    def _read(self, pattern: str) -> list[ClusterSecret]:
-        return list(map(_load_secret, self._paths(pattern)))
-
-    def _read_one(self, name: str) -> ClusterSecret | None:
-        return next(iter(self._read(name)), None)
-
-    def _write(self, name: str, text: str) -> None:
-        if self._folder is not None:
-            replace_private(self._folder / name, text.encode())
-
-    def _remove(self, name: str) -> None:
-        if self._folder is not None:
-            (self._folder / name).unlink(missing_ok=True)
-
-    # TLS
+            self._folder.write(_RETIRED + previous.fingerprint, "")
+            self._folder.write(_PREVIOUS, previous.text)
+        self._folder.write(_PRESENT, secret.text)
+        for path in self._folder.paths(f"{_STAGED}*"):
+            self._folder.remove(path.name)
 
     def _rebuild_contexts(self) -> None:
         """Build the TLS contexts for the current secrets, and call the ``on_change`` listeners."""
-        self._by_server_name = {}
-        for secret in filter(None, (*self.trusted, self.previous)):
-            self._by_server_name[secret.peer_name] = self._server_context(secret, self.trusted)
-            # The context for client connections gets an empty list of trusted CAs. With a CA
-            # loaded, OpenSSL would build and verify the server's certificate chain in every
-            # handshake. It would also send the CA certificate, which the client would have to
-            # parse.
-            self._by_server_name[secret.fingerprint] = self._server_context(secret, [])
-
-        # The first two contexts are those of the first secret, for peers and for clients. Each
-        # handshake starts with the one for clients. Most connections come from clients, and
-        # switching to another context in ``_choose_certificate`` is slow.
-        contexts = iter(self._by_server_name.values())
-        self._for_unknown_names = next(contexts, None)
-        self.accepts = next(contexts, None)
-
-        if self.present is not None:
-            context = self._context(ssl.PROTOCOL_TLS_CLIENT, self.present, self.trusted)
-            context.set_ecdh_curve("prime256v1")
-            self.dials = {"ssl": context, "server_hostname": self.present.peer_name}
-
+        self.tls.rebuild(self.present, self.trusted, self.previous)
         for listener in self.on_change:
             listener()
 
-    def _server_context(
-        self, secret: ClusterSecret, trusted: list[ClusterSecret]
-    ) -> ssl.SSLContext:
-        context = self._context(ssl.PROTOCOL_TLS_SERVER, secret, trusted)
-        context.verify_mode = ssl.CERT_OPTIONAL
-        # Disable session resumption, because a resumed session skips certificate verification.
-        context.num_tickets = 0
-        context.sni_callback = self._choose_certificate
-        return context
 
-    def _choose_certificate(self, tls: Any, name: str | None, first: object) -> None:
-        """Select the certificate that matches the server name (SNI) in the TLS handshake.
+class _KeyFolder:
+    """The ``keys`` directory, and the thread that writes to it.
 
-        While the cluster secret is being rotated, this node has one certificate per secret. The
-        server name shows which of these secrets the client trusts.
-        """
-        context = self._by_server_name.get(name, self._for_unknown_names)
-        if context is not first:
-            tls.context = context
+    A node without a data directory has no such folder. Reads then find nothing, and writes are
+    ignored.
+    """
 
-    def _context(
-        self, protocol: int, secret: ClusterSecret, trusted: list[ClusterSecret]
-    ) -> ssl.SSLContext:
-        context = _ContextOfSecret(protocol)
-        context.fingerprint = secret.fingerprint
-        context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.check_hostname = False  # Nodes are identified by key, not by address.
+    def __init__(self, data_dir: str) -> None:
+        self._path = Path(data_dir) / KEYS if data_dir else None
+        self._writer: ThreadPoolExecutor | None = None
+        """The writer thread. Most nodes never need it, so it starts with the first write."""
 
-        for authority in trusted:
-            context.load_verify_locations(cadata=authority.certificate.decode())
-        certificate = node_certificate(self._name, self.own_key, secret.registry_key)
-        load_chain(context, key_pem(self.own_key), certificate.public_bytes(Encoding.PEM))
-        return context
+    def exists(self, name: str) -> bool:
+        return self._path is not None and (self._path / name).exists()
 
+    def paths(self, pattern: str) -> list[Path]:
+        return [] if self._path is None else sorted(self._path.glob(pattern))
 
-class _ContextOfSecret(ssl.SSLContext):
-    fingerprint: str
+    def read_secrets(self, pattern: str) -> list[ClusterSecret]:
+        return [_load_secret(path) for path in self.paths(pattern)]
 
+    def read_secret(self, name: str) -> ClusterSecret | None:
+        """Return the secret in a file, or None if the file does not exist."""
+        return next(iter(self.read_secrets(name)), None)
 
-def fingerprint_of(transport: asyncio.BaseTransport) -> str:
-    """Return the fingerprint with which a client has connected, or "" if it has used none."""
-    tls = transport.get_extra_info("ssl_object")
-    return "" if tls is None else getattr(tls.context, "fingerprint", "")
+    def load_or_generate_key(self) -> ec.EllipticCurvePrivateKey:
+        return generate_key() if self._path is None else _load_key(self._path / _NODE)
+
+    def write(self, name: str, text: str) -> None:
+        if self._path is not None:
+            replace_private(self._path / name, text.encode())
+
+    def remove(self, name: str) -> None:
+        if self._path is not None:
+            (self._path / name).unlink(missing_ok=True)
+
+    def in_thread(self, work: Callable[[], None]) -> Future[None]:
+        """Run a function on the writer thread, after all earlier ones."""
+        if self._writer is None:
+            self._writer = ThreadPoolExecutor(1, "waypost-keys")
+        return self._writer.submit(work)
+
+    async def flush(self) -> None:
+        if self._writer is not None:
+            # The thread works in order, so this empty job ends after all earlier ones.
+            await asyncio.wrap_future(self.in_thread(lambda: None))
+
+    async def close(self) -> None:
+        writer = self._writer
+        self._writer = None
+        if writer is not None:
+            await asyncio.to_thread(writer.shutdown)
 
 
 def secret_path(data_dir: str | Path) -> Path:
@@ -367,11 +332,11 @@ def _load_key(path: Path) -> ec.EllipticCurvePrivateKey:
 def peer_credentials(transport: asyncio.BaseTransport) -> PeerCredentials:
     """Return the credentials that the peer presented in the TLS handshake."""
     tls = transport.get_extra_info("ssl_object")
-    shown = None if tls is None else tls.getpeercert(binary_form=True)
-    if not shown:
+    encoded = None if tls is None else tls.getpeercert(binary_form=True)
+    if not encoded:
         return PeerCredentials()
 
-    certificate = x509.load_der_x509_certificate(shown)
+    certificate = x509.load_der_x509_certificate(encoded)
     key = certificate.public_key()
     fingerprint = registry_of_node(certificate)
     if not fingerprint or not isinstance(key, ec.EllipticCurvePublicKey):

@@ -54,7 +54,7 @@ Two weeks gives the operator enough time to obtain a new certificate.
 _HTTP: Final = "http/1.1"
 
 
-class Shown(msgspec.Struct, frozen=True, gc=False):
+class ServedCertificate(msgspec.Struct, frozen=True, gc=False):
     """A server certificate and its private key, in PEM format."""
 
     key: bytes
@@ -66,16 +66,16 @@ class Shown(msgspec.Struct, frozen=True, gc=False):
     ends_s: float
 
     def __repr__(self) -> str:
-        return f"Shown(ends_s={self.ends_s})"
+        return f"ServedCertificate(ends_s={self.ends_s})"
 
 
 class Source(Protocol):
     """A provider of server certificates."""
 
-    def newest(self, shown: Shown | None, now_s: float) -> Shown:
+    def newest(self, current: ServedCertificate | None, now_s: float) -> ServedCertificate:
         """Return the certificate to use for new connections.
 
-        ``shown`` is the certificate in use, if any. It is returned unchanged if no replacement is
+        ``current`` is the certificate in use, if any. It is returned unchanged if no replacement is
         needed.
 
         Raises:
@@ -95,10 +95,10 @@ class SignedByRegistry:
         self._keys = keys
         self._names = names
 
-    def newest(self, shown: Shown | None, now_s: float) -> Shown:
+    def newest(self, current: ServedCertificate | None, now_s: float) -> ServedCertificate:
         names = frozenset(self._names())
-        if shown and shown.names == names and 0 <= now_s - shown.begins_s < LIFETIME_S / 2:
-            return shown
+        if current and current.names == names and 0 <= now_s - current.begins_s < LIFETIME_S / 2:
+            return current
 
         key = generate_key()
         present = self._keys.present
@@ -119,7 +119,9 @@ class SignedByRegistry:
         if previous is not None:
             chain.append(registry_certificate(present.registry_key, previous.registry_key))
         pem = b"".join(link.public_bytes(Encoding.PEM) for link in chain)
-        return Shown(key_pem(key), pem, names, begins_s=now_s, ends_s=now_s + LIFETIME_S)
+        return ServedCertificate(
+            key_pem(key), pem, names, begins_s=now_s, ends_s=now_s + LIFETIME_S
+        )
 
 
 class UsersFiles:
@@ -129,7 +131,7 @@ class UsersFiles:
         self._certificate = Path(certificate)
         self._key = Path(key)
 
-    def newest(self, shown: Shown | None, now_s: float) -> Shown:  # noqa: ARG002
+    def newest(self, current: ServedCertificate | None, now_s: float) -> ServedCertificate:  # noqa: ARG002
         try:
             key = self._key.read_bytes()
             chain = self._certificate.read_bytes()
@@ -140,8 +142,8 @@ class UsersFiles:
                 field="tls-cert",
             ) from None
 
-        if shown and (key, chain) == (shown.key, shown.chain):
-            return shown
+        if current and (key, chain) == (current.key, current.chain):
+            return current
 
         try:
             first = x509.load_pem_x509_certificate(chain)
@@ -153,7 +155,7 @@ class UsersFiles:
             ) from None
         begins = first.not_valid_before_utc
         ends = first.not_valid_after_utc
-        return Shown(
+        return ServedCertificate(
             key, chain, names=frozenset(), begins_s=begins.timestamp(), ends_s=ends.timestamp()
         )
 
@@ -173,20 +175,24 @@ class ServerCertificate:
         self._last_error = ""
         self._contexts: dict[tuple[str, bool], ssl.SSLContext] = {}
         """The cached contexts, by ALPN name and by whether ``prepare`` was applied to them."""
-        self._show(source.newest(None, self._refreshed_s))
+        self._use(source.newest(None, self._refreshed_s))
 
-    def shown(self) -> Shown:
+    def current(self) -> ServedCertificate:
+        """Return the certificate for new connections, after checking for a newer one if due."""
         self._refresh()
-        return self._shown
+        return self._current
 
     def context(
         self, protocol: str = _HTTP, prepare: Callable[[ssl.SSLContext], None] | None = None
     ) -> ssl.SSLContext:
-        """Return the TLS context for a new connection. ``protocol`` is the ALPN name (RFC 7301)."""
-        shown = self.shown()
+        """Return the TLS context for a new connection.
+
+        ``protocol`` is the ALPN name (RFC 7301). ``prepare`` can adjust a newly built context.
+        """
+        current = self.current()
         key = protocol, prepare is not None
         if key not in self._contexts:
-            self._contexts[key] = _context(shown, protocol)
+            self._contexts[key] = _context(current, protocol)
             if prepare is not None:
                 prepare(self._contexts[key])
         return self._contexts[key]
@@ -198,12 +204,12 @@ class ServerCertificate:
 
     def left_s(self) -> float:
         """Return the number of seconds until the certificate expires."""
-        return self.shown().ends_s - self._now()
+        return self.current().ends_s - self._now()
 
     def problems(self) -> list[NodeProblem]:
         """Return a problem if the certificate is not valid, expires soon or was not reloaded."""
         left_s = self.left_s()
-        if self._shown.begins_s - self._now() >= CLOCK_POOR_S:
+        if self._current.begins_s - self._now() >= CLOCK_POOR_S:
             message = (
                 "The certificate of the TLS ports is not valid yet. Check this node's clock and "
                 "the --tls-cert file."
@@ -223,22 +229,23 @@ class ServerCertificate:
 
     def _refresh(self) -> None:
         now_s = self._now()
+        # The difference is negative if the clock was set back.
         if 0 <= now_s - self._refreshed_s < _REFRESH_INTERVAL_S:
             return
         self._refreshed_s = now_s
-        self._take_newest(self._shown)
+        self._take_newest(self._current)
 
-    def _show(self, shown: Shown) -> None:
+    def _use(self, certificate: ServedCertificate) -> None:
         """Use a certificate for new connections, or raise ``Invalid`` if it cannot be loaded."""
-        self._contexts = {(_HTTP, False): _context(shown, _HTTP)}
-        self._shown = shown
+        self._contexts = {(_HTTP, False): _context(certificate, _HTTP)}
+        self._current = certificate
 
-    def _take_newest(self, before: Shown | None) -> None:
+    def _take_newest(self, current: ServedCertificate | None) -> None:
         """Switch to the source's newest certificate. Passing None forces a new one."""
         try:
-            shown = self._source.newest(before, self._now())
-            if shown is not before:
-                self._show(shown)
+            newest = self._source.newest(current, self._now())
+            if newest is not current:
+                self._use(newest)
                 log.info("New TLS connections now use a new certificate.")
             self._last_error = ""
         # The certificate files may be in the middle of an update, so keep using the old
@@ -249,7 +256,7 @@ class ServerCertificate:
             self._last_error = error.message
 
 
-def _context(shown: Shown, protocol: str) -> ssl.SSLContext:
+def _context(certificate: ServedCertificate, protocol: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2  # Allow TLS 1.2 for older Java 8 clients.
     # Disable renegotiation, because clients could use it to bypass the rate limit on TLS
@@ -257,7 +264,7 @@ def _context(shown: Shown, protocol: str) -> ssl.SSLContext:
     context.options |= ssl.OP_NO_RENEGOTIATION
     context.set_alpn_protocols([protocol])
     try:
-        load_chain(context, shown.key, shown.chain)
+        load_chain(context, certificate.key, certificate.chain)
     except ssl.SSLError as error:
         raise Invalid(
             "The --tls-key file does not match the certificate or is password-protected "

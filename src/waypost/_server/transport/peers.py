@@ -300,7 +300,7 @@ class Peers:
         is_plain = (
             self._listener.takes_plain and inbound is not None and not inbound.credentials.key
         )
-        return {} if is_plain else self.keys.dials
+        return {} if is_plain else self.keys.tls.dial_arguments
 
     def last_contact_ns(self, nid: int) -> int:
         """Return the local time of the last frame from a peer, or 0 if there has been none."""

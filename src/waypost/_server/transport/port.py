@@ -87,7 +87,9 @@ class NativePort:
 
         The listening sockets are reused, so no connection is refused during the switch.
         """
-        if self.keys.accepts is None or not any(server.is_serving() for server in self._servers):
+        if self.keys.tls.server_context is None or not any(
+            server.is_serving() for server in self._servers
+        ):
             return
 
         sockets: list[socket.socket] = []
@@ -101,7 +103,7 @@ class NativePort:
             TlsListener(
                 sock,
                 self.handshakes,
-                lambda: self.keys.accepts,
+                lambda: self.keys.tls.server_context,
                 self._make_protocol,
                 rank=self._rank,
                 takes_plain=True,

@@ -116,7 +116,10 @@ async def test_secret_does_not_allow_impersonating_a_member(
             Build("test", NEWEST),
         )
         kind, body = await send_first_frame(
-            cluster.addresses["a"], PEER_HELLO, peer_frames.encode(hello), keys.dials["ssl"]
+            cluster.addresses["a"],
+            PEER_HELLO,
+            peer_frames.encode(hello),
+            keys.tls.dial_arguments["ssl"],
         )
 
         assert kind == wire.FAULT

@@ -32,7 +32,9 @@ async def handshake(server: NodeKeys, client: ssl.SSLContext) -> tuple[bytes, by
         client_key.set_result(peer_credentials(writer.transport).key)
         writer.close()
 
-    async with await asyncio.start_server(accept, "127.0.0.1", 0, ssl=server.accepts) as listener:
+    async with await asyncio.start_server(
+        accept, "127.0.0.1", 0, ssl=server.tls.server_context
+    ) as listener:
         port = listener.sockets[0].getsockname()[1]
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=client)
         server_key = peer_credentials(writer.transport).key
@@ -52,7 +54,7 @@ async def test_nodes_with_the_same_secret_authenticate_each_other(
     a, b = [await keys_of(tmp_path, name, secret) for name in "ab"]
 
     assert a.fingerprint == b.fingerprint
-    assert await handshake(a, b.dials["ssl"]) == (a.key_hash, b.key_hash)
+    assert await handshake(a, b.tls.dial_arguments["ssl"]) == (a.key_hash, b.key_hash)
     assert a.key_hash != b.key_hash
 
 
@@ -61,10 +63,11 @@ async def test_nodes_with_different_secrets_reject_each_other(tmp_path: Path) ->
     a, other_cluster = [await keys_of(tmp_path, name, generate_cluster_secret()) for name in "ab"]
 
     with pytest.raises(ssl.SSLCertVerificationError):
-        await handshake(a, other_cluster.dials["ssl"])
-    other_cluster.dials["ssl"].verify_mode = ssl.CERT_NONE  # Only the server verifies now.
+        await handshake(a, other_cluster.tls.dial_arguments["ssl"])
+    # Only the server verifies now.
+    other_cluster.tls.dial_arguments["ssl"].verify_mode = ssl.CERT_NONE
     with pytest.raises((ssl.SSLError, ConnectionError)):
-        await handshake(a, other_cluster.dials["ssl"])
+        await handshake(a, other_cluster.tls.dial_arguments["ssl"])
 
 
 async def test_client_without_a_certificate_connects_without_a_key(

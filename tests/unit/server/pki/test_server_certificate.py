@@ -63,20 +63,20 @@ def test_certificate_is_valid_only_for_its_names_and_registry(
 def test_certificate_renews_at_half_lifetime_or_on_a_name_change() -> None:
     clock, names = Clock(), ["a"]
     certificate = ServerCertificate(SignedByRegistry(REGISTRY, lambda: names), clock)
-    first = certificate.shown()
+    first = certificate.current()
 
     clock.now_s += LIFETIME_S / 2 - 1
-    assert certificate.shown() is first
+    assert certificate.current() is first
     clock.now_s += 2
-    second = certificate.shown()
+    second = certificate.current()
     assert second is not first
     names.append("b")
     clock.now_s += 2
-    third = certificate.shown()
+    third = certificate.current()
     assert third is not second
     assert certificate.problems() == []
     clock.now_s -= 400 * DAY_S  # The clock was ahead, and is corrected.
-    assert certificate.shown() is not third
+    assert certificate.current() is not third
 
 
 @pytest.mark.slow

@@ -25,7 +25,7 @@ from waypost._net.ip import is_loopback
 from waypost._protocol.access.credentials import ANYONE
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.access.trust_rules import rule_name_of
-from waypost._server.pki.node_keys import fingerprint_of
+from waypost._server.pki.node_contexts import fingerprint_of
 from waypost._server.registry.auth.access_warnings import AccessWarnings
 from waypost._server.registry.auth.holdings import Holder, Holdings
 from waypost._server.registry.auth.limits import Limits, Usage
@@ -50,7 +50,20 @@ _recent_sha256_of: Final = lru_cache(64)(sha256_of)
 
 
 class ClientInfo(Holder):
-    """The address, protocol and principal of a connection, or of its current request."""
+    """The address, protocol and principal of a connection, or of its current request.
+
+    A *principal* is the identity that a client acts as. An API uses this object in these steps:
+
+    1. ``ConnectionTracker.enter`` creates it when a connection opens.
+    2. ``count_as_unauthenticated`` applies the limits of the client's network.
+    3. ``identify`` checks the credentials, sets ``principal`` and applies the principal's limits.
+    4. ``forget`` drops the principal, if each request brings its own credentials. The next request
+       continues with step 3.
+    5. ``leave`` releases all resources after the connection has closed.
+
+    The base class counts the resources: the connection's *units* (its file descriptor and its place
+    in the connection limits), the bytes that it holds, and its unread responses.
+    """
 
     __slots__ = (
         "_tracker",
@@ -76,6 +89,7 @@ class ClientInfo(Holder):
         self._tracker = connection_tracker
         self.address = address
         self.fingerprint = ""
+        """The fingerprint of the cluster secret that the TLS handshake has used, if any."""
         self.client_id = ""
         """The id that a native client uses on all of its connections."""
         self.is_exposed = is_exposed
@@ -104,64 +118,70 @@ class ClientInfo(Holder):
         """
         principal = self._find_principal(token, token_hashes)
         self.count_toward(principal)
-        return self._adopt(principal)
+        return self._set_principal(principal)
 
     def authenticate(self, token: str, token_hashes: Sequence[bytes] = ()) -> Principal | None:
         """Authenticate the client like ``identify``, but leave ``count_toward`` to the caller."""
-        return self._adopt(self._find_principal(token, token_hashes))
+        return self._set_principal(self._find_principal(token, token_hashes))
 
     def count_toward(self, principal: Principal | None) -> None:
         """Count the connection and its bytes toward a principal, or raise ``Overloaded``."""
         if principal is not None:
-            self._count_with(principal.usage)
+            self._count_units_and_bytes_toward(principal.usage)
 
     def count_toward_account(self, account: str) -> None:
         """Count the connection toward an identity that a node has confirmed to an agent."""
-        self._count_with(self._tracker.usage_of_account(account))
+        self._count_units_and_bytes_toward(self._tracker.usage_of_account(account))
 
-    def _count_with(self, usage: Usage | None) -> None:
+    def _count_units_and_bytes_toward(self, usage: Usage | None) -> None:
         """Count the connection and its bytes toward ``usage``, or toward nobody if it is None."""
-        self._count_for(usage)
+        self._count_units_toward(usage)
         self.is_counted = True
-        if self._held:
-            self._move_held(usage)
+        if self._held_bytes:
+            self._count_bytes_toward(usage)
 
     def hold_for(self, principal: Principal | None) -> None:
         """Count only the connection's bytes and time toward a principal, or toward its network.
+
+        The connection's units are released, so it no longer counts toward a connection limit.
 
         Raises:
             Overloaded: The principal or network has no room for the bytes.
         """
         self.principal = principal
-        self._count_for(None)
+        self._count_units_toward(None)
         # Stop counting the unread responses toward the previous account.
-        if self._unread is not self.usage:
+        if self._unread_usage is not self.usage:
             self.note_unread(0)
-        self._move_held(self.usage)
+        self._count_bytes_toward(self.usage)
 
     def forget(self) -> None:
         """Drop the principal at the end of a request, because the next one may have another.
 
         The connection stays counted toward the old principal for now (see ``Holdings.lapsed``).
         """
-        if (principal := self.principal) is not None and principal.last_request.at_ns:
+        principal = self.principal
+        if principal is not None and principal.last_request.at_ns:
             # A nonzero time means that ``SeenClients`` still lists this client, so only the time
             # is updated. Calling ``remember`` for each request would add 4% to a lookup.
             principal.last_request.at_ns = self._tracker.clients.clock()
         elif self.insecure_reason or (principal is not None and self.protocol == HTTP):
             self._tracker.clients.remember(self)
-        if self._usage is not None:
+        if self._units_usage is not None:
             self._tracker.lapsed.add(self)
 
         self.principal = None
         self.is_counted = False
         self.insecure_reason = ""
 
-    def _adopt(self, principal: Principal | None) -> Principal | None:
+    def _set_principal(self, principal: Principal | None) -> Principal | None:
         """Make a principal the client's own, record the login, and return the principal."""
-        before = self.principal
+        previous = self.principal
         self.principal = principal
-        if principal is not None and (before is None or before.identity is not principal.identity):
+        is_login = principal is not None and (
+            previous is None or previous.identity is not principal.identity
+        )
+        if is_login:
             self.note("log-in")
 
         if principal is None:
@@ -169,6 +189,7 @@ class ClientInfo(Holder):
         else:
             self.insecure_reason = NO_TLS if self.is_exposed else ""
 
+        # These clients may disconnect between their requests, but must stay in ``SeenClients``.
         if self.protocol == HTTP or (self.insecure_reason and self.protocol != NATIVE):
             self._tracker.clients.remember(self)
         return principal
@@ -181,8 +202,8 @@ class ClientInfo(Holder):
         """
         node = self._tracker.node
         table = node.catalog.identities
-        known = [token_hash for token_hash in token_hashes if token_hash in table.by_token_hash]
-        known += [token_hash for token_hash in token_hashes if token_hash in table.by_expired_hash]
+        known = [sha256 for sha256 in token_hashes if sha256 in table.by_token_hash]
+        known += [sha256 for sha256 in token_hashes if sha256 in table.by_expired_hash]
         is_local = not self.is_relayed and is_loopback(self.address)
 
         try:
@@ -224,7 +245,10 @@ class ClientInfo(Holder):
     def require_tls(self, principal: Principal | None) -> None:
         """Raise ``Denied`` if the connection uses plaintext where TLS is required."""
         node = self._tracker.node
-        if not self.is_exposed or (mode := node.catalog.mode) == "open":
+        if not self.is_exposed:
+            return
+        mode = node.catalog.mode
+        if mode == "open":
             return
 
         remedy = self._tracker.ways_to_tls.get(self.protocol)
@@ -255,7 +279,7 @@ class ClientInfo(Holder):
             Overloaded: The network has too many connections.
         """
         if self._tracker.is_enforced or self._tracker.is_agent:
-            self._count_for(self._tracker.usage_of(None, self.address))
+            self._count_units_toward(self._tracker.usage_of(None, self.address))
 
     def count_by_token(self, token: str) -> None:
         """Count the connection toward a valid token's identity, or else toward its network.
@@ -274,25 +298,27 @@ class ClientInfo(Holder):
         if usage is None:
             self.count_as_unauthenticated()
         else:
-            self._count_for(usage)
+            self._count_units_toward(usage)
 
     @property
     def usage(self) -> Usage | None:
         """The counters that this client's memory counts toward, or None if it has no limits."""
         if self.principal is not None:
             return self.principal.usage
-        is_current = self._usage is not None and self not in self._tracker.lapsed
-        return self._usage if is_current else self._tracker.usage_of(None, self.address)
+        # The units of a lapsed connection still count toward the principal of its previous request.
+        if self._units_usage is not None and self not in self._tracker.lapsed:
+            return self._units_usage
+        return self._tracker.usage_of(None, self.address)
 
     @property
     def account(self) -> str:
-        """The account in whose turns the scheduler runs this client's work."""
+        """The account that this client's work counts toward in the node's fair scheduler."""
         if self.principal is None:
             return self._tracker.account_of("", self.address)
         return identity_account(self.principal)
 
     def note(self, what: str, about: str = "", *, by: str = "") -> None:
-        """Record an event of this client in the access log."""
+        """Record an event of this client in the access log. ``AuditTrail.saw`` has the details."""
         trail = self._tracker.node.audit_trail
         if trail is not None:
             if not by:
@@ -363,12 +389,12 @@ class ConnectionTracker(Holdings):
 
     def enter_by(self, protocol: str, transport: asyncio.BaseTransport) -> ClientInfo:
         """Track a new connection, taking its address and TLS state from an asyncio transport."""
-        theirs = host_of(transport.get_extra_info("peername"))
-        ours = host_of(transport.get_extra_info("sockname"))
-        is_near = theirs == ours or is_loopback(theirs)
+        peer_host = host_of(transport.get_extra_info("peername"))
+        own_host = host_of(transport.get_extra_info("sockname"))
+        is_same_machine = peer_host == own_host or is_loopback(peer_host)
         is_plain = transport.get_extra_info("ssl_object") is None
 
-        client_info = self.enter(protocol, theirs, is_exposed=is_plain and not is_near)
+        client_info = self.enter(protocol, peer_host, is_exposed=is_plain and not is_same_machine)
         client_info.transport = transport
         client_info.fingerprint = fingerprint_of(transport)
         if not is_plain:  # TLS transports buffer eight times as much by default.
@@ -379,7 +405,7 @@ class ConnectionTracker(Holdings):
     def network_of(self, address: str) -> str:
         """Return the key that groups the clients at an address.
 
-        On an agent, all loopback addresses are one, because a local program can send from any.
+        An agent treats all loopback addresses as one, because a local program can use any of them.
         """
         return "127.0.0.1" if self._node is None and is_loopback(address) else network_of(address)
 
@@ -397,15 +423,21 @@ class ConnectionTracker(Holdings):
         if principal.identity.grants.admin:
             return None
 
-        who = principal.identity.name
-        if who not in self._by_identity:
+        account = principal.identity.name
+        if account not in self._by_identity:
             self._forget_revoked()
-            self._by_identity[who] = self._new_usage(who)
-        return self._by_identity[who]
+            self._by_identity[account] = self._new_usage(account)
+        return self._by_identity[account]
 
     def account_of(self, token: str, address: str) -> str:
-        """Return the scheduler's account for a request that is not yet authenticated."""
-        if self._node is None or not (identities := self._node.catalog.identities).is_enforced:
+        """Return the scheduler's account for a request that is not yet authenticated.
+
+        The account is "" unless authentication is enforced.
+        """
+        if self._node is None:
+            return ""
+        identities = self._node.catalog.identities
+        if not identities.is_enforced:
             return ""
 
         name = identities.by_token_hash.get(_recent_sha256_of(token)) if token else None
@@ -427,8 +459,8 @@ class ConnectionTracker(Holdings):
                 name: usage for name, usage in self._by_identity.items() if name in names
             }
 
-    def _new_usage(self, who: str) -> Usage:
-        return Usage(who, self.limits, self._ledger)
+    def _new_usage(self, account: str) -> Usage:
+        return Usage(account, self.limits, self._ledger)
 
 
 def host_of(end: tuple[str, int] | str | None) -> str:

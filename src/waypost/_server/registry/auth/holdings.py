@@ -4,10 +4,11 @@ Each connection counts toward an *account*, which is the client's identity or, w
 address. A ``Usage`` has the counters of one account. Accounts are grouped into *tenants* (see
 ``tenants``), and ``connections`` decides which account a connection counts toward.
 
-A connection holds two kinds of resources, which the parameter ``what`` names:
+A connection holds three things, which are counted separately:
 
-- One *unit* of each resource in ``connection_limits``, such as one file.
-- The bytes of its unfinished requests (``UNFINISHED``) and of its watches (``WATCHED``).
+- *Units*: one of each resource in ``Holdings.connection_limits``, such as one file descriptor.
+- *Bytes*: its unfinished requests (the resource ``UNFINISHED``) and its watches (``WATCHED``).
+- *Unread responses*: the data that waits in its write buffer (see ``unread``).
 
 The clients without a token share one tenant, and every client belongs to it until it has
 authenticated. If that tenant were full, nobody could connect. To make room for a newcomer, the node
@@ -29,18 +30,23 @@ from waypost.errors import Overloaded
 _CONNECTIONS: Final = "connections"
 _PER_TENANT: Final = (_CONNECTIONS, UNFINISHED, WATCHED)
 """The resources whose limit applies to each tenant separately. Tenants share all other limits."""
-_WITHOUT_TOKEN: Final = tenant_of(account_at(""))
+_TOKENLESS_TENANT: Final = tenant_of(account_at(""))
 
 
 class Holder(ABC):
-    """The resources that one connection holds."""
+    """The resources that one connection holds.
+
+    ``_count_units_toward`` and ``_count_bytes_toward`` move resources to another account, as when
+    the client authenticates. ``hold`` and ``note_unread`` update the sizes while the connection
+    works, and ``leave`` releases everything when it has closed.
+    """
 
     __slots__ = (
         "_has_left",
-        "_held",
+        "_held_bytes",
         "_holdings",
-        "_unread",
-        "_usage",
+        "_units_usage",
+        "_unread_usage",
         "is_dropped",
         "protocol",
         "transport",
@@ -51,11 +57,11 @@ class Holder(ABC):
         self._holdings = holdings
         self._has_left = False
         """Whether ``leave`` has been called, after which nothing is counted any more."""
-        self._usage: Usage | None = None
+        self._units_usage: Usage | None = None
         """The usage that counts this connection's units, if any."""
-        self._held: dict[str, tuple[Usage, int]] = {}
-        """The bytes that this connection holds for each purpose, and the usage that counts them."""
-        self._unread: Usage | None = None
+        self._held_bytes: dict[str, tuple[Usage, int]] = {}
+        """The usage that counts the bytes, and their number, for ``UNFINISHED`` and ``WATCHED``."""
+        self._unread_usage: Usage | None = None
         """The usage that counts the client's unread responses, or None if none are counted."""
         self.protocol = protocol
         self.transport: asyncio.BaseTransport | None = None
@@ -80,15 +86,15 @@ class Holder(ABC):
         """Whether this is an open connection of the HTTP server."""
         return self.try_refuse_request is not None
 
-    def _count_for(self, usage: Usage | None) -> None:
+    def _count_units_toward(self, usage: Usage | None) -> None:
         """Count the connection's units toward ``usage``, or release them if it is None."""
-        if usage is not self._usage:
+        if usage is not self._units_usage:
             is_release = usage is None
             if is_release or not self._has_left:  # After ``leave``, no new units are taken.
                 self._move_units(usage)
 
-        # The connection may still be counted for a finished request (see ``Holdings.lapsed``). It
-        # stays in that set during the move, so that a limit releases its old units before refusing.
+        # This must follow the move. If the move reaches a limit, ``_reserve`` releases the units of
+        # all lapsed connections, which should include the old units of this one.
         self._holdings.lapsed.discard(self)
 
     def _move_units(self, usage: Usage | None) -> None:
@@ -98,24 +104,24 @@ class Holder(ABC):
         """
         limits = self._holdings.connection_limits(self.protocol)
         if usage is not None:
-            for taken, (what, limit) in enumerate(limits):
+            for position, (resource, limit) in enumerate(limits):
                 try:
-                    self._adjust(usage, what, limit, 1)
+                    self._reserve(usage, resource, limit, 1)
                 except Overloaded:
-                    for resource, _ in limits[:taken]:
-                        self._give_back(usage, resource, 1)
+                    for taken, _ in limits[:position]:
+                        self._give_back(usage, taken, 1)
                     raise
 
-        if self._usage is not None:
-            for what, _ in limits:
-                self._give_back(self._usage, what, 1)
-        self._usage = usage
+        if self._units_usage is not None:
+            for resource, _ in limits:
+                self._give_back(self._units_usage, resource, 1)
+        self._units_usage = usage
 
     def stop_counting(self) -> None:
         """Release the connection's units, but not its bytes."""
-        self._count_for(None)
+        self._count_units_toward(None)
 
-    def _adjust(self, usage: Usage, what: str, limit: int, count: int) -> None:
+    def _reserve(self, usage: Usage, resource: str, limit: int, count: int) -> None:
         """Reserve ``count`` units or bytes, or release some if ``count`` is negative.
 
         At a limit, this first releases the connections whose requests have ended. It then displaces
@@ -123,62 +129,67 @@ class Holder(ABC):
         """
         while True:
             try:
-                usage.take(what, limit, count, is_shared=what not in _PER_TENANT)
+                usage.take(resource, limit, count, is_shared=resource not in _PER_TENANT)
                 break
             except Overloaded:
                 holdings = self._holdings
                 if holdings.lapsed:
                     holdings.release_lapsed()
-                elif not holdings.displace(self, usage.account, what, count):
+                elif not holdings.displace(self, usage.account, resource, count):
                     raise
 
         if is_address(usage.account):
-            self._holdings.displaceable.setdefault((usage.account, what), {})[self] = None
+            self._holdings.displaceable.setdefault((usage.account, resource), {})[self] = None
 
-    def _give_back(self, usage: Usage, what: str, count: int) -> None:
+    def _give_back(self, usage: Usage, resource: str, count: int) -> None:
         """Release all that this connection holds of a resource."""
-        usage.give_back(what, count)
-        discard_from(self._holdings.displaceable, (usage.account, what), self)
+        usage.give_back(resource, count)
+        discard_from(self._holdings.displaceable, (usage.account, resource), self)
 
-    def _move_held(self, usage: Usage | None) -> None:
-        """Count the held bytes toward another usage, because the client has authenticated."""
-        for what, (before, size) in list(self._held.items()):
-            if usage is None:
-                del self._held[what]
-            elif usage is before:
+    def _count_bytes_toward(self, usage: Usage | None) -> None:
+        """Move the held bytes to another usage, or release them if ``usage`` is None."""
+        for resource, (old_usage, size) in list(self._held_bytes.items()):
+            if usage is old_usage:
                 continue
-            else:
-                self._adjust(usage, what, usage.bytes_max(what), size)
-                self._held[what] = usage, size
-            self._give_back(before, what, size)
 
-    def hold(self, what: str, size: int) -> None:
+            if usage is None:
+                del self._held_bytes[resource]
+            else:
+                self._reserve(usage, resource, usage.bytes_max(resource), size)
+                self._held_bytes[resource] = usage, size
+            self._give_back(old_usage, resource, size)
+
+    def hold(self, resource: str, size: int) -> None:
         """Set the number of bytes that this connection holds for ``UNFINISHED`` or ``WATCHED``.
 
         Raises:
             Overloaded: The identity or network would exceed its limit. The size is unchanged.
         """
-        if size or what in self._held:
-            _, held_size = self._held.get(what, (None, 0))
-            self.hold_more(what, size - held_size)
+        if size or resource in self._held_bytes:
+            _, held_size = self._held_bytes.get(resource, (None, 0))
+            self.hold_more(resource, size - held_size)
 
-    def hold_more(self, what: str, size: int) -> None:
-        """Add to the size in ``hold``, or subtract from it if ``size`` is negative."""
+    def hold_more(self, resource: str, size: int) -> None:
+        """Hold ``size`` more bytes of a resource, or fewer if ``size`` is negative.
+
+        Raises:
+            Overloaded: The identity or network would exceed its limit.
+        """
         usage: Usage | None
-        if what in self._held:
-            usage, before = self._held[what]
+        if resource in self._held_bytes:
+            usage, old_size = self._held_bytes[resource]
         else:
             usage = self.usage if size > 0 else None
-            before = 0
+            old_size = 0
         if usage is None or not size or self._has_left:
             return
 
-        if before + size > 0:
-            self._adjust(usage, what, usage.bytes_max(what), size)
-            self._held[what] = usage, before + size
+        if old_size + size > 0:
+            self._reserve(usage, resource, usage.bytes_max(resource), size)
+            self._held_bytes[resource] = usage, old_size + size
         else:
-            self._give_back(usage, what, before)
-            del self._held[what]
+            self._give_back(usage, resource, old_size)
+            del self._held_bytes[resource]
 
     def hold_watch(self, usage: Usage | None, size: int) -> None:
         """Count a watch of ``size`` bytes, or raise ``Overloaded``.
@@ -205,26 +216,27 @@ class Holder(ABC):
         The connection is aborted if its tenant has too much unread data. ``response`` is a key
         for data that is shared with other connections.
         """
-        if (transport := cast("asyncio.WriteTransport | None", self.transport)) is None:
+        transport = cast("asyncio.WriteTransport | None", self.transport)
+        if transport is None:
             return
 
         if not size:
-            if self._unread is not None:
-                self._unread.unread.remove(transport)
-                self._unread = None
+            if self._unread_usage is not None:
+                self._unread_usage.unread.remove(transport)
+                self._unread_usage = None
             return
 
         if transport.is_closing():
             return
-        usage = self._unread or self.usage
+        usage = self._unread_usage or self.usage
         if usage is not None:
-            self._unread = usage
+            self._unread_usage = usage
             self._holdings.with_unread.add(usage.unread)
             key = self if response is None else response
             usage.unread.add(transport, usage.account, key, size, self._holdings.clock())
 
     def give_way(self) -> bool:
-        """Close the connection and release its resources. Return False if that is not possible."""
+        """Close the connection to make room for another. Return False if that is not possible."""
         if self.transport is None:
             return False
 
@@ -234,7 +246,7 @@ class Holder(ABC):
                 return False
 
         self.is_dropped = True
-        if not self.is_http:
+        if not self.is_http:  # ``try_refuse_request`` has closed an HTTP connection.
             cast("asyncio.WriteTransport", self.transport).abort()
         self.leave()
         return True
@@ -247,15 +259,15 @@ class Holder(ABC):
 
     def leave(self) -> None:
         """Release all resources and the transport. The connection is no longer counted."""
-        self._count_for(None)
+        self._count_units_toward(None)
         self.note_unread(0)
         # This object may be part of a cycle, and wait minutes for the garbage collector. The TLS
         # state, which is most of a connection's memory, must not wait with it.
         self.transport = None
 
-        while self._held:
-            what, (usage, size) = self._held.popitem()
-            self._give_back(usage, what, size)
+        while self._held_bytes:
+            resource, (usage, size) = self._held_bytes.popitem()
+            self._give_back(usage, resource, size)
         self._has_left = True
 
 
@@ -267,16 +279,19 @@ class Holdings:
         self.files = files
         self.clock = clock
         self.with_unread: set[UnreadResponses] = set()
-        """The responses of the tenants that have had unread ones since the last tick."""
+        """The ``UnreadResponses`` of each tenant that may have any, which ``tick`` checks."""
         self.capacities: dict[str, int] = {}
         """The maximum number of connections of each protocol that has such a limit."""
         self.displaceable: dict[tuple[str, str], dict[Holder, None]] = {}
-        """The connections without a token that hold each resource, by account and resource."""
+        """The connections without a token that hold each resource, by account and resource.
+
+        Each inner dict is an ordered set, with the oldest connection first.
+        """
         self.lapsed: set[Holder] = set()
         """The connections that are still counted for a request that has ended.
 
-        The next request usually has the same principal, and counting is slow. These connections
-        are therefore released only before a limit would refuse someone.
+        The next request usually has the same principal, and moving the units for each request would
+        be slow. These connections therefore keep their units until a limit would refuse someone.
         """
         self._ledger = Ledger(clock)
 
@@ -299,37 +314,39 @@ class Holdings:
             limits.append((f"{protocol} connections", self.capacities[protocol]))
         return limits
 
-    def displace(self, client: Holder, account: str, what: str, count: int) -> bool:
+    def displace(self, client: Holder, account: str, resource: str, count: int) -> bool:
         """Close an older connection without a token, and return True if there was one.
 
-        ``client`` needs ``count`` more of the resource ``what`` for ``account``.
+        ``client`` needs ``count`` more units or bytes of ``resource`` for ``account``.
         """
-        far_larger = self._far_larger_account(account, what, count)
-        # Clients of any tenant may share an address through a proxy or an agent, and must not block
-        # each other there. An HTTP request may thus displace the unfinished ones of its address.
-        may_displace_own = what == UNFINISHED and client.is_http
+        far_larger = self._far_larger_account(account, resource, count)
+        # Several clients may share one address behind a proxy or an agent. Slow uploads from one of
+        # them must not block the others, so an HTTP request may also displace an unfinished request
+        # from its own address.
+        may_displace_own = resource == UNFINISHED and client.is_http
 
-        if far_larger is not None and self._close_oldest(far_larger, what, before=client):
+        if far_larger is not None and self._close_oldest(far_larger, resource, before=client):
             return True
-        return may_displace_own and self._close_oldest(account, what, before=client)
+        return may_displace_own and self._close_oldest(account, resource, before=client)
 
-    def _far_larger_account(self, account: str, what: str, count: int) -> str | None:
-        """Return the account without a token that holds the most, if far more than ``account``.
+    def _far_larger_account(self, account: str, resource: str, count: int) -> str | None:
+        """Return the account without a token that holds the most of a resource, or None.
 
-        The result is always None if ``account`` itself belongs to another tenant.
+        That account must hold at least twice as much as ``account`` would with ``count`` more. The
+        result is always None if ``account`` itself belongs to another tenant.
         """
-        resource = self._ledger.resources[what]
-        if tenant_of(account) != _WITHOUT_TOKEN or not resource.held_by_tenant(_WITHOUT_TOKEN):
+        counts = self._ledger.resources[resource]
+        if tenant_of(account) != _TOKENLESS_TENANT or not counts.held_by_tenant(_TOKENLESS_TENANT):
             return None
 
-        largest = resource.largest(_WITHOUT_TOKEN)
+        largest = counts.largest(_TOKENLESS_TENANT)
         # The factor keeps two busy addresses from closing each other's connections in turn.
-        holds_far_more = resource.held(largest) >= 2 * (resource.held(account) + count)
+        holds_far_more = counts.held(largest) >= 2 * (counts.held(account) + count)
         return largest if holds_far_more else None
 
-    def _close_oldest(self, account: str, what: str, *, before: Holder) -> bool:
+    def _close_oldest(self, account: str, resource: str, *, before: Holder) -> bool:
         """Close an account's oldest connection that can give way. Return True if there was one."""
-        for holder in self.displaceable.get((account, what), ()):
+        for holder in self.displaceable.get((account, resource), ()):
             if holder is before:  # The connections are listed oldest first, so the rest are newer.
                 return False
             if holder.give_way():
