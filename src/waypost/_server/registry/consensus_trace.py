@@ -1,6 +1,7 @@
 """Record a node's role changes and votes, and trace a sample of its writes.
 
-The trace only observes the consensus protocol and cannot affect its decisions.
+The trace only observes the consensus protocol and cannot affect its decisions. The engine
+calls a method of ``ConsensusTrace`` for each thing that happens. A ``nid`` is a node's numeric id.
 """
 
 from bisect import bisect_left
@@ -20,8 +21,10 @@ SYNC_BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0
 """The histogram buckets for disk sync time. They range from a fast SSD to a stalled disk."""
 LATEST_SYNCS: Final = 25
 """The number of syncs by which a disk is rated. With few syncs, a repair is noticed quickly."""
-_FOLLOW_MS_MAX: Final = 500
+_TRACE_MS_MAX: Final = 500
 """How long a committed write stays traced, so that a member that is down cannot prolong it."""
+_HISTORY_MAX: Final = 60
+"""The number of events, and of traced writes, that are kept."""
 
 EventKind = Literal["lost", "stands", "votes", "leads", "follows", "waits", "write"]
 
@@ -62,18 +65,21 @@ class ConsensusTrace:
     def __init__(self, nid: int, name: str) -> None:
         self._nid = nid
         self._name = name
-        self.events: deque[ConsensusEvent] = deque(maxlen=60)
-        self.writes: deque[ConsensusEvent] = deque(maxlen=60)
+        self.events: deque[ConsensusEvent] = deque(maxlen=_HISTORY_MAX)
+        self.writes: deque[ConsensusEvent] = deque(maxlen=_HISTORY_MAX)
         self.following: ConsensusEvent | None = None
         """The write that is currently being traced."""
         self.elections = 0
+        """The number of times that the leader or its round has changed."""
         self.syncs = [0] * (len(SYNC_BUCKETS_S) + 1)
         """The number of syncs in each bucket of ``SYNC_BUCKETS_S``, and then of the slower ones."""
         self._leadership: tuple[int, int] | None = None
         """The last known leader and its round."""
         self._latest_syncs: deque[tuple[float, float]] = deque(maxlen=LATEST_SYNCS)
+        """The monotonic time and the duration of each of the latest syncs, in seconds."""
 
     def synced(self, seconds: float) -> None:
+        """Record the duration of a disk sync."""
         self.syncs[bisect_left(SYNC_BUCKETS_S, seconds)] += 1
         self._latest_syncs.append((monotonic(), seconds))
 
@@ -91,23 +97,28 @@ class ConsensusTrace:
             if self._leadership is not None and self._leadership != leadership:
                 self.elections += 1
             self._leadership = leadership
-            self._note(status, "leads" if status.leader == self._nid else "follows", status.leader)
+            self._add_event(
+                status, "leads" if status.leader == self._nid else "follows", status.leader
+            )
         elif status.role == "candidate":
-            self._note(status, "stands")
+            self._add_event(status, "stands")
         elif not self.events or self.events[-1].kind in ("leads", "follows"):
-            self._note(status, "waits")
+            self._add_event(status, "waits")
 
     def peer_ended(self, nid: int, status: MemberStatus) -> None:
+        """Record that a peer's process has probably exited, if that peer is the leader."""
         if nid == status.leader:
-            self._note(status, "lost", nid)
+            self._add_event(status, "lost", nid)
 
     def sent(self, messages: tuple[tuple[int, PeerMessage], ...], status: MemberStatus) -> None:
+        """Record the votes among the messages that this node sends, each with its recipient."""
         for nid, message in messages:
             if type(message) is not InEpoch:
                 continue
             vote = message.message
+            # A pre-vote only asks whether an election could succeed.
             if type(vote) is Promise and vote.ok and not vote.pre:
-                self._note(status, "votes", nid, vote.ballot.round)
+                self._add_event(status, "votes", nid, vote.ballot.round)
 
     def proposed(self, index: int, status: MemberStatus) -> None:
         """Start tracing an entry that the leader has proposed, if a new sample is due."""
@@ -123,25 +134,28 @@ class ConsensusTrace:
         after_ms = round(monotonic() * 1000 - write.time_ms, 2)
         members = status.epoch.members
 
-        for nid, index in (*status.matches, (self._nid, status.durable)):
-            if index >= write.index and nid in members:
+        # ``matches`` has the last index that each peer has stored, and ``durable`` this node's.
+        for nid, stored_index in (*status.matches, (self._nid, status.durable)):
+            if stored_index >= write.index and nid in members:
                 write.on_disk_ms.setdefault(members[nid].name, after_ms)
 
         if write.committed_ms is None and status.commit >= write.index:
             write.committed_ms = after_ms
 
         is_on_all_disks = len(write.on_disk_ms) == len(members)
-        if write.committed_ms is not None and (is_on_all_disks or after_ms > _FOLLOW_MS_MAX):
+        if write.committed_ms is not None and (is_on_all_disks or after_ms > _TRACE_MS_MAX):
             self.following = None
 
-    def _note(self, status: MemberStatus, kind: EventKind, nid: int = 0, number: int = 0) -> None:
+    def _add_event(
+        self, status: MemberStatus, kind: EventKind, nid: int = 0, in_round: int = 0
+    ) -> None:
         """Add an event unless it repeats the last one.
 
-        ``nid`` is the other node, if any. ``number`` is the round, or 0 for the current one.
+        ``nid`` is the other node, if any. ``in_round`` is the round, or 0 for the current one.
         """
         other = status.epoch.members[nid].name if nid in status.epoch.members else ""
         event = ConsensusEvent(
-            monotonic() * 1000, self._name, kind, number or status.ballot.round, other
+            monotonic() * 1000, self._name, kind, in_round or status.ballot.round, other
         )
 
         last = self.events[-1] if self.events else None

@@ -38,7 +38,11 @@ def service_in(name: str, namespace: str) -> ServiceName:
 
 
 def short_name(name: str, namespace: str) -> str:
-    """Return a client's name for a service. This is the inverse of ``full_name``."""
+    """Return a client's name for a service. This is the inverse of ``full_name``.
+
+    For a client in the namespace "prod", "prod/orders" becomes "orders", and "test/orders" stays
+    the same. "orders", which has no namespace, becomes "/orders".
+    """
     if not namespace:
         return name
 
@@ -70,10 +74,13 @@ NO_AGENT: Final = AgentDefault()
 def default_namespace(
     identities: IdentityTable, principal: Principal | None, token: str, agent: AgentDefault
 ) -> str:
-    """Return the namespace of a request: that of its own token, its agent or its principal.
+    """Return the default namespace of a request, or "" if it has none.
 
-    ``token`` counts only without a principal. An open registry does not authenticate, but opening
-    a registry must not change a client's environment.
+    The first of these that is set applies: the namespace of a token that the client itself has
+    sent, the namespace of the agent that forwards the request, and that of the principal.
+
+    ``token`` is looked up only if there is no principal, as on an open registry. A client thus
+    keeps its namespace when authentication is turned off.
     """
     token_hash = b""
     namespace = ""
@@ -118,26 +125,31 @@ def scope_of_agent(
 def _scope(dns: Grants, server: Grants, namespace: str, *, is_enforced: bool) -> DnsScope | None:
     """Build the scope of the DNS clients of a node or an agent, or None if they see everything.
 
-    ``dns`` has the grants of the DNS identity, and ``server`` has those of whoever answers the
-    queries. The patterns of ``dns`` for its own namespace are moved to the server's namespace. The
-    server's patterns for other namespaces are added.
+    ``dns`` has the grants of the DNS identity, and ``server`` has those of the node or agent that
+    answers the queries. The clients may resolve the services that match these patterns:
+
+    - The patterns of ``dns``. Those for its own namespace are moved to the server's namespace, so
+      "prod/web-*" becomes "test/web-*" if ``dns`` is in "prod" and the server is in "test".
+    - The server's patterns for namespaces other than its own.
+    - All of ``namespace``, unless authentication is enforced.
     """
     if not (is_enforced or namespace):
         return None
 
-    # An agent chooses ``namespace``, so only the namespace of its identity may grant anything.
-    own = server.namespace if is_enforced else namespace
+    # An agent can choose any ``namespace``. In enforced mode, that choice must not grant access, so
+    # the namespace of the agent's identity is used instead.
+    server_namespace = server.namespace if is_enforced else namespace
     patterns: list[str] = []
     for pattern in dns.lookups:
         if namespace_of(pattern) == dns.namespace:
             short = pattern.removeprefix(f"{dns.namespace}/")
-            patterns.append(f"{own}/{short}")
+            patterns.append(f"{server_namespace}/{short}")
         else:
             patterns.append(pattern)
 
     patterns += [pattern for pattern in server.lookups if namespace_of(pattern) != server.namespace]
     if not is_enforced:
-        patterns.append(f"{own}/*")
+        patterns.append(f"{server_namespace}/*")
 
     grants = Grants(resolve=tuple(patterns), namespace=namespace)
     return DnsScope(namespace, Identity(DNS, grants, generation=0))

@@ -1,4 +1,12 @@
-"""Builds the responses and the Prometheus metrics that show the stored traffic."""
+"""Build the responses and the Prometheus metrics that show the stored traffic.
+
+The store divides time into *slots*, and current figures come from a ``Window`` of the latest slots.
+A call can be reported by its consumer (the ``called`` sums) and by the instance that provides the
+service (the ``served`` sums). ``merge`` combines the two so that each call counts once. Requests
+that only the provider has reported are *unaccounted*.
+
+Loops use ``cooperatively``, which lets other tasks run during a long iteration.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable
@@ -23,12 +31,12 @@ from waypost._server.features.traffic.series import SLOT_S, SLOTS, Series
 from waypost._server.features.traffic.slots import Window
 from waypost._server.features.traffic.store import NO_VERSION, WINDOW_SLOTS
 from waypost._server.features.traffic.sums import Sums, merge, total_of
-from waypost._server.registry.metrics import Metric, metric
+from waypost._server.registry.metrics import Metric, Samples, metric
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.model import ServiceName
 
 EXPORTED_MAX: Final = 1_000
-"""The maximum number of versions, times their sources, in the metrics. It bounds cardinality."""
+"""The maximum number of combinations of service, version and source in the metrics."""
 _EXPORTED_BUCKETS: Final = range(6, 60, BUCKETS_PER_DOUBLING)
 """The buckets that Prometheus receives, which double from 0.4 ms to 52 s."""
 _NO_INSTANCE_LABEL: Final = "(no instance)"
@@ -41,12 +49,14 @@ async def traffic_list(traffic: Traffic, shows: Callable[[str], bool]) -> Traffi
     store = traffic.store
     services = dict[ServiceName, TrafficSummary]()
     async for name in cooperatively(await sorted_cooperatively(list(store.services))):
-        if shows(name) and (summary := store.summary(name)) is not None:
+        summary = store.summary(name) if shows(name) else None
+        if summary is not None:
             services[name] = summary
     return TrafficList(_has_dropped(traffic), services)
 
 
 def _has_dropped(traffic: Traffic) -> bool:
+    """Return True if the store has dropped reported data during the current window."""
     return traffic.store.dropped_at >= traffic.store.end - WINDOW_SLOTS
 
 
@@ -73,13 +83,7 @@ async def service_traffic(
     by_version = window.versions()
     versions = await _figures(window, by_version.items())
     instances = await _instance_traffic(window, by_version)
-
-    served = [sums for slot in window.slots for sums in slot.served.values()]
-    providers = None
-    if served and summary:
-        providers = replace(
-            total_of(served).figures(window.seconds), unaccounted=summary.unaccounted
-        )
+    providers = _provider_figures(window, summary)
 
     active_versions = [
         VersionTraffic(version, versions.get(version), points)
@@ -100,9 +104,18 @@ async def service_traffic(
     )
 
 
+def _provider_figures(window: Window, summary: TrafficSummary | None) -> TrafficFigures | None:
+    """Return the figures from the providers' reports alone, or None if they have not reported."""
+    served = [sums for slot in window.slots for sums in slot.served.values()]
+    if not served or not summary:
+        return None
+    return replace(total_of(served).figures(window.seconds), unaccounted=summary.unaccounted)
+
+
 async def _instance_traffic(window: Window, by_version: dict[str, Sums]) -> list[InstanceTraffic]:
     """Return each registered instance's figures, from its callers' and its own reports."""
     slots = window.slots
+    # Both totals are keyed by instance id and version. The id is "" for an unknown instance.
     called = await _totals(part for slot in slots for part in slot.instances.items())
     served = await _totals(part for slot in slots for part in slot.served_by_instance.items())
     called_scale = _scale(called, (slot.versions for slot in slots))
@@ -114,18 +127,21 @@ async def _instance_traffic(window: Window, by_version: dict[str, Sums]) -> list
         if not instance_id:
             continue
 
-        own = served.get(key)
+        # The figures use one scale, so convert the provider's sums to the consumers' scale.
+        provider_sums = served.get(key)
         if key in called:
             scale = called_scale
             factor = served_scale / called_scale
-            sums = merge(called[key], own.scaled(factor, factor) if own else None)
+            rescaled = provider_sums.scaled(factor, factor) if provider_sums else None
+            sums = merge(called[key], rescaled)
         else:
             scale = served_scale
-            sums = merge(None, own)
+            sums = merge(None, provider_sums)
+        # Dividing the period scales the rate, but leaves the counts as they were reported.
         figures = sums.figures(window.seconds / scale)
 
         has_calls_without_id = ("", version) in called
-        if own and has_calls_without_id and version in by_version:
+        if provider_sums and has_calls_without_id and version in by_version:
             # Some consumers cannot say which instance they call. Their calls would look unaccounted
             # for on every instance, so show the share of the whole version instead.
             figures = replace(figures, unaccounted=by_version[version].unaccounted_share)
@@ -133,14 +149,24 @@ async def _instance_traffic(window: Window, by_version: dict[str, Sums]) -> list
     return rows
 
 
-def _scale(instances: dict[tuple[str, str], Sums], slots: Iterable[dict[str, Sums]]) -> float:
+def _scale(
+    by_instance: dict[tuple[str, str], Sums], slots_by_version: Iterable[dict[str, Sums]]
+) -> float:
     """Return the factor by which the sums by instance must be scaled to match those by version.
 
-    The two differ because the store divides a report among the slots only for the sums by version.
+    A report can span several slots. The store divides it among those slots for the sums by version,
+    but adds all of it to the first slot for the sums by instance. A window's totals thus differ.
     """
-    whole = sum(sums.requests for sums in instances.values())
-    total = sum(sums.requests for slot in slots for key, sums in slot.items() if key != NO_VERSION)
-    return total / whole if whole and total else 1
+    instance_requests = sum(sums.requests for sums in by_instance.values())
+    version_requests = sum(
+        sums.requests
+        for by_version in slots_by_version
+        for version, sums in by_version.items()
+        if version != NO_VERSION
+    )
+    if not instance_requests or not version_requests:
+        return 1
+    return version_requests / instance_requests
 
 
 async def consumer_traffic(window: Window, shown_as: Callable[[str], str]) -> list[ConsumerTraffic]:
@@ -155,6 +181,7 @@ async def consumer_traffic(window: Window, shown_as: Callable[[str], str]) -> li
 
 
 async def _totals(parts: Iterable[tuple[_K, Sums]]) -> dict[_K, Sums]:
+    """Add up the sums that have the same key."""
     totals: dict[_K, Sums] = {}
     async for key, sums in cooperatively(parts):
         totals[key] = total_of((totals[key], sums)) if key in totals else sums
@@ -171,8 +198,12 @@ async def _figures(window: Window, parts: Iterable[tuple[_K, Sums]]) -> dict[_K,
 
 
 async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> list[Metric]:
-    """Return the attempts of this node's own clients, so that nodes can be summed."""
-    samples = defaultdict[str, list[tuple[dict[str, str], float]]](list)
+    """Return the traffic metrics of the services that ``shows`` accepts.
+
+    The counters include only the reports of this node's own clients, so that Prometheus can add up
+    the counters of all nodes.
+    """
+    samples = defaultdict[str, Samples](list)
     unlisted = 0
     store = traffic.store
 
@@ -181,21 +212,21 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
             continue
         if len(samples["requests"]) == EXPORTED_MAX:
             unlisted += 1
-        else:
-            shown = _NO_INSTANCE_LABEL if version == NO_VERSION else version
-            labels = {"service": name, "version": shown, "source": source}
-            samples["requests"].append((labels, sums.requests))
-            samples["errors"].append((labels, sums.errors))
-            samples["client_errors"].append((labels, sums.client_errors))
-            samples["overdue"].append((labels, sums.overdue))
-            samples["latency"] += _histogram(labels, sums)
-            for status, count in sums.by_status().items():
-                samples["statuses"].append((labels | {"status": status}, count))
+            continue
+
+        version_label = _NO_INSTANCE_LABEL if version == NO_VERSION else version
+        labels = {"service": name, "version": version_label, "source": source}
+        samples["requests"].append((labels, sums.requests))
+        samples["errors"].append((labels, sums.errors))
+        samples["client_errors"].append((labels, sums.client_errors))
+        samples["overdue"].append((labels, sums.overdue))
+        samples["latency"] += _histogram(labels, sums)
+        for status, count in sums.by_status().items():
+            samples["statuses"].append((labels | {"status": status}, count))
 
     async for name in cooperatively(list(store.services)):
-        if not shows(name) or (summary := store.summary(name)) is None:
-            continue
-        if summary.unaccounted is not None:
+        summary = store.summary(name) if shows(name) else None
+        if summary is not None and summary.unaccounted is not None:
             samples["unaccounted"].append(({"service": name}, summary.unaccounted))
 
     failing = filter(shows, traffic.call_health.failing)
@@ -212,13 +243,14 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
     ]
 
 
-def _histogram(labels: dict[str, str], sums: Sums) -> list[tuple[dict[str, str], float]]:
-    below = list(accumulate(sums.latency))
+def _histogram(labels: dict[str, str], sums: Sums) -> Samples:
+    """Return the cumulative buckets of a latency histogram, followed by its sum."""
+    cumulative = list(accumulate(sums.latency))
     # Reports have no exact sum, so take each attempt to lie in the middle of its bucket.
     sum_s = sum(upper_bound_s(bucket - 0.5) * count for bucket, count in enumerate(sums.latency))
-    samples = list[tuple[dict[str, str], float]]()
+    samples: Samples = []
     for bucket in _EXPORTED_BUCKETS:
-        samples.append((labels | {"le": f"{upper_bound_s(bucket):g}"}, below[bucket]))
-    samples.append((labels | {"le": "+Inf"}, below[-1]))
+        samples.append((labels | {"le": f"{upper_bound_s(bucket):g}"}, cumulative[bucket]))
+    samples.append((labels | {"le": "+Inf"}, cumulative[-1]))
     samples.append((labels, sum_s))
     return samples

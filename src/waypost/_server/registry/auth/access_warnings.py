@@ -4,9 +4,9 @@ The warnings cover the clients that enforcement would lock out, the tokens that 
 plaintext or expire soon, and an unfinished rotation of the fingerprint.
 """
 
-import contextlib
 import logging
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from waypost._protocol.access.credentials import WARN_OF_END_MS
 from waypost._protocol.access.trust_rules import rule_name_of
@@ -21,14 +21,21 @@ from waypost.errors import Unauthenticated
 log = logging.getLogger("waypost.server")
 
 
+class _Exposure(NamedTuple):
+    """The principal of a token that was sent in plaintext, and the address that sent it."""
+
+    principal: Principal
+    address: str
+
+
 class AccessWarnings:
     """The problems with the credentials of one node's clients."""
 
     def __init__(self, node: Node, clients: SeenClients) -> None:
         self._node = node
         self._clients = clients
-        self._exposed: dict[str, tuple[Principal, str]] = {}
-        """The principal and address of each token that was sent in plaintext, by identity name."""
+        self._exposed: dict[str, _Exposure] = {}
+        """The tokens that were sent in plaintext, by identity name."""
 
     def exposed(self, principal: Principal, address: str) -> None:
         """Record that a token was sent in plaintext.
@@ -37,66 +44,74 @@ class AccessWarnings:
         """
         name = principal.identity.name
         if name not in self._exposed:
-            log.warning("%s", _exposure(name, address))
-            # Forget the exposed tokens that are no longer valid, for which ``refresh`` raises.
-            for other, (earlier, _) in list(self._exposed.items()):
-                try:
-                    earlier.refresh()
-                except Unauthenticated:
-                    del self._exposed[other]
+            log.warning("%s", _exposure_message(name, address))
+            self._forget_invalid_tokens()
 
-        self._exposed[name] = principal, address
+        self._exposed[name] = _Exposure(principal, address)
 
     def problems(self) -> list[NodeProblem]:
         """Return warnings about insecure clients, leaked or expiring tokens, and rotations."""
-        insecure = self._insecure_access()
-
-        ending = [(text, "fingerprint") for text in first_lines(self._old_fingerprints())]
+        problems = list(self._insecure_access())
+        problems += _ending_problems(self._old_fingerprints(), "fingerprint")
         if not self._node.is_cut_off:
-            ending += [(text, "tokens") for text in first_lines(self._ending_tokens())]
+            problems += _ending_problems(self._ending_tokens(), "tokens")
+        return problems
 
-        return [
-            *(NodeProblem("InsecureAccess", "warning", text, about) for text, about in insecure),
-            *(NodeProblem("CredentialEnding", "warning", text, about) for text, about in ending),
-        ]
+    def _forget_invalid_tokens(self) -> None:
+        for name, exposure in list(self._exposed.items()):
+            if not _is_still_valid(exposure.principal):
+                del self._exposed[name]
 
-    def _insecure_access(self) -> list[tuple[str, str]]:
-        """Return the text and the subject of each warning about insecure access."""
-        clients = self._clients
-        warnings: list[tuple[str, str]] = []
+    def _insecure_access(self) -> Iterator[NodeProblem]:
+        # In mixed mode, tokens are still optional. These clients would fail once they are required.
         if self._node.catalog.mode == "mixed":
             fix = "Create a connection string with 'waypost allow'."
-            insecure = clients.select(lambda _principal, reason, _fingerprint: reason)
-            unsecured = [client for client in insecure if clients.is_unsecured(client)]
-            for line in first_lines(map(clients.describe, unsecured)):
+            for line in first_lines(self._unsecured_clients()):
                 text = f"Some clients are not secured: {line}. {fix}"
-                warnings.append((text, "unsecured clients"))
+                yield NodeProblem("InsecureAccess", "warning", text, "unsecured clients")
 
-        for name, (principal, address) in self._exposed.items():
-            with contextlib.suppress(Unauthenticated):
-                principal.refresh()
-                warnings.append((_exposure(name, address), f"token of {name}"))
+        for name, exposure in self._exposed.items():
+            if _is_still_valid(exposure.principal):
+                text = _exposure_message(name, exposure.address)
+                yield NodeProblem("InsecureAccess", "warning", text, f"token of {name}")
 
         if self._node.keys.previous is not None:
             text = (
                 "The previous fingerprint is still accepted. Give all clients the new fingerprint "
                 "or CA certificate, and then run 'waypost cluster rotate --finish'."
             )
-            warnings.append((text, "previous fingerprint"))
-        return warnings
+            yield NodeProblem("InsecureAccess", "warning", text, "previous fingerprint")
+
+    def _unsecured_clients(self) -> Iterator[str]:
+        """Describe the clients that lack the token or the TLS that enforced mode requires."""
+
+        def is_insecure(_principal: Principal | None, reason: str, _fingerprint: str) -> bool:
+            return bool(reason)
+
+        for client in self._clients.select(is_insecure):
+            if self._clients.is_unsecured(client):
+                yield self._clients.describe(client)
 
     def _old_fingerprints(self) -> Iterator[str]:
+        """Describe the clients that connect with the fingerprint of an earlier cluster secret."""
         keys = self._node.keys
-        if keys.was_rotated:
-            outdated = self._clients.select(lambda _principal, _reason, used: keys.was_used(used))
-            for client in outdated:
-                yield (
-                    f"The client {self._clients.describe(client)} with an old fingerprint. Give it "
-                    f"a connection string that ends in #{keys.fingerprint}, and restart it."
-                )
+        if not keys.was_rotated:
+            return
+
+        def is_outdated(_principal: Principal | None, _reason: str, fingerprint: str) -> bool:
+            return keys.was_used(fingerprint)
+
+        for client in self._clients.select(is_outdated):
+            yield (
+                f"The client {self._clients.describe(client)} with an old fingerprint. Give it "
+                f"a connection string that ends in #{keys.fingerprint}, and restart it."
+            )
 
     def _ending_tokens(self) -> Iterator[str]:
-        """Describe the ending tokens that are an identity's last, or that are still in use."""
+        """Describe the tokens that expire soon and would lock out a client.
+
+        These are an identity's last token, and a replaced token that a client still uses.
+        """
         for name, ms in tokens_left_ms(self._node).items():
             if ms < WARN_OF_END_MS:
                 yield (
@@ -121,11 +136,12 @@ class AccessWarnings:
     def _ending_replaced_tokens(self) -> dict[bytes, int]:
         """Return the milliseconds left for each replaced token that expires soon, by hash."""
         table = self._node.catalog.identities
-        if not table.next_end_ms:
+        if not table.next_end_ms:  # No token has an expiration time.
             return {}
 
         ending: dict[bytes, int] = {}
         for name, identity in table.by_name.items():
+            # A workload that has logged in by a trust rule renews its token itself.
             if len(identity.credentials) <= 1 or rule_name_of(name):
                 continue
             # The last credential is the current token, which has replaced the others.
@@ -136,7 +152,19 @@ class AccessWarnings:
         return ending
 
 
-def _exposure(name: str, address: str) -> str:
+def _ending_problems(texts: Iterator[str], about: str) -> list[NodeProblem]:
+    return [NodeProblem("CredentialEnding", "warning", text, about) for text in first_lines(texts)]
+
+
+def _is_still_valid(principal: Principal) -> bool:
+    try:
+        principal.refresh()
+    except Unauthenticated:
+        return False
+    return True
+
+
+def _exposure_message(name: str, address: str) -> str:
     fix = f"Replace it with 'waypost rotate {name} --old 0s --anyway'."
     if rule_name_of(name):
         fix = f"End it with 'waypost revoke {name}', and restart the workload."

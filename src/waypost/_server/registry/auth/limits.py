@@ -7,6 +7,9 @@ An *account* is one identity or address. It is a *subject* if it shares its tena
 accounts, as the workloads of one trust rule do. Pending writes are counted at three levels: for the
 account, for its tenant, and for all tenants. The parameter ``what`` names a resource, in the words
 that its error message uses.
+
+A *share* is what ``fair_room`` allows: a tenant or subject may hold no more of a resource than it
+leaves free for the others.
 """
 
 from collections.abc import Callable, Generator
@@ -43,8 +46,8 @@ _WAITING_COMMANDS_MAX: Final = COMMANDS_WAITING_MAX // 8
 """The maximum number of pending commands per tenant, which leaves most of the queue to others."""
 _WAITING_BYTES_MAX: Final = BYTES_WAITING_MAX // 8
 """The maximum total size of the pending commands of one tenant, for the same reason."""
-_WAITING_TENANTS: Final = 3
-"""The tenants share this many times the limits of one for pending writes.
+_ALL_TENANTS_FACTOR: Final = 3
+"""How many times one tenant's limits on pending writes all tenants may use together.
 
 Together, they then stay below the level at which ``admission`` rejects everyone's requests.
 """
@@ -88,7 +91,7 @@ class _Tenant:
     def __init__(self, now_ns: int, writes: int) -> None:
         self.pending = _Pending()
         self.unread = UnreadResponses()
-        self.second_ns = now_ns
+        self.window_start_ns = now_ns
         """The start of the current window of the write rate limit."""
         self.writes_left = writes
         """The commands that remain in this window. A large write can make the number negative."""
@@ -107,7 +110,16 @@ class Ledger:
 
 
 class Usage:
-    """The part of a ``Ledger`` that belongs to one identity or address."""
+    """The part of a ``Ledger`` that belongs to one identity or address.
+
+    It enforces three kinds of limits:
+
+    - Held resources, such as connections, are counted by ``take`` and ``give_back``.
+    - Pending writes are counted from ``begin_write`` to ``end_write``.
+    - The write rate is checked in ``begin_write``. The tenant has a budget of ``Limits.writes``
+      commands per *window*. When the budget is used up, the next window can start, but no earlier
+      than a second after the start of the current one.
+    """
 
     def __init__(self, account: str, limits: Limits, ledger: Ledger) -> None:
         self.account = account
@@ -121,7 +133,7 @@ class Usage:
         )
         self.unread = self._tenant.unread
         self._pending = _Pending()
-        self._second_ns = 0
+        self._window_start_ns = 0
         """The start of the rate limit window in which this subject last wrote."""
         self._written = 0
         """The number of commands that this subject wrote in that window."""
@@ -132,7 +144,8 @@ class Usage:
         ``limit`` applies to each tenant, or to all of them together if ``is_shared`` is true.
         """
         resources = self._ledger.resources
-        if (resource := resources.get(what)) is None:
+        resource = resources.get(what)
+        if resource is None:
             resource = SharedLimit(limit) if is_shared else SharedLimit(per_tenant=limit)
             resources[what] = resource
 
@@ -140,7 +153,7 @@ class Usage:
         is_near_limit = count > 0 and 4 * (resource.total + count) > limit
         if is_near_limit and resource.room(self.account) < count:
             tenant_has_room = resource.room_of_tenant(self._tenant_name) >= count
-            raise self._too_many(what, limit, is_own=tenant_has_room, is_shared=is_shared)
+            raise self._too_many(what, limit, tenant_has_room=tenant_has_room, is_shared=is_shared)
 
         resource.add(self.account, count)
 
@@ -154,16 +167,17 @@ class Usage:
     def take_lock(self, size: int) -> None:
         """Count a key that is being locked. Raise ``Overloaded`` if the rate is too high."""
         ledger = self._ledger
-        if (minute := ledger.clock() // (60 * _SECOND_NS)) != ledger.locked_minute:
+        minute = ledger.clock() // (60 * _SECOND_NS)
+        if minute != ledger.locked_minute:  # Each minute starts counting from zero.
             ledger.locked_minute = minute
             ledger.resources.pop(_LOCKED, None)
         self.take(_LOCKED, LOCKED_BYTES_PER_MINUTE, size)
 
     def is_far_from_limits(self, commands: int, size: int) -> bool:
-        """Return True if ``begin_write`` would accept a write, however it were divided."""
+        """Return True if ``begin_write`` would accept these commands, even as separate writes."""
         of_all = self._ledger.pending
         tenant = self._tenant
-        written = self._written if self._second_ns == tenant.second_ns else 0
+        written = self._written if self._window_start_ns == tenant.window_start_ns else 0
         return (
             2 * (of_all.commands + commands) < _WAITING_COMMANDS_MAX
             and 2 * (of_all.bytes + size) < _WAITING_BYTES_MAX
@@ -181,22 +195,23 @@ class Usage:
         of_tenant = tenant.pending
         of_all = self._ledger.pending
 
-        # Below half of one tenant's limits, nobody can have reached a share.
+        # Check the pending writes. While all tenants together have less than half of one tenant's
+        # limits, nobody can have used up a share, so the slower checks are skipped.
         if 2 * of_all.commands >= _WAITING_COMMANDS_MAX or 2 * of_all.bytes >= _WAITING_BYTES_MAX:
             self._require_room("pending writes", "commands", _WAITING_COMMANDS_MAX)
             self._require_room("bytes of pending writes", "bytes", _WAITING_BYTES_MAX)
 
-        # Check the write rate. A subject gets only a fair part of what its tenant has left.
-        # ``_begin_second`` raises unless the current window is over.
+        # Check the write rate. A subject gets only a share of what its tenant has left.
         if self._is_subject:
-            written = self._written if self._second_ns == tenant.second_ns else 0
+            # The subject's count is outdated if the tenant has started a new window since.
+            written = self._written if self._window_start_ns == tenant.window_start_ns else 0
             if not fair_room(tenant.writes_left, written):
-                self._begin_second()
+                self._start_window_or_raise()
                 written = 0
-            self._second_ns = tenant.second_ns
+            self._window_start_ns = tenant.window_start_ns
             self._written = written + commands
         elif tenant.writes_left <= 0:
-            self._begin_second()
+            self._start_window_or_raise()
 
         tenant.writes_left -= commands
         own.commands += commands
@@ -228,23 +243,27 @@ class Usage:
         of_tenant = getattr(self._tenant.pending, field)
         of_all = getattr(self._ledger.pending, field)
         if not of_tenant:
-            return  # Large writes can overdraw the capacity, which must not stop an idle tenant.
+            return  # An idle tenant may always write, even if others have exceeded the capacity.
 
         # A tenant is bound by its share of the common capacity, and by its own limit.
-        capacity = _WAITING_TENANTS * limit
-        share = fair_room(capacity - of_all, of_tenant)
-        room = min(share, limit - of_tenant)
-        if room <= 0 or (self._is_subject and not fair_room(room, own)):
-            is_shared = share < limit - of_tenant
-            raise self._too_many(
-                what,
-                capacity if is_shared else limit,
-                is_own=room > 0,
-                is_shared=is_shared,
-                wait_s=0.1,
-            )
+        capacity = _ALL_TENANTS_FACTOR * limit
+        room_in_share = fair_room(capacity - of_all, of_tenant)
+        room_in_limit = limit - of_tenant
+        tenant_room = min(room_in_share, room_in_limit)
+        account_room = fair_room(tenant_room, own) if self._is_subject else tenant_room
+        if tenant_room > 0 and account_room > 0:
+            return
 
-    def _begin_second(self) -> None:
+        is_shared = room_in_share < room_in_limit
+        raise self._too_many(
+            what,
+            capacity if is_shared else limit,
+            tenant_has_room=tenant_room > 0,
+            is_shared=is_shared,
+            wait_s=0.1,
+        )
+
+    def _start_window_or_raise(self) -> None:
         """Start the next rate limit window, or raise ``Overloaded`` if it is too early.
 
         A large write may exceed the budget of a window. The next window then starts proportionally
@@ -254,29 +273,40 @@ class Usage:
         limit = self.limits.writes
         now_ns = self._ledger.clock()
         overdraft = max(0, -tenant.writes_left)
-        due_ns = tenant.second_ns + _SECOND_NS * (limit + overdraft) // limit
+        due_ns = tenant.window_start_ns + _SECOND_NS * (limit + overdraft) // limit
 
         if now_ns < due_ns:
             wait_s = (due_ns - now_ns) / 1e9
             raise self._too_many(
-                "writes per second", limit, is_own=tenant.writes_left > 0, wait_s=wait_s
+                "writes per second", limit, tenant_has_room=tenant.writes_left > 0, wait_s=wait_s
             )
 
-        tenant.second_ns = now_ns
+        tenant.window_start_ns = now_ns
         tenant.writes_left = limit
 
     def _too_many(
-        self, what: str, limit: int, *, is_own: bool, is_shared: bool = False, wait_s: float = 1.0
+        self,
+        what: str,
+        limit: int,
+        *,
+        tenant_has_room: bool,
+        is_shared: bool = False,
+        wait_s: float = 1.0,
     ) -> Overloaded:
-        """Build the error for a limit. ``is_own`` means that the rest of the tenant has room."""
+        """Build the error for a limit.
+
+        If ``tenant_has_room``, only this account has used up its share, and the error names the
+        account. ``is_shared`` means that ``limit`` applies to all tenants together.
+        """
         tenant = describe(self._tenant_name)
         if is_shared:
             problem = f"its share of the {limit} {what} of this node"
-        elif is_own:
+        elif tenant_has_room:
             problem = f"its share of the {limit} {what} that {tenant} may have on this node"
         else:
             problem = f"its limit of {limit} {what} on this node"
 
+        # Some resources have the name of their ``--limit`` option, and two have another name.
         option = {WATCHED: "bytes", "writes per second": "writes"}.get(what, what)
         if option in Limits.__struct_fields__:
             remedy = f"start the nodes with --limit {option}=N"
@@ -285,7 +315,7 @@ class Usage:
         else:
             remedy = "use another node"
 
-        party = describe(self.account if is_own else self._tenant_name, "The")
+        party = describe(self.account if tenant_has_room else self._tenant_name, "The")
         return Overloaded(
             f"{party} has reached {problem}. Retry later, or {remedy}.", retry_after=wait_s
         )

@@ -1,5 +1,8 @@
 """Record the permissions that clients have used, for the check in ``features/access/in_use``.
 
+A *need* is one permission that a client has used, such as resolving the service "orders". Before a
+change takes a permission away, that check looks for clients that still need it.
+
 Recording is part of every permission check, so it only adds to a set. Registrations and locks are
 not recorded, because the catalog has their owners.
 """
@@ -23,7 +26,10 @@ from waypost._protocol.native.commands import (
 from waypost.model import ServiceName
 
 Action = tuple[int, str]
-"""The kind of a native request, or a negative number for other actions, and a verb phrase."""
+"""The number of an action, and a verb phrase that describes it in messages.
+
+The number is the kind of a native request. Actions that have no such request get a negative number.
+"""
 Need = tuple[Action, str]
 """An action, and the name of its service, machine or key if it has one."""
 
@@ -55,8 +61,9 @@ class Needs:
         self.resolved: dict[ServiceName, None] = {}
         self._others: dict[Need, None] = {}
         self._earlier: dict[Need, int] = {}
-        """The time at which ``expire`` has last found each need."""
+        """The older needs, each with the time at which ``expire`` last moved it here."""
         self._watched: dict[object, Collection[ServiceName]] = {}
+        """The services of each open ``watching`` block."""
 
     def add(self, action: Action, name: str = "") -> None:
         if len(name) > _NAME_CHARS_MAX:
@@ -93,6 +100,7 @@ class Needs:
             del self._watched[key]
 
     def all(self) -> list[Need]:
+        """Return the new, the earlier and the watched needs, possibly with duplicates."""
         watched: set[Need] = set()
         for services in self._watched.values():
             watched.update((RESOLVE, name) for name in services)
@@ -103,7 +111,8 @@ class Needs:
         remaining = dict.fromkeys(self._latest(), now_ns)
         for need, at_ns in self._earlier.items():
             action, _ = need
-            # The APIs serve an unchanged list from a cache, without a new permission check.
+            # Listings do not expire. The APIs serve an unchanged list from a cache, without a new
+            # permission check, so the need may not be recorded again.
             is_list = action in (LIST, READ_KEYS)
             if (is_list or at_ns > since_ns) and len(remaining) < 2 * NEEDS_MAX:
                 remaining.setdefault(need, at_ns)

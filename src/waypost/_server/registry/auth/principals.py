@@ -71,7 +71,10 @@ Most clients write to only a few services. The limit bounds memory use for clien
 many services.
 """
 _RETRIES_MAX: Final = 16
-"""How many changes of its identity a write survives. Each retry adds an origin to the catalog."""
+"""How often a write is retried because its identity has changed.
+
+Each retry adds an entry to the catalog's table for deduplication.
+"""
 MISSING_TOKEN: Final = f"Authentication required. {NEEDS_TOKEN}"
 UNKNOWN_TOKEN: Final = (
     "The token is unknown. It was revoked or replaced, or it belongs to another registry. If it "
@@ -109,7 +112,11 @@ class LastRequest(msgspec.Struct, gc=False):
 
 
 class Principal:
-    """An authenticated identity, together with the token that the client presented."""
+    """An authenticated identity, together with the token that the client presented.
+
+    ``require`` and ``require_request`` check the identity's grants, and ``offer`` queues a write in
+    its name. ``identity`` is a snapshot from the catalog, which ``refresh`` replaces.
+    """
 
     __slots__ = (
         "_acts_for",
@@ -155,7 +162,7 @@ class Principal:
         self._acts_for: ActFor | None = None
         """The cached value of ``acts_for``."""
         self._allowed: set[tuple[str, str]] = set()
-        """The ``subject_of`` keys of the commands that were allowed since the last ``refresh``."""
+        """A cache of the commands allowed since the last ``refresh``, keyed by ``subject_of``."""
         self.refresh()
 
     @property
@@ -172,13 +179,17 @@ class Principal:
 
     @property
     def connection_settings(self) -> tuple[str, bool, bool]:
-        """The values that decide a connection's names and limits. A change needs a reconnect."""
+        """The namespace, the admin grant and ``is_limited``. A change requires a reconnect."""
         return self.identity.grants.namespace, self.identity.grants.admin, self.is_limited
 
     def sees_authors(self, service: ServiceName) -> bool:
-        """Return True if the principal may inspect everything that its watch of a name shows."""
+        """Return True if the principal may inspect all changes that a watch shows to it.
+
+        ``service`` is the watched service, or "" for a watch of all services.
+        """
         grants = self.identity.grants
         if not service and self.is_limited and sees_one_namespace(grants):
+            # Such a watch shows only the services of the principal's namespace.
             return covers_namespace(grants.operate, grants.namespace)
         return may_inspect(self.identity, service)
 
@@ -207,8 +218,9 @@ class Principal:
         name = table.by_token_hash.get(self.sha256, "") if self.sha256 else self._name
         identity = table.by_name.get(name) or IMPLIED.get(name)
         if identity is None:
-            if owner := table.by_expired_hash.get(self.sha256):
-                raise IdentityExpired(owner)
+            expired_name = table.by_expired_hash.get(self.sha256)
+            if expired_name:
+                raise IdentityExpired(expired_name)
             raise Unauthenticated(UNKNOWN_TOKEN if self.sha256 else MISSING_TOKEN)
 
         self.identity = identity if self._role is None else self._role(identity)
@@ -218,19 +230,22 @@ class Principal:
 
     def require(self, commands: Sequence[Command]) -> None:
         """Raise ``Denied`` unless the principal may run all of the commands."""
-        if self.is_limited:
-            for command in commands:
-                subject = subject_of(command)
-                if subject in self._allowed:
-                    continue
-                if not may(self.identity, command):
-                    raise denied_command(self.identity, command)
-                # Commands with a cache key are registrations and leases. Those are not recorded as
-                # needs, because the catalog has their owners.
-                if subject is None:
-                    self.needs.add_command(command)
-                elif len(self._allowed) < _PERMISSION_CACHE_MAX:
-                    self._allowed.add(subject)
+        if not self.is_limited:
+            return
+
+        for command in commands:
+            cache_key = subject_of(command)
+            if cache_key in self._allowed:
+                continue
+            if not may(self.identity, command):
+                raise denied_command(self.identity, command)
+
+            # Only registrations and leases have a cache key. Those are not recorded as needs,
+            # because the catalog already records their owners.
+            if cache_key is None:
+                self.needs.add_command(command)
+            elif len(self._allowed) < _PERMISSION_CACHE_MAX:
+                self._allowed.add(cache_key)
 
     def require_request(self, kind: int, what: str, service: ServiceName = "") -> None:
         """Raise ``Denied`` unless the principal may send a native request of this kind.
@@ -277,16 +292,16 @@ class Principal:
         acts_for = self.acts_for
         usage = self.usage
         attributed = [acts_for, *commands]
-        part = encode_part(attributed)
+        encoded = encode_part(attributed)
 
         if usage is not None:
             try:
-                usage.begin_write(len(commands), len(part))
+                usage.begin_write(len(commands), len(encoded))
             except Overloaded as error:
                 owner.failed(request_id, error)
                 return
 
-        write = _PrincipalWrite(self, commands, len(part), owner, client, protocol, retries)
+        write = _PrincipalWrite(self, commands, len(encoded), owner, client, protocol, retries)
         origin = None
         if client:
             # Writes are deduplicated by their origin. A retry needs a different origin, or it would
@@ -294,8 +309,9 @@ class Principal:
             # Each retry therefore adds one "!".
             origin = Origin(f"{acts_for.name}/{client}{'!' * retries}", request_id)
 
+        # The queue need not decode the write again if the commands already have the right types.
         decoded = attributed if is_decoded else None
-        self._writes.offer(part, write, request_id, origin, protocol, decoded)
+        self._writes.offer(encoded, write, request_id, origin, protocol, decoded)
 
     def offer_again(
         self,
@@ -381,6 +397,7 @@ class _PrincipalWrite(msgspec.Struct):
         """Pass the outcomes on to the submitter, or retry if the identity has changed."""
         if self.principal.usage is not None:
             self.principal.usage.end_write(len(self.commands), self.size)
+
         first = outcomes[0]
         if type(first) is not Refused or first.code != IDENTITY_CHANGED:
             self.owner.completed(request_id, revision, outcomes)
@@ -480,14 +497,17 @@ PROTOCOL: Final[ContextVar[str]] = ContextVar("protocol", default="")
 
 
 def origin_of(client: str, principal: Principal | None) -> str:
-    """Return the origin of a client's registrations, which limits where the node may connect.
+    """Return the origin of a client's registrations.
+
+    The node connects to registered addresses, as for health checks, and the origin limits which
+    addresses those may be.
 
     The origin is normally ``client``, the client's address. It is ``ANYWHERE`` for an admin, and
     for an identity that may operate all services without a namespace.
     """
     if principal is None:
         return client
-    # Addresses have no namespace, so a team without namespaces needs only the grant '*'.
+    # Addresses belong to no namespace, so the grant '*' is enough to register any of them.
     grants = principal.identity.grants
     return ANYWHERE if grants.admin or covers_namespace(grants.operate, "") else client
 
@@ -508,7 +528,8 @@ def require_request(kind: int, what: str, service: ServiceName = "") -> None:
 
 def note_listing() -> None:
     """Record that the current principal lists the services, even if a cache has the response."""
-    if (principal := PRINCIPAL.get()) is not None:
+    principal = PRINCIPAL.get()
+    if principal is not None:
         principal.needs.add(LIST)
 
 

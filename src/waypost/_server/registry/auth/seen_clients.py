@@ -30,7 +30,10 @@ RECENT_S: Final = 70
 The value must exceed the longest polling interval, which is Prometheus's minute.
 """
 _BLOCKING_S: Final = 660
-"""How long needs last while their identity has a request open. It covers a blocking query."""
+"""How long an identity's HTTP needs are kept while it has a request open.
+
+The value is longer than a blocking query can wait.
+"""
 _EXPIRE_EVERY_NS: Final = 5_000_000_000
 """How often old entries are removed. Each removal scans all connections."""
 _RECENT_MAX: Final = 8_192
@@ -72,7 +75,13 @@ class SeenClient(NamedTuple):
 
 
 class SeenClients:
-    """The clients of one node."""
+    """The clients of one node, which come from four sources.
+
+    - ``_present`` has the open connections.
+    - ``_recent`` has the polling clients, which may be disconnected between their requests.
+    - ``departed`` has the native clients that have disconnected most recently.
+    - ``dns_lookups`` has the latest DNS queries, which together count as one client.
+    """
 
     def __init__(
         self, node: Node, present: Iterable[ClientDescription], clock: Callable[[], int]
@@ -86,7 +95,10 @@ class SeenClients:
         self._shares = SharedLimit(_RECENT_MAX)
         """Divides the entries of ``_recent`` among the tenants."""
         self.departed: dict[str, dict[str, SeenClient]] = {}
-        """The native clients that left last, by tenant and id. They may use another node now."""
+        """The native clients that have disconnected most recently, by tenant and client id.
+
+        They may be connected to another node now.
+        """
         self._http_needs: WeakValueDictionary[str, Needs] = WeakValueDictionary()
         self._dns = Needs()
         """The needs of all DNS clients together."""
@@ -97,8 +109,12 @@ class SeenClients:
         node.on_tick.append(self._expire)
 
     def http_needs_of(self, identity: str) -> Needs:
-        """Return the record for all HTTP requests of an identity, which also share a view."""
-        return self._http_needs.get(identity) or self._http_needs.setdefault(identity, Needs())
+        """Return the one ``Needs`` object that all HTTP requests of an identity share."""
+        needs = self._http_needs.get(identity)
+        if needs is None:
+            needs = Needs()
+            self._http_needs[identity] = needs
+        return needs
 
     def remember(self, client: ClientDescription) -> None:
         """Record a request of a client that may disconnect until its next one."""
@@ -108,7 +124,8 @@ class SeenClients:
         name = identity_name(principal)
         key = name, client.address, client.protocol, client.insecure_reason, token_hash
 
-        if (known := recent.get(key)) is not None:
+        known = recent.get(key)
+        if known is not None:
             last, _ = known
         else:
             if principal is not None:
@@ -125,7 +142,7 @@ class SeenClients:
     def _drop_older_tokens(self, key: _Key, principal: Principal) -> None:
         """Forget a client's older tokens, because its use of a newer one shows that it switched."""
         name, address, protocol, reason, token_hash = key
-        for older in principal.identity.credentials:
+        for older in principal.identity.credentials:  # The oldest token comes first.
             if older.sha256 == token_hash:
                 break
             if not older.holder:
@@ -133,7 +150,8 @@ class SeenClients:
 
     def note_departure(self, client: ClientDescription) -> None:
         """Keep a native client's lookups, because its next connection starts without a record."""
-        if (principal := client.principal) is None:
+        principal = client.principal
+        if principal is None:
             return
 
         names = [name for name in principal.needs.resolved if self._node.catalog.service(name)]
@@ -187,6 +205,7 @@ class SeenClients:
 
     def is_unsecured(self, client: SeenClient) -> bool:
         """Return True if a client lacks the token or the TLS that enforced mode requires of it."""
+        # A local client needs no token if the identity ``LOCAL`` exists.
         if client.insecure_reason == NO_TOKEN and is_loopback(client.address):
             return LOCAL not in self._node.catalog.identities.by_name
         return bool(client.insecure_reason)
@@ -205,7 +224,8 @@ class SeenClients:
             del self.departed[tenant_of(oldest.identity)]
 
     def _drop(self, key: _Key) -> None:
-        if known := self._recent.pop(key, None):
+        known = self._recent.pop(key, None)
+        if known is not None:
             last, _ = known
             # Principals still refer to this object. The 0 tells them that the entry is gone.
             last.at_ns = 0
@@ -217,12 +237,13 @@ class SeenClients:
         dns_identity = self._node.catalog.identities.by_name.get(DNS, IMPLIED[DNS])
         dns_namespace = dns_identity.grants.namespace
         for services, namespace in self.dns_lookups.items():
-            # An agent applies the grants of ``dns`` in its own namespace. A name in the client's
-            # namespace therefore needs the grant for the same name in the namespace of ``dns``.
+            # An agent applies the grants of ``dns`` in its own namespace. If ``dns`` has the
+            # namespace "prod", a client in "test" thus needs "prod/orders" to see "test/orders".
             for name in services:
-                is_own = namespace_of(name) == namespace
+                is_in_client_namespace = namespace_of(name) == namespace
                 short = name.removeprefix(f"{namespace}/")
-                self._dns.add(RESOLVE, qualified(short, dns_namespace) if is_own else name)
+                needed = qualified(short, dns_namespace) if is_in_client_namespace else name
+                self._dns.add(RESOLVE, needed)
         self.dns_lookups.clear()
 
     def _expire(self) -> None:
@@ -240,14 +261,17 @@ class SeenClients:
         self._dns.expire(now_ns, since_ns)
 
         if self._http_needs:
-            busy = {
-                client.principal.needs
-                for client in self._present
-                if client.protocol == HTTP and client.principal
-            }
-            for needs in self._http_needs.values():
-                kept_s = _BLOCKING_S if needs in busy else RECENT_S
-                needs.expire(now_ns, now_ns - kept_s * 1_000_000_000)
+            self._expire_http_needs(now_ns)
+
+    def _expire_http_needs(self, now_ns: int) -> None:
+        with_open_request = {
+            client.principal.needs
+            for client in self._present
+            if client.protocol == HTTP and client.principal
+        }
+        for needs in self._http_needs.values():
+            kept_s = _BLOCKING_S if needs in with_open_request else RECENT_S
+            needs.expire(now_ns, now_ns - kept_s * 1_000_000_000)
 
 
 def _seen(
@@ -261,7 +285,7 @@ def _seen(
 
 
 def first_lines(lines: Iterable[str]) -> list[str]:
-    """Return the first of the distinct lines in sorted order, and count the others."""
+    """Return the distinct lines in sorted order, cut off with "and N more" if there are many."""
     distinct = sorted(set(lines))
     more = len(distinct) - _SHOWN_MAX
     return distinct if more <= 0 else [*distinct[:_SHOWN_MAX], f"and {more} more"]

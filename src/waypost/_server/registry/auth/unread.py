@@ -12,6 +12,8 @@ from collections import Counter
 from collections.abc import Hashable
 from typing import Final
 
+import msgspec
+
 from waypost._server.tenants import SharedLimit
 
 STALLED_BYTES_MAX: Final = 32 << 20
@@ -33,15 +35,30 @@ WRITE_BUFFER_BYTES: Final = 64 << 10
 """The size of the write buffer above which a connection counts, as in asyncio's flow control."""
 
 
+class _Reader(msgspec.Struct):
+    """A connection's unread response, and the time since which the connection is behind."""
+
+    since_ns: int
+    response: Hashable
+
+
+class _Charge(msgspec.Struct):
+    """The size of a response, which counts toward the account of its first reader."""
+
+    account: str
+    size: int
+
+
 class UnreadResponses:
     """The unread responses of one tenant, by connection."""
 
     def __init__(self) -> None:
-        self._connections: dict[asyncio.WriteTransport, tuple[int, Hashable]] = {}
-        """The time since which each connection is behind, and its response, oldest first."""
-        self._sizes: dict[Hashable, tuple[str, int]] = {}
-        """The account of each response's first reader, and the size of the response."""
-        self._readers: Counter[Hashable] = Counter()
+        self._connections: dict[asyncio.WriteTransport, _Reader] = {}
+        """The connections that have unread data, starting with the one that fell behind first."""
+        self._charges: dict[Hashable, _Charge] = {}
+        """The distinct unread responses."""
+        self._reader_counts: Counter[Hashable] = Counter()
+        """The number of connections that have not read each response."""
         self._bytes = SharedLimit(per_tenant=UNREAD_BYTES_MAX)
 
     @property
@@ -60,32 +77,34 @@ class UnreadResponses:
 
         ``response`` is a key that is equal for the connections that share the data.
         """
-        since_ns, before = self._connections.get(transport, (now_ns, None))
-        if before is not None:
-            self._release(before)
-        self._connections[transport] = since_ns, response
-        self._readers[response] += 1
+        since_ns = now_ns
+        reader = self._connections.get(transport)
+        if reader is not None:  # The connection was already behind, with another response or size.
+            since_ns = reader.since_ns
+            self._release(reader.response)
+        self._connections[transport] = _Reader(since_ns, response)
+        self._reader_counts[response] += 1
 
         has_room = True
-        if response not in self._sizes:
+        if response not in self._charges:
             has_room = self._bytes.room(account) > 0
-            self._sizes[response] = account, size
+            self._charges[response] = _Charge(account, size)
             self._bytes.add(account, size)
 
-        if (self.total > UNREAD_BYTES_MAX or not has_room) and len(self._sizes) > 1:
+        is_over_limit = self.total > UNREAD_BYTES_MAX or not has_room
+        if is_over_limit and len(self._charges) > 1:  # A single response may have any size.
             self._close(transport)
 
     def remove(self, transport: asyncio.WriteTransport) -> None:
         """Stop counting a connection that has caught up or closed."""
         if transport in self._connections:
-            _, response = self._connections.pop(transport)
-            self._release(response)
+            self._release(self._connections.pop(transport).response)
 
     def close_stalled(self, now_ns: int) -> None:
         """Close stalled connections, oldest first, until the total is within the limit."""
-        while self.total > STALLED_BYTES_MAX and len(self._sizes) > 1:
-            transport, (since_ns, _) = next(iter(self._connections.items()))
-            if now_ns - since_ns < STALLED_NS:
+        while self.total > STALLED_BYTES_MAX and len(self._charges) > 1:
+            transport, reader = next(iter(self._connections.items()))
+            if now_ns - reader.since_ns < STALLED_NS:
                 return
             self._close(transport)
 
@@ -94,18 +113,20 @@ class UnreadResponses:
         transport.abort()
 
     def _release(self, response: Hashable) -> None:
-        self._readers[response] -= 1
-        if not self._readers[response]:
-            del self._readers[response]
-            account, size = self._sizes.pop(response)
-            self._bytes.add(account, -size)
+        """Remove one reader of a response, and stop counting the response after the last one."""
+        self._reader_counts[response] -= 1
+        if not self._reader_counts[response]:
+            del self._reader_counts[response]
+            charge = self._charges.pop(response)
+            self._bytes.add(charge.account, -charge.size)
 
 
 def write_to_tls(transport: asyncio.WriteTransport, data: bytes | bytearray) -> None:
     """Write to a TLS transport so that its flow control sees all of the data.
 
-    A TLS transport passes a whole write to the socket's transport unless that one is already
-    paused, and does not report the data that waits there.
+    A TLS transport passes a whole write on to the underlying socket transport, unless the socket
+    transport is already paused. It does not report the data that waits there. Writing in small
+    pieces pauses the socket transport early, so the rest stays in the TLS transport's own buffer.
     """
     if len(data) <= WRITE_BUFFER_BYTES:
         transport.write(data)
