@@ -53,10 +53,8 @@ def page() -> Iterator[str]:
         "Editors can check the files with the [JSON Schema](apply.schema.json)."
     )
     for kind, cls in TABLES.items():
-        if (
-            kind in WORKER_AND_JOB_TABLES
-        ):  # These follow the services, with the keys of their programs.
-            continue
+        if kind in WORKER_AND_JOB_TABLES:
+            continue  # These follow the services, with the keys of their programs.
         yield from _section(f"{kind}.NAME", cls)
         if cls is ServiceTable:
             for key, inner in INNER_TABLES.items():
@@ -111,9 +109,8 @@ def schema_text() -> str:
     _, definitions = msgspec.json.schema_components(
         [ConfigurationFile], ref_template="#/definitions/{name}"
     )
-    for (
-        cls
-    ) in WORKER_AND_JOB_TABLES.values():  # Without a command, the table is only a declaration.
+    # Without a command, the table of a worker or a job is only a declaration.
+    for cls in WORKER_AND_JOB_TABLES.values():
         definitions[cls.__name__]["required"] = []
     root = definitions.pop(ConfigurationFile.__name__) | {"title": "Waypost configuration"}
     schema = {"$schema": "http://json-schema.org/draft-07/schema#", **root}

@@ -529,10 +529,9 @@ class _Http:
 
     def timeouts_of(self, options: RequestOptions) -> dict[str, float | None]:
         """Return the timeout of each phase of a request."""
-        import httpx2
-
         default = self._ensure_clients().keep_alive.timeout
-        return httpx2.Timeout(options.get("timeout", default)).as_dict()
+        timeout_class = type(default)  # This is ``httpx2.Timeout``, without an import per request.
+        return timeout_class(options.get("timeout", default)).as_dict()
 
     def client_for_other_hosts(self) -> "httpx2.Client":
         """Return a thread-safe client that uses the proxy settings of the environment."""

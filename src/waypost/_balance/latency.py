@@ -129,14 +129,11 @@ class Latency:
         assert elapsed_ns >= 0, "The duration of a call must not be negative."
         if ok is None:
             return self._observe_abandonment(endpoint, elapsed_ns)
-
-        if ok:
-            self._observe_success(endpoint, elapsed_ns)
-        else:
+        if not ok:
             self._observe_failure(endpoint, elapsed_ns)
-        return True
+            return True
 
-    def _observe_success(self, endpoint: TrackedEndpoint, elapsed_ns: int) -> None:
+        # Most calls succeed, so this case avoids the cost of a method of its own.
         self._advance()
         self._note_response(endpoint)
 
@@ -144,6 +141,7 @@ class Latency:
         sample = min(elapsed_ns / usual_ns, SLOWEST)
         self._update_pool_average(usual_ns, sample)
         self._add_sample(endpoint, sample)
+        return True
 
     def _observe_failure(self, endpoint: TrackedEndpoint, elapsed_ns: int) -> None:
         self._advance()

@@ -107,7 +107,7 @@ _plan_options: Final = with_options(
         type=duration,
         metavar="DURATION",
         help="The shortest time of each step. By default, the last step lasts 80 s and the others "
-        "10 s. If nobody calls the service, the whole rollout ends after 30 s instead.",
+        "10 s. If nobody calls the service, the default steps end after 30 s in total.",
     ),
     click.option(
         "--max-slowdown",
