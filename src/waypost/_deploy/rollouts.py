@@ -70,8 +70,8 @@ async def rollout_of(
 
 
 async def cancel(registry: "waypost.Registry", service: str, version: str) -> None:
-    # If a killed replica is still registered, the registry cancels the rollout later by itself.
     """End a version's rollout without a verdict, if the registry allows that now."""
+    # If a killed replica is still registered, the registry cancels the rollout later by itself.
     with suppress(Rejected, UnknownRollout, UnknownService):
         await core_of(registry).rollout(RolloutRequest(service, "cancel", version))
 
