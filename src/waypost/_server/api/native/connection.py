@@ -205,9 +205,8 @@ class NativeConnection(FramedConnection):
                     return
                 take(*frame)
                 if not self._is_reading:
-                    self._held_back.extend(
-                        remaining
-                    )  # This exhausts the iterator, ending the loop.
+                    # This exhausts the iterator, ending the loop.
+                    self._held_back.extend(remaining)
                     self._count_unread()
         except ProtocolViolation as violation:
             self.hang_up(violation)
