@@ -31,7 +31,10 @@ class FeedSnapshot(msgspec.Struct, frozen=True):
     revision: int
     records: Records
     remote: dict[str, RoutingRule | None]
-    """The rule of each name that involves a site. Every change to it causes a new snapshot."""
+    """The routing rule, if any, of each service that involves another site (a linked registry).
+
+    Every change to such a service causes a new snapshot.
+    """
 
 
 FeedItem = FeedSnapshot | ChangeBatch | int
@@ -39,7 +42,11 @@ FeedItem = FeedSnapshot | ChangeBatch | int
 
 
 class Feed:
-    """A watch with a buffer of items that its reader has not consumed yet."""
+    """A watch with a buffer of items that its reader has not consumed yet.
+
+    The node's watch machinery fills the buffer through the ``send_`` methods, and the reader
+    empties it with ``take``.
+    """
 
     def __init__(self, reads: ReadView, service: str, since: int, options: WatchOptions) -> None:
         self._reads = reads
@@ -69,6 +76,7 @@ class Feed:
         self._wake.set()
 
     def send_changes(self, batch: ChangeBatch) -> None:
+        """Buffer a batch of changed instances and routing rules."""
         if not batch.changes and not batch.rerouted:
             self.send_bookmark(batch.revision)
             return
@@ -77,6 +85,7 @@ class Feed:
         self._wake.set()
 
     def send_bookmark(self, revision: int) -> None:
+        """Tell an idle reader that nothing has changed up to ``revision``."""
         if not self._pending:
             self._pending.append(revision)
             self._wake.set()
@@ -108,9 +117,10 @@ async def follow(
     """
     reads.admit("watch")
     if not await reads.has_reached(since):
-        since = 0
+        since = 0  # Revision 0 requests a snapshot.
 
-    # A stream starts with a snapshot of its services, which would replace the client's copy.
+    # A snapshot would replace the client's copy of a service. Fail rather than send one that lacks
+    # the instances of a remote site that is not available.
     for name in only:
         if reads.catalog.shows(name) and (since or reads.catalog.service(name) is None):
             reads.require_sites(name)
@@ -123,14 +133,14 @@ async def follow(
     ):
         while True:
             grants = principal.identity.grants if principal else None
-            sees_by = principal is not None and principal.sees_authors(service)
-            feed = Feed(reads, service, since, WatchOptions(sees_by=sees_by, only=only))
+            sees_authors = principal is not None and principal.sees_authors(service)
+            feed = Feed(reads, service, since, WatchOptions(sees_by=sees_authors, only=only))
             since = 0  # After a change of grants, the next feed starts with a snapshot.
             try:
                 while True:
                     item = await feed.take()
                     if principal is not None and principal.identity.grants != grants:
-                        break
+                        break  # The item was filtered with the old grants.
                     yield item
             finally:
                 feed.close()

@@ -1,4 +1,9 @@
-"""Unfiltered read views of this site, of another site, and of all sites merged."""
+"""Unfiltered read views of this site, of another site, and of all sites merged.
+
+A *site* is one registry, which may keep read-only replicas of linked, *remote* sites. These views
+are *unfiltered* because they do not hide anything based on a client's permissions. Their methods
+are documented in ``ReadView``.
+"""
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping
@@ -38,7 +43,7 @@ class LocalView(ReadView):
         The initial revision -1 matches no real one.
         """
         self._local = self
-        """The view of the local site. Only that view fills the two caches of views below."""
+        """The view of the local site. All views use its ``_at_site`` and ``_across`` caches."""
         self._at_site: dict[str, ReadView] = {}
         """The views of remote sites, by site name."""
         self._across: dict[frozenset[str], ReadView] = {}
@@ -112,6 +117,8 @@ class LocalView(ReadView):
         if request.max_stale_ms >= 0 or request.min_revision > revision:
             self.require_fresh(request.max_stale_ms, request.min_revision)
 
+        # The message has a head with the revision and age, and a tail with the instances. Each is
+        # cached separately, because the head changes much more often.
         age_ms = self.age_ms_of(service, request.max_stale_ms)
         head_revision, head_age_ms, head = self._head
         if head_revision != revision or head_age_ms != age_ms:
@@ -210,8 +217,8 @@ class LocalView(ReadView):
         def changed(names: Collection[ServiceName]) -> None:
             if not table:
                 return
-            for name in filter(table.__contains__, names):
-                if self.catalog.service(name) is None:
+            for name in names:
+                if name in table and self.catalog.service(name) is None:
                     forget(name)
 
         if self._sites is None:
@@ -292,12 +299,10 @@ class MergedView(LocalView):
     def begin_watch(
         self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions
     ) -> Watcher:
-        return self._merged.watches.begin(
-            service,
-            reader,
-            options,
-            lambda merging: self._watches.begin(service, merging, since, options),
-        )
+        def watch_local_site(merging_reader: Reader) -> Watcher:
+            return self._watches.begin(service, merging_reader, since, options)
+
+        return self._merged.watches.begin(service, reader, options, watch_local_site)
 
     def end_watch(self, watcher: Watcher) -> None:
         super().end_watch(watcher)

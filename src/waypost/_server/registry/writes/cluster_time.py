@@ -1,12 +1,13 @@
 """Cluster time, the millisecond clock with which the leader stamps log entries.
 
-Tokens and invites expire in cluster time. It starts out as Unix time, never decreases, and advances
-with the monotonic clock of every running node. A leader change therefore loses no time, and a jump
-of a wall clock has no effect. A node that starts takes the time from a running peer. If all nodes
-were down, the first leader uses its wall clock to measure the time since the latest entry. That
-measurement never moves cluster time from behind the wall clock to ahead of it, because the entry
-may have been written under a clock that was in the past and has since been corrected. If the
-measurement was too long, ``catalog.downtime`` restores the tokens when the clock is corrected.
+Tokens and invites expire in cluster time. It starts out as Unix time and never decreases.
+
+- A running node advances it with the monotonic clock. A leader change therefore loses no time, and
+  a jump of a wall clock has no effect.
+- A node that starts takes the time from a running peer.
+- If all nodes were down, the first leader adds the downtime, which it measures with its wall clock.
+  Each log entry records the wall time for this purpose. If the wall clock was wrong and tokens have
+  expired too early, ``catalog.downtime`` restores them when the clock is corrected.
 
 Session leases do not use cluster time, so an outage does not expire them.
 """
@@ -38,7 +39,11 @@ class ClusterTime:
 
 
 class ClusterClock:
-    """One node's source of cluster time."""
+    """One node's source of cluster time.
+
+    The catalog holds the times of the latest applied entry: ``now_ms`` is its cluster time, and
+    ``wall_ms`` is its wall time. A parameter ``now_ns`` is this process's monotonic time.
+    """
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self._wall_ms = wall_ms
@@ -57,18 +62,23 @@ class ClusterClock:
         """Return the cluster time, or an estimate if the clock is not running yet."""
         if self._time is not None:
             return self.stamp(catalog, now_ns)
-        if not catalog.wall_ms:
+        if not catalog.wall_ms:  # No entry has recorded a wall time, so the downtime is unknown.
             return catalog.now_ms or self._wall_ms()
 
         wall_ms = self._wall_ms()
-        estimate_ms = catalog.now_ms + max(0, wall_ms - catalog.wall_ms)
-        return min(estimate_ms, wall_ms) if catalog.now_ms <= wall_ms else estimate_ms
+        downtime_ms = max(0, wall_ms - catalog.wall_ms)
+        estimate_ms = catalog.now_ms + downtime_ms
+        if catalog.now_ms <= wall_ms:
+            # Do not overtake the wall clock. The latest entry may have been written under a wall
+            # clock that was in the past, and its correction would look like a long downtime.
+            return min(estimate_ms, wall_ms)
+        return estimate_ms
 
     def stamp(self, catalog: Catalog, now_ns: int) -> int:
         """Return the timestamp for a new entry, and start the clock if it is not running."""
         if self._time is None:
             self._time = ClusterTime(self.read(catalog, now_ns), now_ns)
-        elif catalog.now_ms > self._time.stamp(now_ns):
+        elif catalog.now_ms > self._time.stamp(now_ns):  # Catch up with the latest entry.
             self._time = ClusterTime(catalog.now_ms, now_ns)
         return self._time.stamp(now_ns)
 
@@ -80,28 +90,38 @@ class ClusterClock:
     def take_record_due(self, catalog: Catalog, now_ns: int) -> bool:
         """Return True if the leader should write an entry now, only to record the time.
 
+        Such a record is needed if the latest entry is old or the wall clock has jumped, because the
+        downtime of the cluster is measured from the latest entry.
+
         The clock remembers a True result, and assumes that the caller writes that entry.
         """
         now_ms = self.stamp(catalog, now_ns)
         wall_ms = self._wall_ms()
 
         def has_jumped_since(then_ms: int, then_wall_ms: int) -> bool:
+            """Return True if the wall clock has advanced much more or less than cluster time."""
             return abs((wall_ms - then_wall_ms) - (now_ms - then_ms)) > JUMP_MS
 
-        # With etcd, nodes whose clocks differ would overwrite each other's records without a pause.
-        # A new jump of this node's clock must not wait, because the cluster may stop at any time.
+        # Do not repeat a recent record. With etcd, every node writes records, and nodes whose wall
+        # clocks differ would otherwise correct each other endlessly. A new jump of this node's
+        # clock is still recorded at once, because the cluster may stop at any time.
         is_recent = now_ms - self._recorded_ms < JUMP_MS
-        is_repeated = is_recent and not has_jumped_since(self._recorded_ms, self._recorded_wall_ms)
-        is_old = now_ms - catalog.now_ms >= RECORD_EVERY_MS
-        is_needed = is_old or has_jumped_since(catalog.now_ms, catalog.wall_ms)
-        if is_repeated or not is_needed:
+        if is_recent and not has_jumped_since(self._recorded_ms, self._recorded_wall_ms):
             return False
 
-        table = catalog.identities
-        invites = catalog.trust.invites.values()
-        has_tokens = table.next_end_ms or table.next_forget_ms
-        if has_tokens or any(invite.until_ms > catalog.now_ms for invite in invites):
-            self._recorded_ms = now_ms
-            self._recorded_wall_ms = wall_ms
-            return True
-        return False
+        is_entry_old = now_ms - catalog.now_ms >= RECORD_EVERY_MS
+        is_needed = is_entry_old or has_jumped_since(catalog.now_ms, catalog.wall_ms)
+        if not is_needed or not _has_deadlines(catalog):
+            return False
+
+        self._recorded_ms = now_ms
+        self._recorded_wall_ms = wall_ms
+        return True
+
+
+def _has_deadlines(catalog: Catalog) -> bool:
+    """Return True if any token or invite has a deadline, so that cluster time matters."""
+    identities = catalog.identities
+    if identities.next_end_ms or identities.next_forget_ms:
+        return True
+    return any(invite.until_ms > catalog.now_ms for invite in catalog.trust.invites.values())

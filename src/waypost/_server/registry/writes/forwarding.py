@@ -19,14 +19,12 @@ import heapq
 from collections.abc import Callable
 from typing import Final
 
-from waypost._protocol.native.commands import Command, Origin, Outcome
+from waypost._protocol.native.commands import Command, Origin
 from waypost._server.registry.writes.replica import Owner, Proposal
 from waypost._server.runtime.problems import report_to_loop
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
     FORWARD,
-    FORWARD_FAILED,
-    FORWARDED,
     Forward,
     Forwarded,
     ForwardFailed,
@@ -63,6 +61,12 @@ PART_BYTES_MAX: Final = 1 << 20
 Send = Callable[[int, int, bytes], bool]
 """Sends a frame, given the node id, the kind and the body. Returns False if it was not sent."""
 
+_Committed = tuple[int, int, Proposal, Forwarded]
+"""A committed batch: its log index, its request id, its writes and the leader's response.
+
+Such tuples sort by log index. A plain tuple is the cheapest type to create on this hot path.
+"""
+
 
 class _Sent:
     """A batch of writes that was sent to the leader and has not been acknowledged yet."""
@@ -84,19 +88,20 @@ class Forwarding:
     ``_committed`` until this node has applied its entry. A retry moves it back to ``_open``.
     ``waiting_commands`` and ``waiting_bytes`` count the writes in all three stages.
 
-    A leader is given by its node id, and 0 means that there is no leader to send to.
+    A ``Proposal`` is a batch of writes. The *owner* of a write is the object that receives its
+    outcome. A leader is given by its node id, and 0 means that there is no leader to send to.
     """
 
     def __init__(self, send: Send, clock: Callable[[], int]) -> None:
         self.send = send
         self._clock = clock
         self._open = Proposal()
-        self._since_ns = 0
+        self._open_since_ns = 0
         """The time from which the writes in ``_open`` have waited. ``HOLD_NS`` counts from it."""
         self._sent: dict[int, _Sent] = {}
         """The batches that await the leader's response, by request id."""
-        self._committed: list[tuple[int, int, Proposal, Forwarded]] = []
-        """A heap of the batches that this node has yet to apply, by log index and request id."""
+        self._committed: list[_Committed] = []
+        """A heap of the batches that this node has yet to apply, lowest log index first."""
         self._uncertain: set[Origin] = set()
         """The deduplication ids of queued writes that a previous leader may already have committed.
         """
@@ -104,6 +109,7 @@ class Forwarding:
         # leader may still respond to writes that this node forwarded before it restarted.
         self._last_request_id = clock()
         self._ticked_ns = clock()
+        """The time of the last ``tick``. A long gap until the next one shows a stall."""
         self.waiting_commands = 0
         self.waiting_bytes = 0
 
@@ -126,8 +132,9 @@ class Forwarding:
         origin: Origin | None,
         protocol: str = "",
     ) -> None:
+        """Queue a write for the next ``flush``. ``part`` is the encoded form of ``commands``."""
         if not self._open.items:
-            self._since_ns = self._clock()
+            self._open_since_ns = self._clock()
         self._open.items.append((part, commands, owner, request_id, origin, protocol))
         self.waiting_commands += len(commands)
         self.waiting_bytes += len(part)
@@ -149,7 +156,7 @@ class Forwarding:
                 return
 
             now = self._clock()
-            self._sent[self._last_request_id] = _Sent(leader, proposal, self._since_ns, now)
+            self._sent[self._last_request_id] = _Sent(leader, proposal, self._open_since_ns, now)
 
     # Responses from the leader
 
@@ -187,7 +194,7 @@ class Forwarding:
     def applied(self, index: int) -> None:
         """Complete the committed writes up to ``index``, which this node has now applied."""
         committed = self._committed
-        while committed and committed[0][0] <= index:
+        while committed and committed[0][0] <= index:  # Compare the heap's lowest log index.
             _, _, proposal, message = heapq.heappop(committed)
             self._respond(proposal, message)
 
@@ -202,7 +209,7 @@ class Forwarding:
 
     def extend(self, by_ns: int) -> None:
         """Postpone the timeouts of all pending writes."""
-        self._since_ns += by_ns
+        self._open_since_ns += by_ns
         for sent in self._sent.values():
             sent.sent_ns += by_ns
             sent.since_ns += by_ns
@@ -219,7 +226,7 @@ class Forwarding:
                 del self._sent[request_id]
                 self._repeat_or_fail(sent)
 
-        if self._open.items and now_ns - self._since_ns > HOLD_NS:
+        if self._open.items and now_ns - self._open_since_ns > HOLD_NS:
             self._give_up()
         self.flush(leader)
 
@@ -323,7 +330,8 @@ class Forwarding:
             )
 
     def _requeue(self, proposal: Proposal, since_ns: int) -> None:
-        self._since_ns = min(since_ns, self._since_ns) if self._open.items else since_ns
+        """Queue writes again that have waited since ``since_ns``. The longest wait applies."""
+        self._open_since_ns = min(since_ns, self._open_since_ns) if self._open.items else since_ns
         self._put_first(proposal)
 
     def _put_first(self, proposal: Proposal) -> None:
@@ -342,49 +350,9 @@ class Forwarding:
         proposal.failed(error, report_to_loop)
 
     def _uncount(self, proposal: Proposal) -> None:
+        """Subtract a batch from the totals of the waiting writes."""
         commands, size = proposal.size
         self.waiting_commands -= commands
         self.waiting_bytes -= size
         assert self.waiting_commands >= 0
         assert self.waiting_bytes >= 0
-
-
-class RemoteOwner:
-    """Collects the results of a batch of forwarded writes and sends them to the follower.
-
-    The leader queues each write with its position in the batch as the request id, so that is what
-    ``completed`` receives. ``_request_id`` is the id that the follower gave to the whole batch.
-    """
-
-    __slots__ = ("_index", "_missing", "_outcomes", "_request_id", "_revisions", "_send", "_src")
-
-    def __init__(self, send: Send, src: int, request_id: int, parts: int) -> None:
-        self._send = send
-        self._src = src
-        self._request_id = request_id
-        self._missing = parts
-        """The number of writes without a result, or a negative number after a failure."""
-        self._outcomes: list[list[Outcome]] = [[]] * parts
-        self._revisions = [0] * parts
-        self._index = 0
-        """The highest revision among the writes, which the follower must apply to respond."""
-
-    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
-        self._outcomes[request_id] = outcomes
-        self._revisions[request_id] = revision
-        self._index = max(self._index, revision)
-        self._missing -= 1
-        if self._missing == 0:
-            revisions = self._revisions
-            is_one_entry = all(part_revision == self._index for part_revision in revisions)
-            done = Forwarded(
-                self._request_id, self._index, self._outcomes, [] if is_one_entry else revisions
-            )
-            self._send(self._src, FORWARDED, peer_frames.encode(done))
-
-    def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
-        """Report the whole batch as failed if any of its writes fails."""
-        if self._missing >= 0:  # The value -1 means that the failure has been reported.
-            self._missing = -1
-            failed = ForwardFailed(self._request_id, error.code, error.message)
-            self._send(self._src, FORWARD_FAILED, peer_frames.encode(failed))

@@ -1,83 +1,41 @@
-"""Choose the writes that a leader with a full disk still accepts.
+"""Ration the last free space of the log while the leader's disk is full.
 
 A disk counts as full when the next log segment cannot be allocated. At that point, up to half of
-the current segment is still free. This reserve is spent only on writes that keep the registered
-instances accurate. These writes go through the log as usual, so every API and watch sees them.
+the current segment is still free. This space is the *reserve*. A write may use it if it passes
+three tests:
 
-The reserve must not end between the removal of a restarting provider and its return. Removals
-therefore stop first, and the instances that are registered last stay in use, like a fixed list.
+1. The write is needed to keep the registered instances accurate (see ``essential_writes``).
+2. If the write removes an instance from use, enough space is left to register instances again.
+   Otherwise, the reserve could end in the middle of a provider's restart, and the provider would
+   stay unregistered. Removals therefore stop first, and the remaining instances stay in use.
+3. The sender's budget is not used up. Each *tenant* (a group of identities, see ``tenants``) has
+   two budgets: one for the writes of its clients, and one for the writes that nodes make about its
+   sessions and checks. A budget may spend only half as much as is still free, so it gets at most a
+   third of the reserve.
 
-Many of these writes can be repeated at will, so each tenant has two budgets: one for the writes of
-its clients, and one for the writes that nodes make about its sessions and checks. A budget may
-spend only half as much as is still free, so it gets at most a third of the reserve. This is a
-stricter form of the rule in ``tenants``. A subject's spending counts twice, so that it leaves half
-of its tenant's part to the other subjects.
+An identity that shares its tenant with others also has budgets of its own. Its spending is added to
+the tenant's and thus counts twice, which leaves half of the tenant's part to the other identities.
 
-A *removal* is a write that may end the use of an instance, and a *return* is the writes that make
-it usable again. A *subject* is an identity that shares its tenant with others (see ``tenants``). A
-write is *carried over* if it was accepted for the previous entry but did not fit into it.
+The accepted writes go through the log as usual, so every API and watch sees them.
 """
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._protocol.native import commands
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.tables.ownership import SESSION
-from waypost._server.catalog.tables.sessions import held_by
 from waypost._server.registry.writes.errors import refusal
-from waypost._server.registry.writes.forwarding import RemoteOwner
+from waypost._server.registry.writes.essential_writes import (
+    EVICTING,
+    identity_behind,
+    is_essential,
+    is_removal,
+)
+from waypost._server.registry.writes.remote_owner import RemoteOwner
 from waypost._server.registry.writes.replica import Item, Proposal, Replica
 from waypost._server.tenants import tenant_of
-from waypost.model import is_resolvable
 
-_REMOVING: Final = (
-    commands.Deregister,
-    commands.Detach,
-    commands.DropNode,
-    commands.Expire,
-    commands.ReapCheck,
-    commands.RemoveMachine,
-    commands.Suspect,
-    commands.Sweep,
-)
-# The commands that may use the reserve.
-_ESSENTIAL: Final = (
-    *_REMOVING,
-    commands.ActFor,
-    commands.Attach,
-    commands.CloseLockSession,
-    commands.DrainHost,
-    commands.DropCheck,
-    commands.DropTrustRule,
-    commands.EndLogin,
-    commands.ExpireCredentials,
-    commands.LogIn,
-    commands.LogOut,
-    commands.MarkRestored,
-    commands.Override,
-    commands.PurgeRevoked,
-    commands.PutCheck,
-    commands.PutNode,
-    commands.Register,
-    commands.RegisterChecked,
-    commands.ReportCheck,
-    commands.RevokeIdentity,
-    commands.SetMutualTls,
-    commands.SetHealth,
-)
-# The commands with which a node removes what has expired. They are not charged to any budget if
-# their subject has no owner.
-_EVICTING: Final = (
-    commands.Expire,
-    commands.ExpireCredentials,
-    commands.ReapCheck,
-    commands.RemoveMachine,
-    commands.Suspect,
-    commands.Sweep,
-)
-_USABLE: Final = ("passing", "warning")
 ENTRY_BYTES: Final = 1_536
 """The space that an entry needs in addition to its writes.
 
@@ -88,16 +46,22 @@ WRITE_BYTES: Final = 32
 _REMOVAL_FACTOR: Final = 8
 """A removal requires this many times the spending of its budget to be free.
 
-Removals then end at a ninth of the reserve, which leaves twice as much for the returns.
+Removals then end at a ninth of the reserve, which leaves twice as much for registering again.
 """
-_RETURNS_BYTES: Final = 256 << 10
+_REREGISTRATION_BYTES: Final = 256 << 10
 """The space that removals always leave, because a new leader does not know the earlier spending.
 
 A tenant's part of it is enough for about 50 writes.
 """
 
-_Budget = tuple[str, bool]
-"""An identity or a tenant, and whether its clients sent the write rather than a node."""
+
+class _Budget(NamedTuple):
+    """The key under which spending is counted."""
+
+    party: str
+    """An identity or a tenant."""
+    is_from_client: bool
+    """True for the writes that the party's clients send, and False for those that nodes make."""
 
 
 class Reserve:
@@ -154,33 +118,34 @@ class Reserve:
     def _admit(self, item: Item, catalog: Catalog, *, is_carried_over: bool) -> bool:
         """Charge a write to its budget and return True, unless the write is not allowed.
 
-        The budgets in ``_charged`` have already been charged for the overhead of this entry. A
-        write that did not fit in the previous entry has already been charged for its own size.
+        A write is *carried over* if it was accepted for the previous log entry but did not fit into
+        it. Such a write has already been charged for its own size.
         """
-        part, write, _, _, origin, protocol = item
-        if not all(map(_is_essential, write)):
+        encoded, write, _, _, origin, protocol = item
+        if not all(map(is_essential, write)):
             return False
 
         first = write[0] if write else None
-        identity = _identity_behind(first, catalog)
-        may_remove = is_carried_over or self._has_room_for_returns(identity)
-        if not may_remove and _is_removal(write, catalog):
+        identity = identity_behind(first, catalog)
+        may_remove = is_carried_over or self._has_room_to_reregister(identity)
+        if not may_remove and is_removal(write, catalog):
             return False
-        if not identity and isinstance(first, _EVICTING):
-            return True
+        if not identity and isinstance(first, EVICTING):
+            return True  # The node removes something without an owner, so no budget applies.
 
         is_from_client = bool(protocol) or isinstance(first, commands.ActFor)
         client = origin.client if origin else ""
-        size = len(part) + len(protocol) + len(client) + WRITE_BYTES
-        budgets = (identity, is_from_client), (tenant_of(identity), is_from_client)
+        size = len(encoded) + len(protocol) + len(client) + WRITE_BYTES
+        budgets = [_Budget(identity, is_from_client), _Budget(tenant_of(identity), is_from_client)]
         return self._charge(budgets, size, is_carried_over=is_carried_over)
 
     def _charge(self, budgets: Sequence[_Budget], size: int, *, is_carried_over: bool) -> bool:
         """Charge a write of ``size`` bytes to the budgets, or return False if there is no room."""
+        # Compute the spending of each budget with this write, but do not store it yet.
         spent: dict[_Budget, int] = {}
         for budget in budgets:
             spent[budget] = self._spent[budget]
-            if budget not in self._charged:
+            if budget not in self._charged:  # Each budget pays once for the entry's overhead.
                 spent[budget] += ENTRY_BYTES
             if not is_carried_over:
                 spent[budget] += size
@@ -198,81 +163,11 @@ class Reserve:
             self._spent[budget] = total
         return True
 
-    def _has_room_for_returns(self, identity: str) -> bool:
-        """Return True if an identity may remove instances, because there is room for returns."""
-        # A return may need both budgets: the client registers, and a node reports the check.
-        names = {identity, tenant_of(identity)}
-        by_clients = sum(self._spent[name, True] for name in names)
-        by_nodes = sum(self._spent[name, False] for name in names)
+    def _has_room_to_reregister(self, identity: str) -> bool:
+        """Return True if an identity could still register instances again after removing them."""
+        # That may need both budgets: the client registers, and a node reports the health check.
+        parties = {identity, tenant_of(identity)}
+        by_clients = sum(self._spent[_Budget(party, is_from_client=True)] for party in parties)
+        by_nodes = sum(self._spent[_Budget(party, is_from_client=False)] for party in parties)
         spent = max(by_clients, by_nodes)
-        return self._has_room(_REMOVAL_FACTOR * spent + _RETURNS_BYTES)
-
-
-def _is_essential(command: commands.Command) -> bool:
-    if isinstance(command, commands.Transact):
-        return not any(
-            isinstance(operation, commands.KeyOperation) for operation in command.operations
-        )
-    return isinstance(command, _ESSENTIAL)
-
-
-def _is_removal(write: Sequence[commands.Command], catalog: Catalog) -> bool:
-    """Return True if a write may end the use of an instance without registering a replacement."""
-    registered: set[str] = set()
-    plain_commands: list[commands.Command] = []
-    for command in write:
-        plain = command.register if isinstance(command, commands.RegisterChecked) else command
-        plain_commands.append(plain)
-        if isinstance(plain, commands.Register):
-            registered.add(plain.instance.service)
-
-    for command in plain_commands:
-        is_replaced = getattr(command, "service", "") in registered
-        if _ends_use(command, catalog) and not is_replaced:
-            return True
-    return False
-
-
-def _ends_use(command: commands.Command | commands.Operation, catalog: Catalog) -> bool:
-    """Return True if a command may stop an instance from receiving calls."""
-    match command:
-        case commands.Register(instance, health=health) if health not in _USABLE:
-            return _is_usable(instance.service, instance.id, catalog)
-        # A drained instance must be able to leave, or its next registration would stay drained.
-        case commands.Deregister():
-            return _is_usable(command.service, command.id, catalog)
-        case commands.Detach() | commands.Expire():
-            session = catalog.sessions.find(command.session)
-            if session is None:
-                return False
-            return any(map(is_resolvable, held_by(session, catalog.services)))
-        case commands.SetHealth():
-            return command.health not in _USABLE
-        case commands.PutCheck() | commands.ReportCheck():
-            return command.status == "critical"
-        case commands.Override():
-            return command.values.enabled is False or command.values.weight == 0
-        case commands.Transact():
-            return any(_ends_use(operation, catalog) for operation in command.operations)
-        case commands.OnNode() | commands.OnService():
-            return command.verb == "delete"
-        case _:
-            return isinstance(command, _REMOVING)
-
-
-def _is_usable(name: str, instance_id: str, catalog: Catalog) -> bool:
-    record = catalog.find(name, instance_id)
-    return record is not None and is_resolvable(record)
-
-
-def _identity_behind(command: commands.Command | None, catalog: Catalog) -> str:
-    """Return the identity that sent a write or owns its subject, or "" if there is none."""
-    match command:
-        case commands.ActFor() | commands.LogIn():
-            return command.name
-        case commands.Expire() | commands.Suspect():
-            return catalog.owners.owner_of((SESSION, command.session))
-        case commands.ReportCheck() | commands.ReapCheck():
-            return catalog.owners.owner_of((command.service, command.id))
-        case _:
-            return ""
+        return self._has_room(_REMOVAL_FACTOR * spent + _REREGISTRATION_BYTES)

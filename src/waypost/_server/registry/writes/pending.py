@@ -31,8 +31,10 @@ class AwaitedWrites:
         self._last_request_id = 0
         self._timer: asyncio.TimerHandle | None = None
         self._extended_s = 0.0
+        """The total time by which ``extend`` has postponed the timeouts."""
 
     def _now_s(self) -> float:
+        """Return the time on the clock of the deadlines, which ``extend`` sets back."""
         return self._loop.time() - self._extended_s
 
     def extend(self, by_s: float) -> None:
@@ -65,6 +67,7 @@ class AwaitedWrites:
                 future.set_exception(error)
 
     def _give_up(self) -> None:
+        """Fail the writes that have timed out, and set the timer for the next deadline."""
         self._timer = None
         for request_id, (deadline_s, _) in list(self._waiting.items()):
             if deadline_s > self._now_s():

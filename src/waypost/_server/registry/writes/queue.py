@@ -3,13 +3,8 @@
 New writes collect in an open batch while the previous batch is being written to disk. The open
 batch is appended as soon as the disk write finishes.
 
-When many clients connect at once, each one writes to attach its session. The queue *gathers* these
-writes, so that they share log entries:
-
-1. Normally, such a write is flushed at once, like any other.
-2. If it arrives while the write of another client is pending, the queue is *crowded*.
-3. When a flush has emptied a crowded queue, gathering begins, and further flushes are postponed.
-4. Gathering ends after ``GATHER_S``, or as soon as any other kind of write arrives.
+When many clients connect at once, each one writes to attach its session. The queue briefly delays
+these writes, so that they share log entries (see ``gathering``).
 
 Pending writes are rerouted when the leader changes. A write that definitely did not reach the log
 is retried. A write with an unknown outcome is retried only if it has a deduplication id
@@ -27,11 +22,13 @@ from waypost._server.catalog.failed_entry import names_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.engine import OrderedLog
 from waypost._server.registry.writes.cluster_time import ClusterClock
-from waypost._server.registry.writes.forwarding import Forwarding, RemoteOwner, Send
+from waypost._server.registry.writes.forwarding import Forwarding, Send
 from waypost._server.registry.writes.full_disk import Reserve
+from waypost._server.registry.writes.gathering import Gathering
+from waypost._server.registry.writes.remote_owner import RemoteOwner
 from waypost._server.registry.writes.replica import Owner, Proposal, Replica
 from waypost._server.registry.writes.slow_log import SlowLog
-from waypost._server.runtime.timers import Timer, Timers
+from waypost._server.runtime.timers import Timers
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import FORWARD, FORWARDED, Forward
 from waypost.errors import Overloaded, ReadOnly, Rejected, TimedOut, Unavailable, WaypostError
@@ -40,13 +37,6 @@ RETRY_S: Final = 0.005
 """The delay before rejected writes are retried.
 
 The delay is long enough to avoid a busy loop, and short enough to add little latency.
-"""
-GATHER_S: Final = 0.05
-"""The longest time for which the writes that attach sessions are gathered into one batch.
-
-Connecting clients arrive one TLS handshake apart, which is too far apart to share a disk sync. Each
-would thus get its own log entry, which costs every node about as much as the handshake. In this
-time, up to 25 clients arrive and share one entry.
 """
 FORWARDED_BYTES_MAX: Final = 32 << 20
 """The queue size above which the leader rejects forwarded writes.
@@ -57,7 +47,16 @@ connected directly to the leader.
 
 
 class WriteQueue:
-    """The pending writes of one node."""
+    """The pending writes of one node.
+
+    ``offer`` queues a write, and ``flush`` passes it on. The route depends on ``leads``:
+
+    - The leader collects writes in the open batch of its ``Replica``, and appends them to the log.
+    - A follower collects writes in ``forwarding``, and sends them to the leader. They arrive there
+      through ``take``, and are offered again with a ``RemoteOwner``.
+
+    The *owner* of a write is the object that receives its outcome.
+    """
 
     def __init__(
         self,
@@ -73,7 +72,7 @@ class WriteQueue:
         self.reserve: Reserve | None = None
         """The remaining space of the log while the disk is full, and None otherwise."""
         self.shut_out: tuple[str, ...] = ()
-        """The names of the writes to refuse (see ``names_of``)."""
+        """The names of the writes that the option --shut-out refuses (see ``names_of``)."""
         self.leads = False
         """Whether this node appends to the log itself. With the etcd engine, every node does."""
         self.leader_nid = 0
@@ -83,20 +82,14 @@ class WriteQueue:
         self._clock = clock
         self._wall_ms = wall_ms
         self._log: OrderedLog | None = None
+        """The replicated log, or None until the first call of ``changed``."""
         self.cluster_clock = ClusterClock(wall_ms)
 
         self._is_flush_due = False
         """Whether a call of ``flush`` is already scheduled."""
         self._is_retry_due = False
         """Whether a call of ``_retry`` is already scheduled."""
-        self._is_gathering = False
-        """Whether flushes are postponed so that more sessions can join the open batch."""
-        self._gathering_end: Timer | None = None
-        """The timer that ends the latest gathering."""
-        self._is_crowded = False
-        """Whether gathering begins after the next flush that empties the queue."""
-        self._latest_session = ""
-        """The session of the last ``gather``. Its own pending writes do not make a crowd."""
+        self._gathering = Gathering(timers, on_end=self.flush_soon)
 
         self._timers = timers
         self.slow_log = SlowLog(clock())
@@ -114,6 +107,8 @@ class WriteQueue:
             replica.waiting_commands + forwarding.waiting_commands,
             replica.waiting_bytes + forwarding.waiting_bytes,
         )
+
+    # Accepting writes
 
     def offer(
         self,
@@ -147,16 +142,18 @@ class WriteQueue:
             owner.failed(request_id, ReadOnly(why))  # Clients retry this without a failover.
             return
         version = self._replica.catalog.version
-        if version < NEWEST and (error := _too_new(commands, version)):
-            owner.failed(request_id, error)
-            return
+        if version < NEWEST:
+            error = _too_new(commands, version)
+            if error is not None:
+                owner.failed(request_id, error)
+                return
 
         if self.leads:
             self._replica.offer(part, commands, owner, request_id, origin, protocol)
         else:
             self.forwarding.offer(part, commands, owner, request_id, origin, protocol)
 
-        self._is_gathering = False  # An ordinary write must not wait for the gathered ones.
+        self._gathering.is_active = False  # An ordinary write must not wait for the gathered ones.
         if not self._is_flush_due:
             self.flush_soon()
 
@@ -166,44 +163,28 @@ class WriteQueue:
 
     def gather(self, session: str, offer: Callable[[], None]) -> None:
         """Call ``offer``, whose write may wait for other clients that attach their sessions."""
-        self._note_crowding(session)
+        pending_commands, _ = self.waiting()
+        self._gathering.record_arrival(session, has_pending_writes=pending_commands > 0)
         self._offer_without_flush(offer)
         self.flush_soon()  # This does nothing while the queue is gathering.
 
-    def _note_crowding(self, session: str) -> None:
-        """Mark the queue as crowded if another session arrives while writes are pending."""
-        if session != self._latest_session:
-            pending_commands, _ = self.waiting()
-            if pending_commands:
-                self._is_crowded = True
-        self._latest_session = session
-
     def _offer_without_flush(self, offer: Callable[[], None]) -> None:
         """Call ``offer``, but keep its write from ending the gathering or scheduling a flush."""
-        was_gathering = self._is_gathering
+        was_gathering = self._gathering.is_active
         was_flush_due = self._is_flush_due
         self._is_flush_due = True  # Keep ``offer`` from scheduling a flush.
         try:
             offer()
         finally:
-            self._is_gathering = was_gathering
+            self._gathering.is_active = was_gathering
             self._is_flush_due = was_flush_due
 
-    def _start_gathering(self) -> None:
-        if self._gathering_end is not None:
-            self._gathering_end.cancel()
-        self._is_gathering = True
-        self._is_crowded = False
-        self._gathering_end = self._timers.call_later(GATHER_S, self._stop_gathering)
-
-    def _stop_gathering(self) -> None:
-        self._is_gathering = False
-        self.flush_soon()
+    # Passing the writes on
 
     def flush_soon(self) -> None:
         """Schedule a flush for the end of this event loop iteration, if any writes are queued."""
         log = self._log
-        if self._is_flush_due or self._is_gathering or log is None:
+        if self._is_flush_due or self._gathering.is_active or log is None:
             return
 
         if self.leads:
@@ -234,8 +215,10 @@ class WriteQueue:
             batch_id, payload = self._replica.seal(stamp_ms, self._wall_ms())
             log.append(payload, batch_id)
 
-        if self._is_crowded and not (self._replica.has_open_batch or self.forwarding.has_open):
-            self._start_gathering()
+        if self._gathering.is_crowded:
+            has_queued_writes = self._replica.has_open_batch or self.forwarding.has_open
+            if not has_queued_writes:
+                self._gathering.start()
 
     def cluster_ms(self, now_ns: int) -> int:
         """Return the current cluster time in milliseconds.
@@ -243,6 +226,8 @@ class WriteQueue:
         The result is never earlier than the latest timestamp that this node has applied.
         """
         return self.cluster_clock.read(self._replica.catalog, now_ns)
+
+    # Leader changes, timeouts and retries
 
     def changed(self, log: OrderedLog) -> bool:
         """Reroute pending writes after a leader change. Return True if this node became leader."""
@@ -302,7 +287,8 @@ class WriteQueue:
         revision = self._replica.catalog.revision
         extension_ns = self.slow_log.tick(now_ns, revision, is_committing=is_committing)
         self.forwarding.extend(extension_ns)
-        self.forwarding.tick(now_ns, 0 if self.leads else self.leader_nid)
+        forward_to = 0 if self.leads else self.leader_nid  # 0 means that nothing is sent.
+        self.forwarding.tick(now_ns, forward_to)
         return extension_ns
 
     def refused(self, batch_id: int, error: WaypostError, *, is_certain: bool) -> None:
@@ -313,6 +299,7 @@ class WriteQueue:
         if is_certain and self.reserve is not None:
             self.reserve.refund()
 
+        # Only a temporary lack of a working log is worth a retry, unlike a full disk, for example.
         retryable_type = Unavailable if is_certain else TimedOut
         if self.failure is None and type(error) is retryable_type:
             self._retry_later(self._replica.take_back(batch_id), error, is_certain=is_certain)
@@ -348,6 +335,14 @@ class WriteQueue:
             # The writes to retry wait in ``forwarding``. Rerouting sends them to the leader, or
             # moves them to the open batch if this node leads.
             self._reroute(self._log)
+
+    def refuse_all(self, error: WaypostError) -> None:
+        """Fail all pending and future writes."""
+        self.failure = error
+        self._replica.refuse_all(error)
+        self.forwarding.refuse_all(error)
+
+    # Frames from peers
 
     def take(self, src: int, kind: int, body: bytes) -> None:
         """Handle a peer frame that contains forwarded writes or their outcomes."""
@@ -385,12 +380,6 @@ class WriteQueue:
         writes = list(zip(message.parts, origins, protocols, strict=True))
         for number, (part, origin, protocol) in enumerate(writes):
             self.offer(part, owner, number, origin, protocol)
-
-    def refuse_all(self, error: WaypostError) -> None:
-        """Fail all pending and future writes."""
-        self.failure = error
-        self._replica.refuse_all(error)
-        self.forwarding.refuse_all(error)
 
 
 def _too_new(commands: Iterable[Command], version: int) -> Rejected | None:

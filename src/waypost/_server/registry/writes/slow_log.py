@@ -24,7 +24,9 @@ class SlowLog:
     """Measures the time that the log spends waiting for disks."""
 
     def __init__(self, now_ns: int) -> None:
-        self._ticked_ns = self._progressed_ns = now_ns
+        self._ticked_ns = now_ns
+        self._progressed_ns = now_ns
+        """The last tick at which the log had committed something new or was idle."""
         self._revision = 0
 
     @property
@@ -45,7 +47,9 @@ class SlowLog:
         if revision != self._revision or not is_committing:
             self._revision = revision
             self._progressed_ns = now_ns
+
         is_slow = 0 < now_ns - self._progressed_ns < HUNG_NS
         if not is_slow:
             return 0
+        # Only one part in ``SLOWDOWN`` of the elapsed time counts toward the timeouts.
         return elapsed_ns - elapsed_ns // SLOWDOWN
