@@ -1,9 +1,15 @@
 """Divide a limited resource among tenants, and a tenant's part among its subjects.
 
-A *tenant* is a static identity, or a trust rule with all of its subjects. The clients without a
-token form one more tenant, whose subjects are their addresses. The *account* that a use counts
-toward is therefore an identity's name, or the result of ``account_at``. A *party* is an account or
-a tenant. The names have these forms:
+Each use of a resource counts toward the *account* of a client, and each account belongs to a
+*tenant*. A *party* is an account or a tenant. There are three kinds of tenant:
+
+- A static identity (a named token) is a tenant with a single account.
+- A trust rule lets many workloads log in, which are its *subjects*. The rule is one tenant, and
+  each subject has an account.
+- The clients without a token form one tenant, with an account for each address. Where no token is
+  needed, each address is a tenant of its own instead.
+
+The names have these forms:
 
 ====================================== ============= ============
 Client                                 Account       Tenant
@@ -77,7 +83,8 @@ def in_turns(
 ) -> list[_T]:
     """Order a list so that its tenants advance at equal rates, and so do the subjects of each.
 
-    The items of one account keep their order.
+    For example, items of the tenants A, A, A, B, B are returned as A, B, A, B, A if their sizes are
+    equal. The items of one account keep their order.
     """
 
     def interleaved(queue: Iterable[_T], party_of: Callable[[_T], str]) -> list[_T]:
@@ -156,7 +163,12 @@ class SharedLimit:
         self.total += count
         tenant = tenant_of(account)
 
-        accounts = self._accounts.get(tenant) or self._accounts.setdefault(tenant, {})
+        accounts = self._accounts.get(tenant)
+        if accounts is None:
+            accounts = {}
+            self._accounts[tenant] = accounts
+
+        # Accounts and tenants without units are removed, so that the tables stay small.
         held = accounts.get(account, 0) + count
         if held:
             accounts[account] = held
@@ -182,7 +194,10 @@ class FairQueue(Generic[_T]):
 
     def __init__(self) -> None:
         self._tenants = OrderedDict[str, OrderedDict[str, OrderedDict[_T, None]]]()
-        """The items by tenant and account. The first key is next, and no level is ever empty."""
+        """The items by tenant and then by account. The innermost dict serves as an ordered set.
+
+        On each level, the first key has the next turn. Empty accounts and tenants are removed.
+        """
 
     def __bool__(self) -> bool:
         return bool(self._tenants)
@@ -192,7 +207,7 @@ class FairQueue(Generic[_T]):
         tenant = tenant_of(account)
         try:
             self._tenants[tenant][account][item] = None
-        except KeyError:
+        except KeyError:  # The account has no items yet.
             self._tenants.setdefault(tenant, OrderedDict())[account] = OrderedDict({item: None})
 
     def pop(self, limit: SharedLimit | None = None) -> _T | None:
@@ -210,6 +225,8 @@ class FairQueue(Generic[_T]):
                     continue
 
                 item, _ = items.popitem(last=False)
+
+                # The account and its tenant have had their turn, so they move to the back.
                 if items:
                     accounts.move_to_end(account)
                 else:
@@ -224,8 +241,9 @@ class FairQueue(Generic[_T]):
     def drain(self) -> Iterator[_T]:
         """Remove and yield the items of one tenant after another, and likewise of its subjects.
 
-        A caller that stops when its time is up divides time instead of items, because the next
-        call begins with the next tenant. Items that an account adds in its turn wait for that call.
+        Each tenant moves to the back when its turn begins. If the caller stops early because its
+        time is up, the next call therefore begins with the next tenant. Items that an account adds
+        during its own turn wait for the next call.
         """
         for _ in range(len(self._tenants)):
             tenant, accounts = next(iter(self._tenants.items()))

@@ -1,8 +1,9 @@
 """Control of the program that ``waypost run -- CMD`` runs.
 
-The program runs in its own process group, so Ctrl-C reaches it only when the wrapper forwards the
-signal after draining the instance. Once the program reads from the terminal, as a debugger does,
-its group becomes the foreground group and receives Ctrl-C directly.
+The ``waypost run`` process, in which this code runs, is the *wrapper*. The program runs in its own
+process group, so Ctrl-C reaches it only when the wrapper forwards the signal after draining the
+instance. Once the program reads from the terminal, as a debugger does, its group becomes the
+foreground group and receives Ctrl-C directly.
 
 The program's parent is the supervisor (``waypost._supervisor.supervisor``), which terminates the
 program if the wrapper is killed.
@@ -25,6 +26,7 @@ from waypost._supervisor.supervisor import adopt_orphans, kill_children
 
 NOT_FOUND: Final = 127
 NOT_EXECUTABLE: Final = 126
+"""The exit codes with which a shell reports a command that it cannot run."""
 DESCENDANTS_S: Final = 30.0
 """How long to wait for the program's child processes after the program itself has exited.
 
@@ -36,9 +38,10 @@ class Program(Protocol):
     """A handle to a running program."""
 
     ended: "asyncio.Task[int]"
-    """A task that completes when the program exits."""
+    """A task whose result is the exit status, or the negated number of the fatal signal."""
     why_killed: str
-    """Why Waypost has killed the program, in words that follow "It", or ""."""
+    """Why Waypost has killed the program, as a sentence without its subject, or "" if it has not.
+    """
 
     @property
     def exit_code(self) -> int:
@@ -66,16 +69,21 @@ class Program(Protocol):
         """Terminate any processes that outlived the program, and wait for them to exit."""
 
 
-Start = Callable[[Callable[[], Awaitable[bool]]], Awaitable[Program]]
-"""Returns the running program. The argument is ``goes_on`` of ``follow_program``."""
+GoesOn = Callable[[], Awaitable[bool]]
+"""Returns whether a program that has exited with status 0 lives on in a daemon that it started."""
+Start = Callable[[GoesOn], Awaitable[Program]]
+"""Starts a program or attaches to it, and returns its handle."""
 Stop = Callable[[int], None]
-"""Handles the stop signal with this number."""
+"""Asks the program to stop. The argument is the number of the signal that requested the stop."""
 Guard = Callable[[Program, Stop], Stop]
-"""Watches a running program, which it may stop. Returns the handler for the stop signals."""
+"""Begins to watch a running program, which it may stop with the given function.
+
+It returns the function to call when the wrapper receives a stop signal.
+"""
 
 
 def unguarded(_: Program, stop: Stop) -> Stop:
-    """Leave it to the signals to stop a program."""
+    """Act as a ``Guard`` that watches nothing, so that only signals stop the program."""
     return stop
 
 
@@ -86,7 +94,7 @@ class _SupervisedProgram:
         self,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
-        goes_on: Callable[[], Awaitable[bool]],
+        goes_on: GoesOn,
         descendants_s: float | None,
     ) -> None:
         self._reader = reader
@@ -101,7 +109,6 @@ class _SupervisedProgram:
         """The other signals that this process has received and passed on."""
         self.why_killed = ""
         self.ended = asyncio.create_task(self._follow())
-        """Its result is the exit status, or the negated number of the signal that killed it."""
 
     @property
     def exit_code(self) -> int:
@@ -209,7 +216,7 @@ class _SupervisedProgram:
 
 
 async def follow_program(
-    supervisor: socket.socket, descendants_s: float | None, goes_on: Callable[[], Awaitable[bool]]
+    supervisor: socket.socket, descendants_s: float | None, goes_on: GoesOn
 ) -> Program:
     """Return the program that a supervisor is starting.
 
@@ -230,7 +237,8 @@ async def follow_program(
     asyncio.get_running_loop().add_signal_handler(signal.SIGCHLD, _reap)
 
     reader, writer = await asyncio.open_connection(sock=supervisor)
-    event, *numbers = (await reader.readline()).split()
+    first_line = await reader.readline()  # The line is "started" or "failed ERRNO".
+    event, *numbers = first_line.split()
     if event == b"failed":
         _ignore_supervisor()
         writer.close()
@@ -247,11 +255,19 @@ async def follow_unregistered(
     *,
     is_job: bool = False,
 ) -> Program | OSError:
-    """Forward all signals, and return the program after it has ended, or the error of its start.
+    """Run a program that is not registered as an instance, and forward all signals to it.
 
-    Unless ``stop_signal`` is 0, the program gets it in place of SIGTERM and SIGINT. A job ends when
-    its command exits, while any other program lives on in a daemon that listens on a port.
-    ``on_stop`` is called before each request to stop is sent to the program.
+    Args:
+        start: Returns the running program.
+        stop_signal: The signal that the program gets in place of SIGTERM and SIGINT, or 0 to
+            forward those unchanged.
+        on_stop: Is called before each request to stop is sent to the program.
+        guard: Watches the program, and may stop it.
+        is_job: Whether the program ends when its command exits. Any other program may live on in a
+            daemon that listens on a port.
+
+    Returns:
+        The program after it has ended, or the error that prevented its start.
     """
 
     def stop(number: int) -> None:
@@ -273,7 +289,8 @@ async def follow_unregistered(
         return error
 
     stop_signals = {*signals.STOP, stop_signal or signal.SIGTERM}
-    signals.on_signals(stop_signals, guard(program, stop))
+    on_stop_signal = guard(program, stop)
+    signals.on_signals(stop_signals, on_stop_signal)
     program.pass_signals_on(but=stop_signals)
     notify_systemd("READY=1")  # systemd ignores the program's own message, which is from a child.
 
@@ -323,5 +340,7 @@ def _ignore_supervisor() -> None:
 def _reap() -> None:
     """Reap all child processes that have exited, including the supervisor and adopted orphans."""
     with contextlib.suppress(ChildProcessError):
-        while os.waitpid(-1, os.WNOHANG)[0]:
-            pass
+        while True:
+            pid, _ = os.waitpid(-1, os.WNOHANG)
+            if pid == 0:  # The remaining children are still running.
+                return

@@ -82,8 +82,9 @@ class ModelMetrics:
             while True:
                 count = await self._scrape(client)
                 if count is None:
-                    busy = Connections().requests(self._address()) or ()
-                    count = max(self.last_count or 0, len(busy))
+                    # Estimate the load from the server's connections and the previous reading.
+                    requests = Connections().requests(self._address()) or ()
+                    count = max(self.last_count or 0, len(requests))
 
                 instance = registration.instance
                 latest = LoadReport(instance.service, instance.id, open=count)

@@ -5,9 +5,14 @@ free as many objects as they allocate, so the young generations can grow to a mi
 unnoticed, and collecting them takes most of a second. A node therefore collects them whenever it
 has used a certain amount of CPU time, which an idle node rarely does.
 
-A full collection cannot be split. It runs while it is cheap, and otherwise only when the heap has
-grown more than the open connections can explain. It then runs at once if the heap has doubled, and
-at most every ``FULL_S`` if the growth is smaller.
+A full collection cannot be split, so it runs only in these cases:
+
+- It is expected to be short, and the heap has grown noticeably.
+- The heap has doubled, not counting the memory of the open connections.
+- The heap has grown by more than the open connections explain, and ``FULL_S`` has passed since the
+  last full collection.
+
+The heap is measured in memory *blocks*, as counted by ``sys.getallocatedblocks``.
 """
 
 import gc
@@ -15,7 +20,7 @@ import sys
 from collections import deque
 from collections.abc import Callable
 from time import monotonic, thread_time
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._server.runtime.scheduler import scheduler
 
@@ -33,9 +38,11 @@ clients would grow for hours, until its heap had doubled.
 _YOUNG_THRESHOLD: Final = 10_000
 """The threshold for automatic collections, which only matters during one long callback."""
 _NEVER: Final = 2**31 - 1
-_CHECK_S: Final = 2.5
+"""The highest possible threshold, which disables automatic full collections."""
 _CHECK_EVERY: Final = 5
-"""The time and the young collections between checks of the heap.
+"""The minimum number of young collections between two checks of the heap's size."""
+_CHECK_S: Final = 2.5
+"""The minimum time between two checks of the heap's size.
 
 A check can end in a cheap full collection, so this limits those to 1% of the time.
 """
@@ -73,10 +80,23 @@ def is_full_collection_due(
     The previous one ran ``since_s`` seconds ago, took ``last_s`` seconds, and left ``last_blocks``.
     """
     growth = blocks - last_blocks
-    if last_s + growth * _BLOCK_S < _CHEAP_S:
+    expected_pause_s = last_s + growth * _BLOCK_S
+    if expected_pause_s < _CHEAP_S:
         return growth > _GROWTH_BLOCKS
-    unexplained = growth - connections * _CONNECTION_BLOCKS
-    return unexplained > (_GROWTH_BLOCKS if since_s >= FULL_S else last_blocks)
+
+    unexplained_growth = growth - connections * _CONNECTION_BLOCKS
+    if since_s >= FULL_S:
+        return unexplained_growth > _GROWTH_BLOCKS
+    return unexplained_growth > last_blocks  # The heap has doubled.
+
+
+class _FullCollection(NamedTuple):
+    """The measurements of a full collection."""
+
+    blocks_left: int
+    cpu_s: float
+    """The CPU time that the collection took."""
+    ended_at_s: float
 
 
 class Collector:
@@ -85,38 +105,48 @@ class Collector:
     def __init__(self, connections: Callable[[], int]) -> None:
         """``connections`` returns the number of open connections."""
         self._connections = connections
-        self._counts = deque[int](maxlen=_PEAK_CHECKS)
+        self._connection_counts = deque[int](maxlen=_PEAK_CHECKS)
         """The number of open connections at each recent check of the heap."""
-        self._young_cpu_s = thread_time()
-        self._young_count = 0
-        """The number of young collections since the heap was checked at ``_checked_s``."""
-        self._checked_s = monotonic()
-        self._full_blocks = sys.getallocatedblocks()
-        self._full_s = 0.0
-        """The CPU time of the last full collection, which left ``_full_blocks`` blocks."""
-        self._full_at_s = monotonic()
+        self._young_collected_at_cpu_s = thread_time()
+        self._young_collections_since_check = 0
+        self._heap_checked_at_s = monotonic()
+        self._last_full = _FullCollection(
+            blocks_left=sys.getallocatedblocks(), cpu_s=0.0, ended_at_s=monotonic()
+        )
         scheduler().on_measured = self._collect_if_due
 
     def _collect_if_due(self, cpu_s: float) -> None:
-        if cpu_s - self._young_cpu_s < YOUNG_S:
+        """Collect the young generations if it is time. ``cpu_s`` is the thread's CPU time."""
+        if cpu_s - self._young_collected_at_cpu_s < YOUNG_S:
             return
-        gc.collect(1)
-        self._young_count += 1
-        if self._young_count >= _CHECK_EVERY and monotonic() - self._checked_s >= _CHECK_S:
-            self._young_count = 0
-            self._checked_s = monotonic()
+
+        gc.collect(1)  # Generations 0 and 1 are the young ones.
+        self._young_collections_since_check += 1
+
+        has_enough_collections = self._young_collections_since_check >= _CHECK_EVERY
+        if has_enough_collections and monotonic() - self._heap_checked_at_s >= _CHECK_S:
+            self._young_collections_since_check = 0
+            self._heap_checked_at_s = monotonic()
             self._check_heap()
-        self._young_cpu_s = thread_time()
+        self._young_collected_at_cpu_s = thread_time()
 
     def _check_heap(self) -> None:
-        self._counts.append(self._connections())
-        blocks = sys.getallocatedblocks()
-        since_s = monotonic() - self._full_at_s
-        if is_full_collection_due(
-            blocks, self._full_blocks, self._full_s, max(self._counts), since_s
-        ):
-            began_s = thread_time()
-            gc.collect()
-            self._full_blocks = sys.getallocatedblocks()
-            self._full_s = thread_time() - began_s
-            self._full_at_s = monotonic()
+        """Run a full collection if the heap has grown enough."""
+        self._connection_counts.append(self._connections())
+        is_due = is_full_collection_due(
+            blocks=sys.getallocatedblocks(),
+            last_blocks=self._last_full.blocks_left,
+            last_s=self._last_full.cpu_s,
+            connections=max(self._connection_counts),
+            since_s=monotonic() - self._last_full.ended_at_s,
+        )
+        if not is_due:
+            return
+
+        began_s = thread_time()
+        gc.collect()
+        self._last_full = _FullCollection(
+            blocks_left=sys.getallocatedblocks(),
+            cpu_s=thread_time() - began_s,
+            ended_at_s=monotonic(),
+        )

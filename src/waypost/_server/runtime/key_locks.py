@@ -11,7 +11,7 @@ class KeyLocks:
 
     def __init__(self) -> None:
         self._waiting: dict[Hashable, deque[asyncio.Future[None]] | None] = {}
-        """The waiters for each key that is locked."""
+        """The waiters for each locked key, or None if no task has had to wait for it yet."""
 
     async def run(
         self,

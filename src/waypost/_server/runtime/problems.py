@@ -20,7 +20,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, Final, TypeVarTuple
+from typing import Any, Final, NamedTuple, TypeVarTuple
 
 import msgspec
 
@@ -64,6 +64,20 @@ class ProblemEvent(msgspec.Struct, frozen=True):
     problem: NodeProblem
 
 
+class _Key(NamedTuple):
+    """Identifies a problem across checks, even if its message changes."""
+
+    kind: str
+    subject: str
+    service: str
+
+
+class _LoggedEvent(NamedTuple):
+    at_ns: int
+    problem: NodeProblem
+    is_resolved: bool
+
+
 def installation_problems() -> list[NodeProblem]:
     """Return a problem if this process could not import a module after an upgrade in place."""
     if not refused_modules:
@@ -76,22 +90,32 @@ def installation_problems() -> list[NodeProblem]:
 
 
 class Problems:
-    """Collects the problems of a node, and logs when each one begins and ends."""
+    """Collects the problems of a node, and logs when each one begins and ends.
+
+    There are four lists of sources, which differ in who sees their problems:
+
+    - Readiness sources are public, and their critical problems make the node unready.
+    - Public sources are shown to every reader.
+    - Private sources are shown only to operators.
+    - Filtered sources decide for themselves, based on the services that the reader may see.
+    """
 
     def __init__(self, now_ns: int) -> None:
         self._readiness: list[Source] = []
         self.crashes: dict[str, NodeProblem] = {}
+        """The problem of each component that has raised an unexpected exception, by name."""
         self._crash_log = LogLimit(1, CRASH_LOG_EVERY_S)
         self._public: list[Source] = [self.crashes.values, installation_problems]
         self._private: list[Source] = []
         self._filtered: list[FilteredSource] = []
+
         self._log_at_ns = now_ns + STARTING_NS
-        self._seen: set[tuple[str, str, str]] = set()
-        """The (kind, subject, service) of each problem that the previous check found."""
-        self._logged: dict[tuple[str, str, str], NodeProblem] = {}
+        """The time of the next check for problems to log."""
+        self._seen: set[_Key] = set()
+        """The problems that the previous check found."""
+        self._logged: dict[_Key, NodeProblem] = {}
         """The problems whose beginning has been logged, but not yet their end."""
-        self._recent: deque[tuple[int, bool, NodeProblem]] = deque(maxlen=RECENT_MAX)
-        """The time of each logged event, whether it resolved its problem, and the problem."""
+        self._recent: deque[_LoggedEvent] = deque(maxlen=RECENT_MAX)
 
     def add(self, source: Source, *, is_private: bool = False) -> None:
         """Add a source of errors and warnings.
@@ -127,7 +151,7 @@ class Problems:
         try:
             callback(*args)
         except Exception as error:  # noqa: BLE001 - the other callbacks must still run
-            function = getattr(callback, "func", callback)
+            function = getattr(callback, "func", callback)  # Unwrap a ``partial``.
             self.crashed(f"callback {getattr(function, '__qualname__', 'object')}", error)
             return False
         return True
@@ -144,7 +168,10 @@ class Problems:
         """Report a problem if a background task ends with an exception. Return the task."""
 
         def check(_: object) -> None:
-            if not task.cancelled() and (error := task.exception()) is not None:
+            if task.cancelled():
+                return
+            error = task.exception()
+            if error is not None:
                 self.crashed(name, error)
 
         task.add_done_callback(check)
@@ -161,7 +188,11 @@ class Problems:
 
     def of_service(self, name: str, *, with_private: bool) -> list[NodeProblem]:
         """Return the current problems that name a service, the most severe first."""
-        sources = (partial(source, name.__eq__, with_private) for source in self._filtered)
+
+        def is_this_service(service: str) -> bool:
+            return service == name
+
+        sources = (partial(source, is_this_service, with_private) for source in self._filtered)
         return sorted(_collect(sources), key=lambda problem: _ORDER[problem.severity])
 
     def critical(self) -> NodeProblem | None:
@@ -172,8 +203,8 @@ class Problems:
     def recent(self, now_ns: int) -> list[ProblemEvent]:
         """Return the latest events that were logged, the oldest first."""
         return [
-            ProblemEvent((now_ns - at_ns) / 1e9, is_resolved, problem)
-            for at_ns, is_resolved, problem in self._recent
+            ProblemEvent((now_ns - event.at_ns) / 1e9, event.is_resolved, event.problem)
+            for event in self._recent
         ]
 
     def tick(self, now_ns: int) -> None:
@@ -184,13 +215,15 @@ class Problems:
 
         # The order is reversed, so that the most severe of the problems with one key remains.
         current = {
-            (problem.kind, problem.subject, problem.service): problem
+            _Key(problem.kind, problem.subject, problem.service): problem
             for problem in reversed(self.current())
         }
+
+        # A problem has begun once both this check and the previous one have found it.
         for key, problem in current.items():
             if key in self._seen and key not in self._logged:
                 self._logged[key] = problem
-                self._recent.append((now_ns, False, problem))
+                self._recent.append(_LoggedEvent(now_ns, problem, is_resolved=False))
                 step = f" Run: {problem.command}" if problem.command else ""
                 log.warning("%s: %s%s", problem.kind, problem.message, step)
 
@@ -198,7 +231,7 @@ class Problems:
         ended = self._logged.keys() - current.keys() - self._seen
         for key in ended:
             problem = self._logged.pop(key)
-            self._recent.append((now_ns, True, problem))
+            self._recent.append(_LoggedEvent(now_ns, problem, is_resolved=True))
             subject = problem.service or problem.subject
             log.warning("Resolved %s%s.", problem.kind, f": {subject}" if subject else "")
         self._seen = set(current)
@@ -224,10 +257,17 @@ def per_service(
     notes: dict[str, str],
     rank: Callable[[str], int] = lambda _: 0,
 ) -> Iterable[NodeProblem]:
-    """Yield a problem for each of the first few services by ``rank``, and one for all the others.
+    """Yield a problem for each of the first few affected services, and one for all the others.
 
-    In ``message``, ``{0}`` stands for a service with its note, and ``{1}`` for its name in a
-    command. The problem for the others has only the first sentence.
+    Args:
+        kind: The kind of all the problems.
+        severity: Their severity.
+        subject: Their subject.
+        message: A format string, such as "{0} is down. Restart {1}." ``{0}`` becomes the service's
+            name followed by its note, and ``{1}`` becomes the name as a command-line argument. The
+            problem for the other services uses only the first sentence.
+        notes: A short remark, or "", for each affected service.
+        rank: Returns the sort key of a service. The lowest ranks get problems of their own.
     """
     names = sorted(notes, key=lambda name: (rank(name), name))
     for name in names[:NAMES_MAX]:
@@ -236,7 +276,8 @@ def per_service(
         command = f"waypost describe {argument}"
         yield NodeProblem(kind, severity, text, subject, name, command, scope="clients")
 
-    if others := names[NAMES_MAX:]:
+    others = names[NAMES_MAX:]
+    if others:
         first_sentence, _, _ = message.partition(".")
         text = first_sentence.format(listed(others)) + "."
         command = "waypost list services --namespace /"

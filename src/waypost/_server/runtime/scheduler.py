@@ -2,12 +2,16 @@
 
 All work whose amount depends on clients shares one time budget, so the length of an iteration does
 not grow with the number of requests, waiters or watchers. Such work calls ``Scheduler.has_time``
-between steps, and queues its remaining steps when the budget is spent. Each iteration has one slice
-of ``TIME_SLICE_S`` for each ``Priority``, and one for the work that sockets and timers start. A
-long queue therefore delays only the work in that queue.
+between steps, and queues its remaining steps when the budget is spent.
 
-The tenants in a queue take turns of up to one slice, however many connections each of them has. The
-node's own work, fan-outs and the clients without limits share the account "".
+The budget is divided into *slices* of ``TIME_SLICE_S``. Each iteration has one slice for the queue
+of each ``Priority``, and one for the work that sockets and timers start. A long queue therefore
+delays only the work in that queue.
+
+Queued work belongs to the *account* of a client, and accounts are grouped into *tenants* (see
+``tenants``). The tenants in a queue take turns of up to one slice, however many connections each of
+them has. The account "" is shared by the node's own work, the clients without limits, and
+*fan-outs*, which deliver one change to many clients.
 
 Consensus messages, disk completions and timers are never queued, so they run in every iteration.
 """
@@ -58,7 +62,13 @@ class Priority(IntEnum):
 
 
 class Scheduler:
-    """The time budget and the queued work of one event loop. Use ``scheduler()`` to get it."""
+    """The time budget and the queued work of one event loop. Use ``scheduler()`` to get it.
+
+    While there is queued work, ``_iterate`` runs once in every iteration of the event loop, and
+    begins the slices. Otherwise, the scheduler is idle until ``has_time`` begins a slice on demand.
+
+    The scheduler also measures the longest iteration, which it calls a *stall*.
+    """
 
     def __init__(self) -> None:
         self._queues = [FairQueue[Callback]() for _ in Priority]
@@ -66,6 +76,8 @@ class Scheduler:
         """The callbacks from ``call_together`` that have not run yet."""
         self._is_scheduled = False
         """True if ``_iterate`` will run in the next iteration."""
+
+        # The current slice
         self._is_spent = False
         """True once the current slice has ended."""
         self._until_cpu_s = 0.0
@@ -75,11 +87,14 @@ class Scheduler:
 
         Reading the CPU time is a system call, which is too slow to make for every request.
         """
-        self._iterated_cpu_s: float | None = None
+
+        # The measurement of stalls
+        self._measured_cpu_s: float | None = None
         """The thread's CPU time at the last measurement, or None before the first one."""
         self._stall_s = 0.0
-        """The longest iteration (a *stall*) in the current window of ``STALL_WINDOW_S``."""
+        """The longest iteration in the current window of ``STALL_WINDOW_S``."""
         self._previous_stall_s = 0.0
+        """The longest iteration in the previous window."""
         self._window_end_s = 0.0
         self.on_measured: Callable[[float], None] | None = None
         """A callback for the thread's CPU time, which runs often while the event loop is busy."""
@@ -95,21 +110,21 @@ class Scheduler:
         return any(self._queues)
 
     def reset_stalls(self) -> None:
-        """Forget all work that has been done so far."""
+        """Forget the stalls that have been measured so far."""
         self._stall_s = 0.0
         self._previous_stall_s = 0.0
-        self._iterated_cpu_s = thread_time()
+        self._measured_cpu_s = thread_time()
 
     def has_time(self) -> bool:
         """Return True if the caller may take another step in this iteration."""
         if perf_counter() < self._check_at_s:
-            return True
+            return True  # The slice cannot have ended yet.
         if self._is_spent:
             return False
 
         if not self._is_scheduled:
-            # The loop may have iterated any number of times since the slice began. Start a new
-            # slice, and schedule ``_iterate`` so that only one begins in this iteration.
+            # The scheduler was idle, so the last slice may be from a much earlier iteration. Begin
+            # a new one. Scheduling ``_iterate`` keeps this branch from running twice per iteration.
             self._schedule()
             self._begin_slice()
 
@@ -121,7 +136,10 @@ class Scheduler:
     def defer(
         self, callback: Callback, priority: Priority = Priority.BULK, account: str = ""
     ) -> None:
-        """Queue a callback unless it is queued. It runs in an empty ``contextvars`` context."""
+        """Queue a callback for a later slice, unless it is already queued.
+
+        The callback runs in an empty ``contextvars`` context.
+        """
         self._queues[priority].push(account, callback)
         if not self._is_scheduled:
             self._schedule()
@@ -169,7 +187,9 @@ class Scheduler:
         self._is_scheduled = False
         if self.is_busy:
             self._schedule()
-            for queue in filter(None, self._queues):
+            for queue in self._queues:
+                if not queue:
+                    continue
                 self._begin_slice()
                 for callback in islice(queue.drain(), _STEPS_MAX):
                     callback()
@@ -186,9 +206,9 @@ class Scheduler:
             self._stall_s = 0.0
             self._window_end_s = now_s + STALL_WINDOW_S
 
-        if self._iterated_cpu_s is not None:
-            self._stall_s = max(self._stall_s, cpu_s - self._iterated_cpu_s)
-        self._iterated_cpu_s = cpu_s
+        if self._measured_cpu_s is not None:
+            self._stall_s = max(self._stall_s, cpu_s - self._measured_cpu_s)
+        self._measured_cpu_s = cpu_s
         if self.on_measured is not None:
             self.on_measured(cpu_s)
 
@@ -201,14 +221,18 @@ def scheduler() -> Scheduler:
     loop = asyncio.get_running_loop()
     existing = _schedulers.get(loop)
     if existing is None:
-        existing = _schedulers[loop] = Scheduler()
+        existing = Scheduler()
+        _schedulers[loop] = existing
     return existing
 
 
 class Wakeup(asyncio.Future[None]):
     """A future whose task resumes within a slice after ``wake`` is called or it is canceled.
 
-    Ordinary futures that complete together resume all of their tasks in the same iteration.
+    Ordinary futures that complete together resume all of their tasks in the same iteration. This
+    future instead keeps the callback that the awaiting task passes to ``add_done_callback``, and
+    calls it from the scheduler's queue.
+
     Exactly one task must await a ``Wakeup``, and it must do so before the loop iterates.
     """
 
@@ -238,7 +262,9 @@ class Wakeup(asyncio.Future[None]):
         self, fn: Callable[[Any], object], /, *, context: Context | None = None
     ) -> None:
         assert self._resume is None, "Only one task may await a Wakeup."
-        self._resume = fn, copy_context() if context is None else context
+        if context is None:
+            context = copy_context()
+        self._resume = fn, context
 
     def _run(self) -> None:
         if not self.done():

@@ -36,6 +36,7 @@ class Ticker:
         self._wakeups = wakeups()
         self._is_running = False
         self._awake_s = 0.0
+        """The time of the last tick or lease check."""
         self.scheduler = scheduler()
         self.stalls = 0
 
@@ -52,7 +53,11 @@ class Ticker:
         self._wakeups.cancel(self._on_lease_due)
 
     def check_leases_after(self, delay_s: float) -> None:
-        """Request a check. A later request is ignored, so each check must request the next one."""
+        """Request a lease check, which runs no earlier than after ``delay_s``.
+
+        Only the earliest request is kept, so each check must request the next one. A delay of two
+        ticks or more is ignored.
+        """
         if self._is_running and delay_s < 2 * TICK_S:
             self._wakeups.call_by(self._loop.time() + delay_s + EARLY_S, self._on_lease_due)
 
@@ -71,8 +76,9 @@ class Ticker:
         gap_s = now_s - self._awake_s
         self._awake_s = now_s
 
-        # A stall may have begun at any time during the sleep, so a long one counts as the whole
-        # gap. A short one does not, or no lease would ever expire on a busy node.
+        # A normal gap is up to ``TICK_S`` of sleep, and the stall may have begun at any time in it.
+        # For a long stall, assume the worst and report the whole gap. For a short one, subtract the
+        # sleep. Otherwise, a busy node would extend its leases as fast as time passes.
         is_long = gap_s - TICK_S > STALL_S
         if gap_s > STALL_S:
             stall_s = gap_s if is_long else gap_s - TICK_S

@@ -19,6 +19,13 @@ from waypost._server.runtime.scheduler import scheduler
 
 EARLY_S: Final = 0.055
 """How early a callback may run. The value is a little longer than the heartbeat interval."""
+_NO_DEADLINE: Final = inf
+"""The value of ``Wakeups._next_s`` while no callback is waiting. Every deadline is earlier."""
+_RUNNING: Final = -inf
+"""The value of ``Wakeups._next_s`` while ``_run`` is about to start or is running.
+
+No deadline is earlier than this value, so a new callback does not set the timer during that time.
+"""
 
 
 class Wakeups:
@@ -26,27 +33,31 @@ class Wakeups:
 
     def __init__(self) -> None:
         self._deadlines_s: dict[Callable[[], object], float] = {}
-        self._next_s = inf
-        """The earliest deadline, for which ``_timer`` is set, or -inf until ``_run`` has ended."""
+        self._next_s = _NO_DEADLINE
+        """The deadline for which ``_timer`` is set, or ``_NO_DEADLINE`` or ``_RUNNING``."""
         self._timer: asyncio.Handle | None = None
         self._scheduler = scheduler()
         self._measured_s = 0.0
+        """The last time at which ``share`` made the scheduler measure the CPU time."""
 
     def call_by(self, deadline_s: float, callback: Callable[[], object]) -> None:
         """Run a callback once, at most ``EARLY_S`` before a time of the event loop's clock.
 
         If the callback is already waiting, the earlier deadline applies.
         """
-        if deadline_s < self._deadlines_s.get(callback, inf):
+        if deadline_s < self._deadlines_s.get(callback, _NO_DEADLINE):
             self._deadlines_s[callback] = deadline_s
             if deadline_s < self._next_s:
                 self._set_timer()
 
     def call_within(self, delay_s: float, callback: Callable[[], object]) -> None:
+        """Run a callback once after ``delay_s``, or up to ``EARLY_S`` earlier."""
         self.call_by(asyncio.get_running_loop().time() + delay_s, callback)
 
     def cancel(self, callback: Callable[[], object]) -> None:
-        if self._deadlines_s.pop(callback, None) == self._next_s:
+        """Remove a callback if it is waiting."""
+        deadline_s = self._deadlines_s.pop(callback, None)
+        if deadline_s == self._next_s:
             self._set_timer()
 
     async def sleep(self, delay_s: float) -> None:
@@ -59,43 +70,51 @@ class Wakeups:
             self.cancel(is_due.set)
 
     def share(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Use the current wake-up for the work that is due soon, after its own output has left."""
+        """Run the callbacks that are due soon, because the node is awake anyway.
+
+        They run in the next iteration of the event loop, so they do not delay the caller's output.
+        """
         now_s = loop.time()
         if now_s + EARLY_S >= self._next_s and self._timer is not None:
             self._timer.cancel()
             self._timer = None
-            self._next_s = -inf
+            self._next_s = _RUNNING
             loop.call_soon(self._run, context=Context())
         elif now_s - self._measured_s > EARLY_S:
+            # The scheduler needs frequent measurements to detect long iterations. On a follower
+            # without clients, it has no work that would trigger them.
             self._measured_s = now_s
-            self._scheduler.measure()  # A follower without clients never uses the scheduler.
+            self._scheduler.measure()
 
     def _set_timer(self) -> None:
-        if self._next_s == -inf:
+        """Set the timer for the earliest deadline."""
+        if self._next_s == _RUNNING:
             return  # ``_run`` sets the timer when it ends.
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None
-        self._next_s = min(self._deadlines_s.values(), default=inf)
+        self._next_s = min(self._deadlines_s.values(), default=_NO_DEADLINE)
         if self._deadlines_s:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_at(self._next_s, self._run, context=Context())
 
     def _run(self) -> None:
+        """Call the callbacks that are due within ``EARLY_S``, and set the timer for the rest."""
         self._timer = None
-        self._next_s = -inf
+        self._next_s = _RUNNING
         until_s = asyncio.get_running_loop().time() + EARLY_S
         self._scheduler.measure()
 
         due = [callback for callback, at_s in self._deadlines_s.items() if at_s <= until_s]
         for callback in due:
             try:
+                # An earlier callback may have canceled this one.
                 if self._deadlines_s.pop(callback, None) is not None:
                     callback()
             except Exception as error:  # noqa: BLE001 - the other callbacks must still run
                 report_to_loop(error)
 
-        self._next_s = inf
+        self._next_s = _NO_DEADLINE
         self._set_timer()
 
 
