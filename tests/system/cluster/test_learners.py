@@ -17,7 +17,8 @@ from waypost._server.cluster import peer_nodes
 from waypost._server.cluster.learners import MISSING_NS, NEAR_NS
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.transport import peer_frames
-from waypost._server.transport.peers import PeerLink, Peers
+from waypost._server.transport.peer_link import PeerLink
+from waypost._server.transport.peers import Peers
 
 pytestmark = pytest.mark.virtual_time
 

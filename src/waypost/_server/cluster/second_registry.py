@@ -33,7 +33,7 @@ from waypost._server.pki.node_keys import NodeKeys, peer_credentials
 from waypost._server.registry.node import Node
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import CLAIM, Claim
-from waypost._server.transport.peers import CONNECT_S
+from waypost._server.transport.peer_link import CONNECT_S
 from waypost._server.transport.port import NativePort
 from waypost.errors import Invalid, Unavailable
 

@@ -7,34 +7,30 @@ name to this node's loopback interface.
 
 The number of connections per address is limited, so that many checks with the same target cannot
 flood it. Loopback is exempt, because local programs could only flood their own machine. Tenants
-share that limit, the threads for name lookups and their cache, so that none can block the checks of
-another.
+(groups of clients, see ``tenants``) share that limit, so that none can block the checks of another.
+The context variable ``ACCOUNT`` names the client on whose behalf the node connects.
 
-``AllowedAddresses.judge`` gives each address a *verdict*. An address with the verdict "registrant"
-is allowed only if it belongs to the host that sent the registration, ``registered_from``. The value
-``ANYWHERE`` in place of that host allows all such addresses, except for a loopback address behind a
-name that is not this machine's. The *account* in ``ACCOUNT`` says on whose behalf the node works.
+``AllowedAddresses.judge`` gives each address one of three *verdicts*:
+
+- "always": The address is allowed.
+- "never": The address is blocked.
+- "registrant": The address is allowed only if it belongs to ``registered_from``, the host that sent
+  the registration. For an admin's registration, ``registered_from`` is ``ANYWHERE``. That value
+  allows the address, unless it is a loopback address behind a name that is not this machine's.
 """
 
 import asyncio
 import contextlib
 import socket
-from collections import Counter
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Final, TypeVar
 
-from waypost._net.host_names import (
-    NAMES_MAX,
-    THREADS_MAX,
-    HostNames,
-    LookupPolicy,
-    address_family,
-    try_each,
-)
+from waypost._net.host_names import HostNames, address_family, try_each
 from waypost._net.ip import Address, is_loopback, read_address
 from waypost._server.runtime.scheduler import ACCOUNT
-from waypost._server.tenants import FairQueue, SharedLimit, tenant_of
+from waypost._server.tenants import SharedLimit
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
+from waypost._server.transport.lookup_shares import LookupShares
 from waypost.errors import Rejected
 
 CONNECTIONS_PER_ADDRESS_MAX: Final = 256
@@ -53,8 +49,6 @@ NAME_TTL_S: Final = 5.0
 
 The TTL is short so that DNS changes take effect quickly.
 """
-RETAINED_MAX: Final = NAMES_MAX // 2
-"""The number of names that stay when the full cache is cleared. Half keeps the clearing rare."""
 
 _T = TypeVar("_T")
 
@@ -68,72 +62,6 @@ class NotDialled(Rejected):
         """True if the cause is a limit on connections or lookups, and not a blocked address."""
 
 
-class _TenantShares(LookupPolicy):
-    """Divides the threads and the cache among the accounts. The account "" may use all threads.
-
-    A lookup counts until its thread ends, which can be long after its caller has given up. A name
-    waits in the queue of each account that needs it, so no account can hold it back for another.
-    """
-
-    def __init__(self) -> None:
-        self._threads = SharedLimit(THREADS_MAX)
-        self._first_lookups = FairQueue[tuple[str, str]]()
-        """The accounts and names that wait for their first result. They precede the refreshes."""
-        self._refreshes = FairQueue[tuple[str, str]]()
-        self._waiting: dict[str, dict[str, FairQueue[tuple[str, str]]]] = {}
-        """For each name, the accounts that have queued it and their queues."""
-        self._running: dict[str, str] = {}
-        """The account of each name that has a thread."""
-        self._uses = set[tuple[str, str]]()
-        """The tenants and names of recent requests."""
-
-    def push(self, host: str, *, is_new: bool) -> None:
-        account = ACCOUNT.get()
-        queue = self._first_lookups if is_new else self._refreshes
-        queue_by_account = self._waiting.setdefault(host, {})
-        queue = queue_by_account.setdefault(account, queue)  # A waiting name keeps its queue.
-        queue.push(account, (account, host))
-
-    def pop(self) -> str | None:
-        item = self._first_lookups.pop(self._threads) or self._refreshes.pop(self._threads)
-        if item is None:
-            return None
-
-        account, host = item
-        for other, queue in self._waiting.pop(host).items():
-            if other != account:
-                queue.remove(other, (other, host))
-
-        if account:
-            self._running[host] = account
-            self._threads.add(account)
-        return host
-
-    def done(self, host: str) -> None:
-        if account := self._running.pop(host, ""):
-            self._threads.add(account, -1)
-
-    def use(self, host: str) -> None:
-        """Record a name as one to keep when the cache is cleared.
-
-        A check needs its last known address while the name server is down. If there are too many
-        names, those of the tenants with the fewest names are kept.
-        """
-        self._uses.add((tenant_of(ACCOUNT.get()), host))
-        if len(self._uses) > RETAINED_MAX:
-            counts = Counter(tenant for tenant, _ in self._uses)
-
-            def size_of_tenant(use: tuple[str, str]) -> int:
-                tenant, _ = use
-                return counts[tenant]
-
-            smallest_first = sorted(self._uses, key=size_of_tenant)
-            self._uses = set(smallest_first[: RETAINED_MAX // 2])
-
-    def retained(self) -> set[str]:
-        return {host for _, host in self._uses}
-
-
 class Dialer:
     """Opens all of a node's connections to registered addresses."""
 
@@ -143,7 +71,7 @@ class Dialer:
         """``own_names`` are further lowercase names of this machine that do not depend on DNS."""
         self._own_names = own_names
         self.allowed = allowed or AllowedAddresses()
-        self._names = HostNames(ttl_s=NAME_TTL_S, forgets_deleted=True, policy=_TenantShares())
+        self._names = HostNames(ttl_s=NAME_TTL_S, forgets_deleted=True, policy=LookupShares())
         self._counted: dict[Address | None, SharedLimit] = {}
         """The number of open or recent connections per address. See ``COUNTED_S``."""
 
@@ -198,20 +126,13 @@ class Dialer:
 
         needs_registrant = "registrant" in verdicts.values()
 
-        # These addresses are allowed if their verdict is "registrant".
-        permitted: set[Address | None] = set()
+        permitted: set[Address | None] = set()  # The exceptions for the verdict "registrant"
         if redirected_by:
             permitted = {read_address(redirected_by)}
         elif registered_from == ANYWHERE:
-            is_here = self.names_this_machine(host)
-            for address in addresses:
-                if is_here or not is_loopback(address):
-                    permitted.add(read_address(address))
+            permitted = self._permitted_for_admin(host, addresses)
         elif needs_registrant:
-            permitted = await self._addresses_of(registered_from)
-            if self.allowed.is_own(registered_from):
-                own_addresses = filter(_is_of_this_machine, addresses)
-                permitted.update(map(read_address, own_addresses))
+            permitted = await self._permitted_for_registrant(registered_from, addresses)
 
         allowed: list[str] = []
         for address, verdict in verdicts.items():
@@ -230,17 +151,30 @@ class Dialer:
                 f"{refused}, which is its own loopback interface. Use an address at which other "
                 "machines reach the service, or a TTL check."
             )
-
-        if redirected_by:
-            cause = f"a redirect from {redirected_by}. Point the check at"
-        elif registered_from == ANYWHERE:
-            cause = f"the name {host}. Point the check at"
-        else:
-            cause = f"a registration from {registered_from or 'an unknown host'}. Register from"
         raise NotDialled(
-            f"{refused} for {cause} that address, or start the nodes with --check-allow "
-            f"{addresses[0]}."
+            f"{refused} for {_cause_and_advice(host, registered_from, redirected_by)}, or start "
+            f"the nodes with --check-allow {addresses[0]}."
         )
+
+    def _permitted_for_admin(self, host: str, addresses: Iterable[str]) -> set[Address | None]:
+        """Return a host's addresses, without loopback unless the host is this machine's name."""
+        is_here = self.names_this_machine(host)
+        return {
+            read_address(address) for address in addresses if is_here or not is_loopback(address)
+        }
+
+    async def _permitted_for_registrant(
+        self, registered_from: str, addresses: Iterable[str]
+    ) -> set[Address | None]:
+        """Return the addresses of the registrant's machine.
+
+        If that is this machine, the result includes all of ``addresses`` that are local.
+        """
+        permitted = await self._addresses_of(registered_from)
+        if self.allowed.is_own(registered_from):
+            own_addresses = filter(_is_of_this_machine, addresses)
+            permitted.update(map(read_address, own_addresses))
+        return permitted
 
     def names_this_machine(self, host: str) -> bool:
         """Return True if a host refers to this machine regardless of any DNS record."""
@@ -287,6 +221,15 @@ class Dialer:
         self._counted[target].add(account, -1)
         if not self._counted[target].total:
             del self._counted[target]
+
+
+def _cause_and_advice(host: str, registered_from: str, redirected_by: str) -> str:
+    """Return the part of an error that says what led to a blocked address, and how to avoid it."""
+    if redirected_by:
+        return f"a redirect from {redirected_by}. Point the check at that address"
+    if registered_from == ANYWHERE:
+        return f"the name {host}. Point the check at that address"
+    return f"a registration from {registered_from or 'an unknown host'}. Register from that address"
 
 
 def _is_of_this_machine(address: str) -> bool:

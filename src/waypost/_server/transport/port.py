@@ -18,13 +18,8 @@ from typing import Final, cast
 
 from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX
 from waypost._server.pki.node_keys import NodeKeys
-from waypost._server.transport.tls_listener import (
-    BACKLOG,
-    HandshakeQueue,
-    Rank,
-    TlsListener,
-    listen_on_loopback,
-)
+from waypost._server.transport.handshake_queue import HandshakeQueue
+from waypost._server.transport.tls_listener import BACKLOG, Rank, TlsListener, listen_on_loopback
 
 WAITING_BYTES_MAX: Final = HANDSHAKE_BYTES_MAX
 """The maximum amount of data to buffer for a connection that has no handler yet.
@@ -55,6 +50,7 @@ class NativePort:
         self._listeners: list[TlsListener] = []
         self._servers: list[asyncio.Server] = []
         self._enter: Callable[[], asyncio.Protocol] | None = None
+        """The protocol factory from ``enter``, or None while no handler is installed."""
         self._waiting: dict[_WaitingConnection, None] = {}
         """The connections that are waiting for a handler, in order of arrival."""
 
@@ -175,5 +171,6 @@ def _limit_unsent_bytes(listener: socket.socket) -> None:
     reading, and a slow client would receive outdated changes.
     """
     fallback = _LINUX_TCP_NOTSENT_LOWAT if sys.platform == "linux" else None
-    if option := getattr(socket, "TCP_NOTSENT_LOWAT", fallback):
+    option = getattr(socket, "TCP_NOTSENT_LOWAT", fallback)
+    if option:
         listener.setsockopt(socket.IPPROTO_TCP, option, _UNSENT_BYTES_MAX)

@@ -1,20 +1,23 @@
 """Accept TLS connections at a limited rate, so that handshakes cannot starve existing clients.
 
-A handshake costs one to five milliseconds of CPU time, and any unauthenticated client can start
-one. All ports therefore share one handshake queue. Client networks are served round-robin. Within a
-network the newest connection goes first, because its client is the most likely to still be waiting.
-Cluster nodes have a separate queue.
+A new connection goes through these steps:
+
+1. The listener waits for the client's first bytes, and reads them without consuming them.
+2. If they start a TLS handshake, the connection waits for its turn in a ``HandshakeQueue``. All
+   ports share one queue for clients. Cluster nodes have a separate queue.
+3. The socket is passed to asyncio, which performs the handshake and starts the protocol.
+
+The number of connections in these steps is limited. Above the limit, the oldest connections of the
+busiest source network are dropped.
 """
 
 import asyncio
 import logging
-import select
 import socket
 import ssl
 import sys
-import time
-from collections import Counter, deque
-from collections.abc import Callable, Hashable
+from collections import Counter
+from collections.abc import Callable
 from typing import Final, Literal
 
 from waypost._net.ip import is_loopback
@@ -22,6 +25,8 @@ from waypost._os.open_files import files_max
 from waypost._server.indexes import add_count
 from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import RESERVE_SHARE
+from waypost._server.transport.handshake_queue import HandshakeQueue
+from waypost._server.transport.peeking import has_disconnected, peek
 
 log = logging.getLogger("waypost.server")
 
@@ -30,19 +35,6 @@ BACKLOG: Final = 4096
 
 A large backlog absorbs bursts of reconnecting clients. The value is the default maximum on Linux.
 """
-_HANDSHAKES_AT_ONCE: Final = 4
-"""The number of TLS handshakes to start before pausing to serve existing clients.
-
-A pause lasts at least two event loop iterations, which can take longer than a handshake on a busy
-node. Pausing after every handshake would therefore be too slow.
-"""
-_PAUSE_S: Final = 0.001
-"""How long to wait after starting a batch of handshakes before measuring their CPU time.
-
-The delay gives the handshakes time to run.
-"""
-_CPU_SHARE: Final = 1 / 3
-"""The share of the time that handshakes may use. The rest is for the clients that are connected."""
 BEGIN_S: Final = 5.0
 """The timeout for the ClientHello, and for the TLS handshake once it has started.
 
@@ -69,11 +61,6 @@ _DEFER_S: Final = 1
 
 The node then wakes up once for a connection and its ClientHello.
 """
-_PEEK_EVERY_S: Final = 0.02
-"""How often to look for a client's first bytes on Windows, which has no ``SO_RCVLOWAT``.
-
-Before Python 3.13, asyncio does not wait at all for less than one tick of the clock (16 ms) there.
-"""
 _TLS: Final = b"\x16"
 """The first byte of a TLS handshake record (RFC 8446, section 5.1)."""
 _RECORD_HEAD_BYTES: Final = 5
@@ -84,93 +71,6 @@ Rank = Literal["node", "client", "unauthenticated"]
 
 The type is not verified, so it is only used to select a queue for the handshake.
 """
-
-
-class HandshakeQueue:
-    """Schedules TLS handshakes fairly and limits the CPU time that they use.
-
-    Handshakes start in batches of ``_HANDSHAKES_AT_ONCE``. After each batch, the queue pauses until
-    the batch's CPU time is at most ``_CPU_SHARE`` of the elapsed time. Meanwhile, connections wait
-    in *lanes*, which take turns. ``TlsListener`` uses one lane for each source network and rank.
-    """
-
-    def __init__(self) -> None:
-        self._lanes: dict[Hashable, deque[tuple[asyncio.Future[None], Callable[[], bool]]]] = {}
-        """The turn and the ``has_left`` of each waiter, oldest first. The first lane is next."""
-        self._room = _HANDSHAKES_AT_ONCE
-        """The number of handshakes that may still start before the next pause."""
-        self._began_s = time.monotonic()
-        self.spent_s = 0.0
-        """The CPU time of the handshakes since ``_began_s``, when the last pause ended."""
-        queue = self
-
-        class TimedTls(ssl.SSLObject):
-            def do_handshake(self) -> None:
-                began_s = time.thread_time()
-                try:
-                    super().do_handshake()
-                finally:
-                    queue.spent_s += time.thread_time() - began_s
-
-        self.timed_tls: type[ssl.SSLObject] = TimedTls
-        """An ``SSLObject`` subclass that adds the CPU time of its handshakes to ``spent_s``."""
-
-    def admit(self) -> bool:
-        """Take a place in the current batch. Return False if the handshake must ``wait``."""
-        if not self._room:
-            return False
-        self._room -= 1
-        if not self._room:
-            asyncio.get_running_loop().call_later(_PAUSE_S, self._pause)
-        return True
-
-    async def wait(self, lane: Hashable, has_left: Callable[[], bool] = lambda: False) -> None:
-        """Wait for this connection's turn to start its TLS handshake.
-
-        If ``has_left`` returns True when the turn comes, the client has disconnected and the wait
-        is canceled.
-        """
-        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        waiting = self._lanes.setdefault(lane, deque())
-        waiting.append((turn, has_left))
-        self._next()
-
-        try:
-            await turn
-        finally:
-            # Remove the waiters that have finished or timed out. Only the front of the queue needs
-            # to be checked, because the oldest waiters time out first.
-            while waiting:
-                oldest_turn, _ = waiting[0]
-                if not oldest_turn.done():
-                    break
-                waiting.popleft()
-
-    def _pause(self) -> None:
-        pause_s = self._began_s + self.spent_s / _CPU_SHARE - time.monotonic()
-        asyncio.get_running_loop().call_later(max(0.0, pause_s), self._resume)
-
-    def _resume(self) -> None:
-        self._room = _HANDSHAKES_AT_ONCE
-        self._began_s = time.monotonic()
-        self.spent_s = 0.0
-        self._next()
-
-    def _next(self) -> None:
-        """Fill the batch with the newest waiter of each lane in turn."""
-        while self._lanes and self._room:
-            lane = next(iter(self._lanes))
-            waiting = self._lanes.pop(lane)
-            if not waiting:
-                continue
-
-            turn, has_left = waiting.pop()
-            if turn.done() or has_left():
-                turn.cancel()
-            elif self.admit():
-                turn.set_result(None)
-            if waiting:
-                self._lanes[lane] = waiting  # The lane moves to the end of the order.
 
 
 class TlsListener:
@@ -186,7 +86,16 @@ class TlsListener:
         rank: Callable[[bytes], Rank] = lambda _: "unauthenticated",
         takes_plain: bool = False,
     ) -> None:
-        """Start accepting connections. If ``takes_plain`` is True, also accept plaintext."""
+        """Start accepting connections.
+
+        Args:
+            listener: The listening socket.
+            queue: The handshake queue for all clients other than cluster nodes.
+            context: Returns the current TLS context.
+            make_protocol: Creates the protocol for a connection.
+            rank: Classifies a client by the bytes of its ClientHello message.
+            takes_plain: Whether connections without TLS are accepted too.
+        """
         self.address: tuple[str, int] = listener.getsockname()[:2]
         self._listener = listener
         self._queue = queue
@@ -196,9 +105,9 @@ class TlsListener:
         self._takes_plain = takes_plain
 
         self._queue_of_nodes = HandshakeQueue()
-        self._beginning: dict[asyncio.Task[None], str] = {}
+        self._setups: dict[asyncio.Task[None], str] = {}
         """The source network of each connection that is still being set up, oldest first."""
-        self._by_network: Counter[str] = Counter()
+        self._setups_by_network: Counter[str] = Counter()
         self._files_max = files_max()
         self._loop = asyncio.get_running_loop()
 
@@ -212,7 +121,7 @@ class TlsListener:
         if self._listener.fileno() >= 0:
             self._loop.remove_reader(self._listener)
             self._listener.close()
-        for task in self._beginning:
+        for task in self._setups:
             task.cancel()
 
     def _listen(self) -> None:
@@ -234,54 +143,49 @@ class TlsListener:
 
     def _start(self, client: socket.socket, network: str) -> None:
         """Begin to set up a connection, and drop older ones if too many are being set up."""
-        # Let a whole backlog wait while descriptors are plentiful, because every client that is
-        # dropped comes back at once. A new descriptor is the lowest free one, so a high number
-        # shows that few are left (see fd_limits).
-        reserve = self._files_max // RESERVE_SHARE
-        is_scarce = client.fileno() >= self._files_max - 2 * reserve
-        limit = min(BACKLOG, reserve // 4) if is_scarce else BACKLOG
-
-        excess = len(self._beginning) + 1 - limit
+        excess = len(self._setups) + 1 - self._setups_max(client)
         for _ in range(min(2, excess)):  # Drop two for each new one, so that an excess shrinks.
             self._drop_oldest_of_busiest_network()
 
-        task = self._loop.create_task(self._begin(client, network))
-        self._beginning[task] = network
-        self._by_network[network] += 1
+        task = self._loop.create_task(self._set_up(client, network))
+        self._setups[task] = network
+        self._setups_by_network[network] += 1
         task.add_done_callback(self._forget)
         task.add_done_callback(lambda _: client.close())
 
+    def _setups_max(self, newest_client: socket.socket) -> int:
+        """Return how many connections may be in setup, given the free file descriptors."""
+        # A new descriptor is always the lowest free one, so a high number shows that few are left.
+        reserve = self._files_max // RESERVE_SHARE
+        are_descriptors_scarce = newest_client.fileno() >= self._files_max - 2 * reserve
+        if are_descriptors_scarce:
+            return min(BACKLOG, reserve // 4)
+
+        # Let a whole backlog wait, because every client that is dropped comes back at once.
+        return BACKLOG
+
     def _drop_oldest_of_busiest_network(self) -> None:
-        busiest, _ = self._by_network.most_common(1)[0]
-        oldest = next(task for task, network in self._beginning.items() if network == busiest)
+        busiest, _ = self._setups_by_network.most_common(1)[0]
+        oldest = next(task for task, network in self._setups.items() if network == busiest)
         self._forget(oldest)
         oldest.cancel()
 
     def _forget(self, task: "asyncio.Task[None]") -> None:
-        if (network := self._beginning.pop(task, None)) is not None:
-            add_count(self._by_network, network, -1)
+        network = self._setups.pop(task, None)
+        if network is not None:
+            add_count(self._setups_by_network, network, -1)
 
-    async def _begin(self, client: socket.socket, network: str) -> None:
+    async def _set_up(self, client: socket.socket, network: str) -> None:
         """Detect TLS, wait for a turn if it is used, and pass the socket to a new protocol."""
         try:
             client.setblocking(False)
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
             until_s = self._loop.time() + BEGIN_S
-            head = await _peek(client, _RECORD_HEAD_BYTES, until_s)
+            head = await peek(client, _RECORD_HEAD_BYTES, until_s)
             context = None
             if head.startswith(_TLS):
-                # Wait for the whole ClientHello record before queueing. Otherwise, an attacker
-                # could get many connections through the queue with partial records and then
-                # complete all their handshakes at the same time.
-                record_bytes = int.from_bytes(head[3:], "big")  # It follows the type and version.
-                size = _RECORD_HEAD_BYTES + record_bytes
-                rank = self._rank(await _peek(client, size, until_s))
-                queue = self._queue_of_nodes if rank == "node" else self._queue
-                if not queue.admit():
-                    async with asyncio.timeout(QUEUED_S):
-                        await queue.wait((network, rank), lambda: _has_left(client))
-
+                queue = await self._wait_for_turn(client, network, head, until_s)
                 context = self._context()
                 assert context is not None, "A TLS listener must always have a TLS context."
                 context.sslobject_class = queue.timed_tls
@@ -297,59 +201,26 @@ class TlsListener:
         except OSError as error:
             log.debug("Connection setup failed: %s", error)
 
+    async def _wait_for_turn(
+        self, client: socket.socket, network: str, head: bytes, until_s: float
+    ) -> HandshakeQueue:
+        """Wait until a client may start its handshake, and return the queue that admitted it.
 
-def _has_left(client: socket.socket) -> bool:
-    """Return True if the client has disconnected.
+        ``head`` is the header of the ClientHello record, whose rest must arrive by ``until_s``.
+        """
+        # Wait for the whole ClientHello record before queueing. Otherwise, an attacker could get
+        # many connections through the queue with partial records and then complete all their
+        # handshakes at the same time.
+        record_bytes = int.from_bytes(head[3:], "big")  # The length follows the type and version.
+        client_hello_size = _RECORD_HEAD_BYTES + record_bytes
+        rank = self._rank(await peek(client, client_hello_size, until_s))
 
-    A handshake with a disconnected client would waste CPU time and delay the other queued clients,
-    which could then time out as well.
-    """
-    if not hasattr(select, "poll"):  # Windows, and the Python that Apple ships
-        return False
-    poll = select.poll()
-    poll.register(client, getattr(select, "POLLRDHUP", select.POLLHUP))
-    return bool(poll.poll(0))
-
-
-async def _peek(client: socket.socket, size: int, until_s: float) -> bytes:
-    """Wait for the first ``size`` bytes from a client, and return them without consuming them."""
-    if (data := _peek_now(client, size)) is not None:
-        return data
-    async with asyncio.timeout_at(until_s):
-        return await _peek_later(client, size)
-
-
-async def _peek_later(client: socket.socket, size: int) -> bytes:
-    if sys.platform == "win32":
-        while (data := _peek_now(client, size)) is None:  # noqa: ASYNC110
-            await asyncio.sleep(_PEEK_EVERY_S)
-        return data
-
-    loop = asyncio.get_running_loop()
-    is_readable = asyncio.Event()
-    # With this option, the socket becomes readable only when it has ``size`` bytes or is closed.
-    client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
-    loop.add_reader(client, is_readable.set)
-    try:
-        await is_readable.wait()
-    finally:
-        loop.remove_reader(client)
-
-    client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
-    if (data := _peek_now(client, size)) is None:
-        raise ConnectionResetError("The client closed the connection.")
-    return data
-
-
-def _peek_now(client: socket.socket, size: int) -> bytes | None:
-    """Return the first ``size`` bytes from a client, or None if they have not all arrived."""
-    try:
-        data = client.recv(size, socket.MSG_PEEK)
-    except BlockingIOError:
-        return None
-    if not data:
-        raise ConnectionResetError("The client closed the connection.")
-    return data if len(data) == size else None
+        queue = self._queue_of_nodes if rank == "node" else self._queue
+        if not queue.admit():
+            lane = (network, rank)
+            async with asyncio.timeout(QUEUED_S):
+                await queue.wait(lane, lambda: has_disconnected(client))
+        return queue
 
 
 def listen(host: str, port: int) -> socket.socket:

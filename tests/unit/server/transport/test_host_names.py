@@ -164,7 +164,7 @@ async def test_names_of_one_tenant_do_not_displace_the_last_known_address_of_ano
     names: NameServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(host_names, "NAMES_MAX", 8)
-    monkeypatch.setattr("waypost._server.transport.dialer.RETAINED_MAX", 4)
+    monkeypatch.setattr("waypost._server.transport.lookup_shares.RETAINED_MAX", 4)
     resolver = Dialer()._names
     ACCOUNT.set("web")
     await resolver.resolve("web")

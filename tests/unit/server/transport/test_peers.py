@@ -22,7 +22,9 @@ from waypost._server.transport.peer_frames import (
     PEER_VERSION,
     PeerHello,
 )
-from waypost._server.transport.peers import UNFINISHED_BYTES_MAX, UNSENT_BYTES_MAX, Peers
+from waypost._server.transport.peer_inbound import UNFINISHED_BYTES_MAX
+from waypost._server.transport.peer_link import UNSENT_BYTES_MAX
+from waypost._server.transport.peers import Peers
 
 
 class PeerHarness:
@@ -283,7 +285,8 @@ async def test_unfinished_frames_of_unexpected_peers_are_limited() -> None:
             await writer.drain()
     await wait_until(
         lambda: (
-            bool(one.left and one.received) and one.peers._unfinished_bytes <= UNFINISHED_BYTES_MAX
+            bool(one.left and one.received)
+            and one.peers._inbound._unfinished_bytes <= UNFINISHED_BYTES_MAX
         ),
         "an unexpected peer is disconnected and the member's frame has arrived",
     )

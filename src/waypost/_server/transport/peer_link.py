@@ -1,0 +1,298 @@
+"""The outgoing connection to another cluster member, which is called a *link*.
+
+A link reconnects automatically with backoff and jitter. All frames sent in one event loop iteration
+are combined into one transport write.
+
+``UNSENT_BYTES_MAX`` limits the data buffered for a slow or dead peer. Further messages are dropped,
+and the higher-level protocols retransmit them.
+"""
+
+import asyncio
+import contextlib
+import errno
+import logging
+from typing import Any, Final, Protocol, cast
+
+import msgspec
+
+from waypost._client.link.backoff import Backoff
+from waypost._net.host_names import connect_to_any, server_names
+from waypost._net.host_port import split_host_port
+from waypost._protocol.native import wire
+from waypost._protocol.native.frames import FrameReader, encode_frame
+from waypost._server.pki.node_keys import PeerCredentials, peer_credentials
+from waypost._server.transport import peer_frames
+from waypost._server.transport.peer_frames import PEER_HELLO, PEER_WELCOME, PeerHello
+from waypost.errors import Invalid, ProtocolViolation, WaypostError
+from waypost.model._limits import REQUEST_BYTES_MAX
+
+log = logging.getLogger("waypost.cluster")
+
+UNSENT_BYTES_MAX: Final = 8 << 20
+"""The maximum size of the send buffer for each peer.
+
+The limit bounds the memory used for messages to a slow or unresponsive peer.
+"""
+SMALL_BYTES: Final = 4 << 10
+"""The maximum size of a message that counts as small.
+
+Small messages are still accepted until the send buffer reaches twice ``UNSENT_BYTES_MAX``. A
+backlog of large messages therefore does not cause heartbeats to be dropped.
+"""
+CONNECT_S: Final = 1.0
+"""The timeout for connecting to a peer's IP address, and again for the peer's handshake response.
+
+Neither step takes more than two round trips, so a short timeout is enough.
+"""
+RECONNECT: Final = Backoff(base_ms=20, cap_ms=500)
+"""The backoff between attempts to reconnect to a peer.
+
+The first delay is short so that a brief network interruption does not trigger an election. The cap
+ensures that a peer is reconnected soon after it recovers.
+"""
+STABLE_S: Final = 1.0
+"""How long a connection must stay open to count as stable.
+
+If a stable connection closes, it is reopened immediately. Other connections are reopened with
+backoff, to avoid a busy loop.
+"""
+
+
+class LinkOwner(Protocol):
+    """The object that authenticates a link's peer and receives the link's events."""
+
+    me: PeerHello
+    """The handshake message of this node."""
+
+    def dial_options(self, nid: int) -> dict[str, Any]:
+        """Return the TLS options for connecting to the peer with the node id ``nid``."""
+        ...
+
+    def require_secret(self, credentials: PeerCredentials) -> None:
+        """Raise ``Invalid`` if the peer must authenticate with the cluster secret but did not."""
+
+    def require_peer(self, nid: int, credentials: PeerCredentials) -> None:
+        """Raise ``Invalid`` unless the credentials are acceptable for the node ``nid``."""
+
+    def refused(self, error: Invalid) -> None:
+        """Handle the peer's rejection of the handshake."""
+
+    def link_up(self, link: "PeerLink") -> None:
+        """Handle a successful handshake."""
+
+    def link_down(self, link: "PeerLink") -> None:
+        """Handle the loss of an established connection."""
+
+    def link_refused(self, link: "PeerLink") -> None:
+        """Handle the first "connection refused" error after ``link_down``."""
+
+    def random(self) -> float:
+        """Return a random number for backoff jitter."""
+        ...
+
+
+class PeerLink(asyncio.Protocol):
+    """An outgoing, send-only connection to one peer that reconnects automatically.
+
+    Until ``close`` is called, ``task`` repeats these steps: connect, exchange the handshake
+    messages, wait until the connection is lost, and back off.
+    """
+
+    def __init__(self, owner: LinkOwner, nid: int, address: str) -> None:
+        self.nid = nid
+        """The peer's node id."""
+        self.address = address
+        self._owner = owner
+        self._loop = asyncio.get_running_loop()
+
+        # The current connection, or the current attempt to connect
+        self.is_up = False
+        """Whether the handshake has succeeded and the connection is still open."""
+        self.credentials = PeerCredentials()
+        self._transport: asyncio.Transport | None = None
+        self._reader = FrameReader(REQUEST_BYTES_MAX)
+        self._welcomed: asyncio.Future[PeerHello] = self._loop.create_future()
+        """The peer's response to the handshake."""
+        self._lost = asyncio.Event()
+
+        # Sending
+        self._outbox: list[bytes] = []
+        """The frames for the next ``flush``."""
+        self._outbox_bytes = 0
+        self._is_flush_due = False
+        self._has_sent = False
+        """Whether a frame has been written since the last call of ``ping``."""
+
+        # Reconnecting
+        self._connect_now = asyncio.Event()
+        self._logged_failure = ""
+        """The reason for the latest failure to connect, which is not logged again."""
+        self.task = self._loop.create_task(self._keep_connected())
+
+    async def _keep_connected(self) -> None:
+        failures = 0
+        # This flag is set when an established connection breaks. If a later connection attempt is
+        # refused, the peer's process is assumed to have exited.
+        may_have_ended = False
+        while True:
+            self._connect_now.clear()
+            try:
+                await self._dial()
+            except (OSError, TimeoutError, UnicodeError, ValueError, WaypostError) as error:
+                self._log_failure(str(error) or "Timed out.")
+                if may_have_ended and getattr(error, "errno", 0) == errno.ECONNREFUSED:
+                    may_have_ended = False
+                    self._owner.link_refused(self)
+            else:
+                connected_at = self._loop.time()
+                await self._lost.wait()
+                self.is_up = False
+                may_have_ended = True
+                self._owner.link_down(self)
+                if self._loop.time() - connected_at > STABLE_S:
+                    failures = 0
+                    self._drop()
+                    # Reconnect immediately. If the peer's process has exited, the connection is
+                    # refused, so this node detects the failure quickly.
+                    continue
+
+            self._drop()
+            failures += 1
+            await self._back_off(failures)
+
+    async def _back_off(self, failures: int) -> None:
+        """Wait before the next attempt to connect. ``connect_now`` ends the wait early."""
+        wait_ms = RECONNECT.wait_ms(failures, 0.5 + self._owner.random())
+        with contextlib.suppress(TimeoutError):
+            # Avoid wait_for, which in Python 3.11 can swallow the cancellation of this task.
+            async with asyncio.timeout(wait_ms / 1000):
+                await self._connect_now.wait()
+
+    async def _dial(self) -> None:
+        """Connect, exchange the handshake messages, and mark the link as up."""
+        host, port = split_host_port(self.address)
+        self._welcomed = self._loop.create_future()
+        self._lost.clear()
+        self._reader = FrameReader(REQUEST_BYTES_MAX)
+
+        addresses = await server_names().resolve(host)
+        async with asyncio.timeout(CONNECT_S):
+            options = self._owner.dial_options(self.nid)
+            transport = await connect_to_any(self, addresses, port, **options)
+
+        async with asyncio.timeout(CONNECT_S):
+            if transport.is_closing():
+                raise ConnectionResetError("The peer closed the connection.")
+            self.credentials = peer_credentials(transport)
+            self._owner.require_secret(self.credentials)
+            hello = msgspec.structs.replace(self._owner.me, wants=self.nid)
+            transport.write(encode_frame(PEER_HELLO, 0, peer_frames.encode(hello)))
+            welcome = await self._welcomed
+
+        if welcome.nid != self.nid:
+            raise Invalid(
+                f"The address {self.address} now belongs to node {welcome.name!r} "
+                f"({welcome.nid:08x}).",
+                field="nid",
+            )
+        self._owner.require_peer(self.nid, self.credentials)
+
+        self._logged_failure = ""
+        self.is_up = True
+        self._owner.link_up(self)
+
+    def _log_failure(self, why: str) -> None:
+        if why != self._logged_failure:
+            self._logged_failure = why
+            log.info("Cannot connect to the peer at %s: %s", self.address, why)
+
+    def connect_now(self) -> None:
+        """Reconnect without waiting for the backoff delay. Call this when the peer is up again."""
+        self._connect_now.set()
+
+    def send(self, kind: int, body: bytes) -> bool:
+        """Queue a frame for sending.
+
+        If the connection is down or the send buffer is full, drop the frame and return False.
+        """
+        transport = self._transport
+        if transport is None or not self.is_up:
+            return False
+
+        unsent = self._outbox_bytes + transport.get_write_buffer_size()
+        unsent_max = 2 * UNSENT_BYTES_MAX if len(body) <= SMALL_BYTES else UNSENT_BYTES_MAX
+        if unsent > unsent_max:
+            return False
+
+        frame = encode_frame(kind, 0, body)
+        self._outbox.append(frame)
+        self._outbox_bytes += len(frame)
+        if not self._is_flush_due:
+            self._is_flush_due = True
+            self._loop.call_soon(self.flush)
+        return True
+
+    def flush(self) -> None:
+        """Write all queued frames to the transport in one call."""
+        self._is_flush_due = False
+        if self._outbox and self._transport is not None:
+            self._has_sent = True
+            # CPython 3.12 needs nonempty chunks.
+            self._transport.writelines([*filter(None, self._outbox)])
+        self._outbox = []
+        self._outbox_bytes = 0
+
+    def ping(self) -> None:
+        """Send a ping if nothing has been sent on this connection since the previous call."""
+        if not self._has_sent:
+            self.send(peer_frames.PEER_PING, b"")
+        self._has_sent = False
+
+    def abort(self) -> None:
+        """Abort the current connection. A new connection is then opened automatically."""
+        if self._transport is not None:
+            self._transport.abort()
+
+    def close(self) -> None:
+        self.is_up = False
+        self.task.cancel()
+        if self._transport is not None:
+            self._transport.close()
+
+    def _drop(self) -> None:
+        """Abort the current connection, and discard the frames that were queued for it."""
+        self.abort()
+        self._outbox = []
+        self._outbox_bytes = 0
+
+    # asyncio callbacks
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        """Handle the handshake response, which is the only frame received on this connection."""
+        try:
+            for kind, _, body in self._reader.feed(data):
+                if self._welcomed.done():
+                    continue
+                if kind == PEER_WELCOME:
+                    self._welcomed.set_result(peer_frames.decode_peer_hello(body))
+                elif kind == wire.FAULT:
+                    fault = wire.decode_fault(body)
+                    error = Invalid(fault.message, field=fault.field)
+                    self._owner.refused(error)
+                    self._welcomed.set_exception(error)
+        except (Invalid, ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError):
+            self.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._transport = None
+        self.is_up = False
+        if not self._welcomed.done() and not self.task.done():
+            self._welcomed.set_exception(
+                exc or ConnectionResetError("The peer closed the connection.")
+            )
+            # Retrieve the exception, or asyncio logs it if ``_dial`` never awaits the future.
+            self._welcomed.exception()
+        self._lost.set()
