@@ -1,10 +1,16 @@
 """The production engine for a single node, a cluster member or a learner.
 
-``Driver`` runs the consensus member. This module supplies the driver's environment, which consists
-of the disk thread, the peer connections, the event loop timers and the errors returned to clients.
+The consensus *member* is a state machine that does no I/O. ``MemberEngine`` connects it to the
+disk, the network and the clock. Every event takes the same path:
+
+1. A request, a peer message, a timer or a finished disk write calls a method of the engine.
+2. ``_feed`` passes the event to the member, and then runs the ``Driver``.
+3. The driver performs the work that the member has requested. For that, it calls the engine's
+   ``Environment`` methods, such as ``send`` and ``write``.
 
 The *sink* is the part of the node that applies committed entries and receives the results of its
-requests. An *external log* is stored in etcd instead of being replicated by the nodes.
+requests. An *epoch* is a part of the log that has one set of members and one kind of storage. An
+*external log* is stored in etcd instead of being replicated by the nodes.
 """
 
 import asyncio
@@ -21,13 +27,16 @@ from waypost._consensus.epochs.peer_messages import PeerMessage
 from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.failed_entry import FailedEntry
 from waypost._server.engine.disk_thread import DiskThread
+from waypost._server.engine.epoch_changes import EpochChanges
 from waypost._server.engine.external_log import ExternalLog, ExternalLogs
+from waypost._server.engine.health import EngineHealth
 from waypost._server.engine.member_time import Alarm, MemberTime
 from waypost._server.engine.state_snapshots import OwnSnapshots, Storage
+from waypost._server.engine.status_reports import RECOVERING, engine_status, log_status_change
 from waypost._server.registry.consensus_trace import ConsensusTrace
 from waypost._server.registry.engine import EngineStatus, Sink
 from waypost._server.registry.peer_interfaces import LogPeers
-from waypost._server.registry.writes.errors import refusal, unapplied
+from waypost._server.registry.writes.errors import unapplied
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.runtime.wakeups import wakeups
 from waypost.errors import CorruptData, StorageFailed, Unavailable, WaypostError
@@ -40,18 +49,11 @@ FRESHNESS_CACHE_NS: Final = 1_000_000
 
 Computing the value requires building the core's status, which is too slow to do for every read.
 """
-RECOVERING: Final = (
-    "This node's disk has lost data or was restored from an old copy, so the node does not vote. "
-    "It recovers by itself once it reaches every other member and a leader. Start any member "
-    "that is down."
-)
 RESERVE_MARGIN_BYTES: Final = 64 << 10
 """The part of the last log segment that is kept free of new entries while the disk is full.
 
 The margin holds the headers of an entry, and the votes and commit records that may follow it.
 """
-MEMBER: Final = "member"
-"""The role that every node reports when the log is stored in etcd, where there is no leader."""
 
 
 class MemberEngine:
@@ -60,6 +62,9 @@ class MemberEngine:
     This class implements the ``Engine`` interface for the node and the ``Environment`` interface
     for the driver. If ``storage`` is None, disk writes are skipped and acknowledged immediately.
     The status then reports the data as not durable, unless an external log stores the data.
+
+    The engine runs from ``start`` until ``stop`` is called, or until ``fail`` reports a fatal
+    error. Both set ``_is_stopping``, after which peer messages and timers are ignored.
     """
 
     def __init__(
@@ -72,7 +77,7 @@ class MemberEngine:
         storage: Storage | None,
         sink: Sink,
         on_fatal: Callable[[BaseException], None],
-        time_of_member: "MemberTime",
+        time_of_member: MemberTime,
         external_logs: ExternalLogs | None = None,
     ) -> None:
         """Create the engine.
@@ -98,22 +103,17 @@ class MemberEngine:
         # The cached value of ``fresh_ns``, and the time at which it was computed.
         self._fresh_ns = member.fresh
         self._fresh_at_ns = time_of_member.now
+
         self._driver = Driver(member, self, sink, applied=applied, pump=self._pump)
-        self._changes: dict[int, asyncio.Future[None]] = {}
-        """The pending ``change`` calls, by request id."""
-        self._last_change = -1
-        """The latest request id of a change. The driver recognizes changes by a negative id."""
-        self._loading: asyncio.Task[None] | None = None
-        self._writes_under_way = 0
         self._status_cache: tuple[object, EngineStatus] | None = None
         """The values from which the latest status was computed, and that status."""
-        self._writable = True
-        """False while the disk is full or read-only, and after a log file was lost."""
-        self._file_loss = ""
-        """The message that reports a lost log file, or "" if no file was lost."""
+
+        self._health = EngineHealth()
+        self._epoch_changes = EpochChanges(self._health)
+        self._loading: asyncio.Task[None] | None = None
+        """The latest task that loads a snapshot from another node."""
+        self._writes_under_way = 0
         self._is_stopping = False
-        self._failure: BaseException | None = None
-        """The fatal error that stopped this node, or None."""
 
         self._loop = asyncio.get_running_loop()
         self._wakeups = wakeups()
@@ -154,38 +154,33 @@ class MemberEngine:
         if external is not None:  # Changes of an external log are costly to detect.
             return self._status_of(status, external)
 
-        epoch = status.epoch
         # Cache the status, because many requests read it.
-        inputs = epoch, status.leader, status.role, status.released, self._writable, self._failure
+        health = self._health
+        inputs = (
+            status.epoch,
+            status.leader,
+            status.role,
+            status.released,
+            health.is_writable,
+            health.failure,
+        )
         if self._status_cache is not None:
             cached_inputs, cached_status = self._status_cache
             if cached_inputs == inputs:
                 return cached_status
 
-        engine_status = self._status_of(status, None)
-        self._status_cache = (inputs, engine_status)
-        return engine_status
+        new_status = self._status_of(status, None)
+        self._status_cache = (inputs, new_status)
+        return new_status
 
     def _status_of(self, status: MemberStatus, external: ExternalLog | None) -> EngineStatus:
-        epoch = status.epoch
-        peers = {**epoch.sources, **epoch.members, self._me: Peer(self._name, "")}
-        leader = peers.get(status.leader) if external is None else None
-        nodes = epoch.members if external is None else external.members
-        members = {peer.name: peer.address for peer in nodes.values()}
-        is_writable = self._writable and (external is None or external.is_writable)
-
-        return EngineStatus(
-            engine=epoch.engine,
-            role=status.role if external is None else MEMBER,
-            leader=leader.name if leader else "",
-            epoch=epoch.number,
-            durable=self._storage is not None or external is not None,
-            writable=is_writable and self._failure is None,
-            members=tuple(sorted(members)),
-            addresses=tuple(members[name] for name in sorted(members) if members[name]),
-            released=status.released,
-            is_disk_full=not self._writable,
-            running=frozenset() if external is None else external.running,
+        return engine_status(
+            status,
+            external,
+            self._health,
+            me=self._me,
+            name=self._name,
+            has_disk=self._storage is not None,
         )
 
     @property
@@ -195,7 +190,7 @@ class MemberEngine:
 
     @property
     def members(self) -> dict[int, Peer]:
-        """The members by node id. A diskless node on an external log is one while it runs."""
+        """The members by node id. With an external log, they include the running diskless nodes."""
         external = self._external
         return self._member.members if external is None else external.members
 
@@ -284,20 +279,13 @@ class MemberEngine:
 
     def has_room(self, size: int) -> bool:
         """Return True if the log can take ``size`` more bytes without allocating disk space."""
-        if self._file_loss:
+        if self._health.file_loss:
             return False  # A write to a deleted file would succeed, but not survive a restart.
         return self._storage is None or self._storage.wal.has_room(size + RESERVE_MARGIN_BYTES)
 
     def problems(self) -> Iterator[NodeProblem]:
         """Yield the current problems of the log and its storage."""
-        if self._failure is not None:
-            message = "This node has failed and is read-only. Check its log and restart it."
-            yield NodeProblem("ComponentDown", "critical", message, "log")
-        if self._file_loss:
-            yield NodeProblem("ComponentDown", "critical", self._file_loss, "data directory")
-        elif not self._writable:
-            message = "The disk is full or failing, so this node is read-only. Free up some space."
-            yield NodeProblem("DiskFull", "critical", message)
+        yield from self._health.problems()
         if self._driver.status.role == "recovering":
             yield NodeProblem("MemberBehind", "critical", RECOVERING, self._name)
         if self._external is not None:
@@ -308,33 +296,28 @@ class MemberEngine:
 
     def append(self, payload: bytes, request_id: int) -> None:
         """Propose a log entry."""
-        if not self._writable and self._storage is not None:
+        if not self._health.is_writable and self._storage is not None:
+            # Although the disk is full, the entry may fit into the log's preallocated space.
             self._member.set_disk_space(False, has_reserve=self.has_room(len(payload)))
-        if self._failure is None:
+        if self._health.failure is None:
             self._feed(self._member.append, payload, request_id)
         else:
-            self._sink.write_failed(request_id, self._refusal(), is_certain=False)
+            self._sink.write_failed(request_id, self._health.refusal(), is_certain=False)
 
     def barrier(self, request_id: int) -> None:
         """Call the sink's ``caught_up`` once all entries committed so far have been applied."""
-        if self._failure is None:
+        if self._health.failure is None:
             self._feed(self._member.read, request_id)
         else:
-            self._sink.read_failed(request_id, self._refusal())
+            self._sink.read_failed(request_id, self._health.refusal())
 
     async def change(
         self, engine: str, members: dict[int, Peer], first_leader: int, settings: dict[str, str]
     ) -> None:
         """Start a new epoch with this configuration, and wait until the change is committed."""
-        self._last_change -= 1
-        request_id = self._last_change
-        future: asyncio.Future[None] = self._loop.create_future()
-        self._changes[request_id] = future
-        try:
+        with self._epoch_changes.pending() as (request_id, committed):
             self._feed(self._member.change, engine, members, first_leader, settings, request_id)
-            await future
-        finally:
-            self._changes.pop(request_id, None)
+            await committed
 
     async def require_private_log(self) -> None:
         """Raise ``Invalid`` if unauthenticated clients can write to the external log."""
@@ -360,9 +343,7 @@ class MemberEngine:
         if self._loading is not None:
             await cancel_all([self._loading])
 
-        for future in self._changes.values():
-            if not future.done():
-                future.set_exception(Unavailable("This node is shutting down. Try another node."))
+        self._epoch_changes.reject_all()
 
         if self._disk is not None:
             await self._disk.stop()
@@ -423,8 +404,31 @@ class MemberEngine:
         """Handle a snapshot from node ``src`` that has been received and stored durably."""
         self._notify(self._member.snapshot_staged, src, snap, epoch)
 
-    def _tick(self) -> None:
-        self._notify(self._member.tick)
+    # Events from the disk
+
+    def _on_durable(self, seq: int, writes: int) -> None:
+        """Handle a sync of ``writes`` writes, the last of which has sequence number ``seq``."""
+        if self._health.failure is not None:
+            return  # All pending requests were already rejected when the node failed.
+        self._writes_under_way -= writes
+        self._feed(self._member.persisted, seq)
+
+    def _on_space(self, has_space: bool) -> None:
+        """Accept or reject writes according to the disk space, unless a log file was lost."""
+        if has_space == self._health.is_writable or self._health.file_loss:
+            return
+
+        if has_space:
+            log.warning("Disk space is available again. Accepting writes.")
+        else:
+            log.warning("The disk is full or read-only. Rejecting writes until it has space.")
+        self._set_writable(has_space)
+
+    def _set_writable(self, is_writable: bool) -> None:
+        self._health.is_writable = is_writable
+        self._member.set_disk_space(is_writable)
+        self._sink.changed()
+        self._run()
 
     # Driver input
 
@@ -457,6 +461,9 @@ class MemberEngine:
             self.fail(error)
             raise
 
+    def _tick(self) -> None:
+        self._notify(self._member.tick)
+
     def _run(self) -> None:
         self._driver.run(self._time.see())
 
@@ -484,30 +491,10 @@ class MemberEngine:
             self._disk.submit(write)
 
     def note_applied(self, index: int) -> None:
+        """Record on disk that the entries up to ``index`` are committed."""
         # The local engine treats every entry on its disk as committed, so it needs no record.
         if self._disk is not None and self._driver.status.epoch.engine != "local":
             self._disk.note_applied(index)
-
-    def _on_durable(self, seq: int, writes: int) -> None:
-        """Handle a sync of ``writes`` writes, the last of which has sequence number ``seq``."""
-        if self._failure is not None:
-            return  # All pending requests were already rejected when the node failed.
-        self._writes_under_way -= writes
-        self._feed(self._member.persisted, seq)
-
-    def _on_space(self, has_space: bool) -> None:
-        if has_space != self._writable and not self._file_loss:
-            if has_space:
-                log.warning("Disk space is available again. Accepting writes.")
-            else:
-                log.warning("The disk is full or read-only. Rejecting writes until it has space.")
-            self._set_writable(has_space)
-
-    def _set_writable(self, is_writable: bool) -> None:
-        self._writable = is_writable
-        self._member.set_disk_space(is_writable)
-        self._sink.changed()
-        self._run()
 
     def send_snapshot(self, nid: int, index: int) -> None:
         """Send the newest snapshot to node ``nid``."""
@@ -522,13 +509,8 @@ class MemberEngine:
             self._external_logs.moved(status)
         self.trace.moved(status)
 
-        was_recovering = self._driver.status.role == "recovering"
-        is_recovering = status.role == "recovering"
-        if is_recovering and not was_recovering:
-            log.error("%s", RECOVERING)
-        elif was_recovering and not is_recovering:
-            log.warning("This node has recovered its lost data from the other members.")
-        _log_role_change(self._driver.status, status, all_append=self._external is not None)
+        # The driver still has the previous status.
+        log_status_change(self._driver.status, status, is_external=self._external is not None)
 
         self._fresh_ns = status.fresh
         self._fresh_at_ns = self._time.clock()
@@ -540,6 +522,7 @@ class MemberEngine:
         self._sink.changed()
 
     def retired(self) -> None:
+        """Log that this node was removed, and that the members no longer need its data."""
         log.warning(
             "This node is no longer a cluster member and is not needed. It is safe to stop it."
         )
@@ -561,27 +544,21 @@ class MemberEngine:
 
     def change_completed(self, done: Done) -> None:
         """Resolve the pending ``change`` call with the result of the epoch change."""
-        change = self._changes.get(done.request_id)
-        if change is None or change.done():
-            return
-        if done.what == "committed":
-            change.set_result(None)
-        else:
-            change.set_exception(self._refusal(is_in_doubt=done.what == "unknown"))
+        self._epoch_changes.complete(done)
 
     def not_committed(self, done: Done) -> None:
         """Report to the node that a batch was rejected or has an unknown outcome."""
         is_in_doubt = done.what == "unknown"
-        # A leader with a full disk tries to transfer leadership. If the hint names another node,
-        # the write may succeed there, so the error asks for a retry and does not blame the disk.
-        names_other_node = done.hint not in (0, self._me)
-        may_retry = self._writable or names_other_node
-        error = done.why or refusal(self._failure, is_writable=may_retry, is_in_doubt=is_in_doubt)
+        # The hint is the node to retry on, or 0 if none is known.
+        is_led_elsewhere = done.hint not in (0, self._me)
+        error = done.why or self._health.refusal(
+            is_in_doubt=is_in_doubt, is_led_elsewhere=is_led_elsewhere
+        )
         self._sink.write_failed(done.request_id, error, is_certain=not is_in_doubt)
 
     def read_failed(self, request_id: int) -> None:
-        error = self._refusal()
-        if self._failure is None and self._external is not None:
+        error = self._health.refusal()
+        if self._health.failure is None and self._external is not None:
             error = Unavailable(
                 "The read was not confirmed by a majority of etcd members. Retry in a moment."
             )
@@ -604,13 +581,13 @@ class MemberEngine:
 
     def fail(self, error: BaseException) -> None:
         """Stop the node permanently after an unrecoverable error, such as a failed fsync."""
-        if self._failure is None:
-            self._failure = error
+        if self._health.failure is None:
+            self._health.failure = error
             self._is_stopping = True
             self._driver.is_over = True
             cause = error.__cause__ if isinstance(error, FailedEntry) else None
             log.critical("Stopping this node after a fatal error: %s", error, exc_info=cause)
-            self._sink.ended(self._refusal())
+            self._sink.ended(self._health.refusal())
             self._on_fatal(error)
 
     def log_file_lost(self, path: Path) -> None:
@@ -619,22 +596,20 @@ class MemberEngine:
             return
 
         problem = f"The log file {path} was deleted, moved or replaced while this node was running."
-        if self._member.status.epoch.members.keys() != {self._me}:
+        is_only_member = self._member.status.epoch.members.keys() == {self._me}
+        if not is_only_member:
             # The other members must not rely on votes and entries that this node cannot recover.
             fix = "Put the files back, or replace this node as you would after a lost disk."
             self.fail(StorageFailed(f"{problem} {fix}"))
             return
 
         # The only member keeps serving reads, because its memory may hold the last copy.
-        self._file_loss = (
+        self._health.file_loss = (
             f"{problem} The node is read-only. Run 'waypost snapshot save' before you stop it, and "
             "then restore that backup."
         )
-        log.critical("%s", self._file_loss)
+        log.critical("%s", self._health.file_loss)
         self._set_writable(False)
-
-    def _refusal(self, *, is_in_doubt: bool = False) -> WaypostError:
-        return refusal(self._failure, is_writable=self._writable, is_in_doubt=is_in_doubt)
 
     # Snapshots
 
@@ -665,27 +640,3 @@ class MemberEngine:
             return
         self._sink.restored(catalog)
         self._feed(self._driver.loaded, catalog.revision)
-
-
-def _log_role_change(before: MemberStatus, now: MemberStatus, *, all_append: bool) -> None:
-    """Log a change of leader, epoch or role.
-
-    ``all_append`` is True if the log is external, in which case there is no leader.
-    """
-    if (before.leader, before.epoch.number) != (now.leader, now.epoch.number):
-        write = log.info
-        leader = now.epoch.members.get(now.leader)
-        if all_append:
-            summary = "all nodes write directly"
-        elif leader:
-            summary = f"the leader is {leader.name}"
-        else:
-            summary = "there is no leader"
-    elif before.role != now.role:
-        write = log.debug
-        summary = f"this node's role is {now.role}"
-    else:
-        return
-
-    epoch = now.epoch
-    write("In epoch %d (%s), round %d, %s.", epoch.number, epoch.engine, now.ballot.round, summary)

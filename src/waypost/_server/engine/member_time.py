@@ -12,7 +12,10 @@ LATE_NS: Final = 5_000_000
 The threshold is well above the normal timer jitter of about 1 ms.
 """
 _IMMINENT_NS: Final = 60_000_000
-"""How soon an outdated alarm would wake a follower before its next heartbeat."""
+"""The remaining time below which an alarm is moved to a later deadline.
+
+Such an alarm would otherwise wake a follower needlessly before the next heartbeat arrives.
+"""
 _ROUNDING_NS: Final = 1_000_000
 """uvloop counts whole milliseconds, so an alarm without this margin would often fire too early."""
 
@@ -49,7 +52,11 @@ class Alarm:
         self._is_stopped = False
 
     def set(self, deadline_ns: int) -> None:
-        """Schedule the alarm for ``deadline_ns``. An earlier alarm stays, unless it is imminent."""
+        """Make sure that the alarm rings no later than ``deadline_ns``.
+
+        Every heartbeat postpones a follower's deadline. To save work, the timer is only moved to a
+        later deadline if it is about to ring. Ringing too early is harmless.
+        """
         if deadline_ns == self._at_ns or self._is_stopped:
             return
 

@@ -48,9 +48,10 @@ QUIET_LOG_BYTES_MIN: Final = 256 << 10
 _PAUSE_S: Final = 2.0
 """The minimum time between two small snapshots.
 
-Without this pause, a high write rate would cause back-to-back snapshots. The pause ends early once
-the log has grown by four times ``SNAPSHOT_LOG_BYTES_MIN``.
+Without this pause, a high write rate would cause back-to-back snapshots.
 """
+_OVERDUE_FACTOR: Final = 4
+"""A pause ends early once the log has grown by this multiple of ``SNAPSHOT_LOG_BYTES_MIN``."""
 RETRY_S: Final = 5.0
 """The minimum delay before a failed snapshot is retried, so that a repair is noticed quickly."""
 _RETRY_FACTOR: Final = 20
@@ -102,7 +103,11 @@ class Storage:
 class OwnSnapshots:
     """Writes and loads a node's snapshots.
 
-    A node without a disk writes no snapshots, so this class only truncates its in-memory log.
+    The engine calls ``begin`` whenever ``is_due`` is true. A small or failed snapshot is followed
+    by a pause. A snapshot from an external log (one in etcd) arrives through ``stage``, and is then
+    decoded by ``load``.
+
+    A node without a disk writes no snapshots, and only calls ``compact_memory``.
     """
 
     def __init__(
@@ -124,7 +129,7 @@ class OwnSnapshots:
         """The size in bytes of the last snapshot that this process wrote."""
         self._began_s = time.monotonic()
         """The time at which the last snapshot was started."""
-        self._rests_until_s = 0.0
+        self._paused_until_s = 0.0
         """The end of the pause that follows a small or failed snapshot."""
         self._released_s = self._began_s
         """The start of the last snapshot after which memory was returned to the system."""
@@ -162,10 +167,8 @@ class OwnSnapshots:
         Return True if the log was truncated.
         """
         driver = self._driver
-        if (
-            driver.applied - self._compacted < COMPACT_ENTRIES
-            and driver.applied_bytes < COMPACT_BYTES
-        ):
+        new_entries = driver.applied - self._compacted
+        if new_entries < COMPACT_ENTRIES and driver.applied_bytes < COMPACT_BYTES:
             return False
 
         self._compacted = driver.applied
@@ -181,17 +184,20 @@ class OwnSnapshots:
         A snapshot is never due until all applied entries have been written to disk.
         """
         driver = self._driver
-        is_overdue = driver.applied_bytes >= 4 * SNAPSHOT_LOG_BYTES_MIN
+        growth = driver.applied_bytes  # The size of the entries since the previous snapshot
         is_old = time.monotonic() >= self._began_s + QUIET_S
-        bytes_min = QUIET_LOG_BYTES_MIN if is_old else SNAPSHOT_LOG_BYTES_MIN
-        has_grown = driver.applied_bytes >= max(bytes_min, self._size // 5)
-        return (
-            (has_grown or bool(self._failure))
-            and (is_overdue or time.monotonic() >= self._rests_until_s)
-            and self._storage is not None
-            and not self.is_writing
-            and driver.member.status.durable >= driver.applied
-        )
+        growth_min = QUIET_LOG_BYTES_MIN if is_old else SNAPSHOT_LOG_BYTES_MIN
+        has_grown = growth >= max(growth_min, self._size // 5)
+        if not has_grown and not self._failure:
+            return False
+
+        is_overdue = growth >= _OVERDUE_FACTOR * SNAPSHOT_LOG_BYTES_MIN
+        if not is_overdue and time.monotonic() < self._paused_until_s:
+            return False
+
+        if self._storage is None or self.is_writing:
+            return False
+        return driver.member.status.durable >= driver.applied
 
     def begin(self) -> "asyncio.Task[None]":
         """Return a task that writes a durable snapshot and then truncates the log."""
@@ -223,7 +229,7 @@ class OwnSnapshots:
                 "data directory."
             )
             delay_s = max(RETRY_S, _RETRY_FACTOR * (time.monotonic() - self._began_s))
-            self._rests_until_s = time.monotonic() + delay_s
+            self._paused_until_s = time.monotonic() + delay_s
             if self._retry is not None:
                 self._retry.cancel()
             # An idle single node has no other timer. Add a margin, because timers can fire early.
@@ -240,11 +246,12 @@ class OwnSnapshots:
         self._run()  # Record the snapshot in the log before old segments are deleted.
         await disk.run(lambda: storage.wal.drop_below(storage.snapshots.floor))
 
-        if self._size >= _LARGE_BYTES or self._began_s >= self._released_s + QUIET_S:
+        is_release_due = self._began_s >= self._released_s + QUIET_S
+        if self._size >= _LARGE_BYTES or is_release_due:
             self._released_s = self._began_s
             await asyncio.to_thread(_release_free_memory)
         if self._size < _LARGE_BYTES:
-            self._rests_until_s = time.monotonic() + _PAUSE_S
+            self._paused_until_s = time.monotonic() + _PAUSE_S
 
     async def stage(self, snap: SnapshotMeta, epoch: Epoch, chunks: list[bytes]) -> None:
         """Store a snapshot from an external log until the driver loads it."""
@@ -284,21 +291,26 @@ class OwnSnapshots:
 async def _store(
     store: SnapshotStore, snap: SnapshotMeta, epoch: Epoch, chunks: Iterable[bytes]
 ) -> int:
-    """Write a snapshot on a worker thread, and return its size once it is durable and verified."""
+    """Write a snapshot on a worker thread, and return its size once it is durable and verified.
+
+    ``chunks`` encodes the state lazily. Encoding on the event loop alternates with writing on the
+    thread, and the event loop serves requests during each write.
+    """
     writer = await asyncio.to_thread(store.begin, snap, epoch)
     remaining = iter(chunks)
     size = 0
     # The CPU time for the next encoding step. The first step encodes a single chunk.
     turn_s = 0.0
     try:
-        while chunk := _made_within(remaining, turn_s):
+        while chunk := _encode_for(remaining, turn_s):
             size += len(chunk)
-            paused_s = time.thread_time()
+            cpu_before_s = time.thread_time()
             await asyncio.to_thread(writer.add, chunk)
             # Give the next encoding step more CPU time if the event loop was busy during this
             # write. With a fixed time slice, the snapshot would progress too slowly on a busy node,
             # and the in-memory log would keep growing.
-            turn_s = min((time.thread_time() - paused_s) / 2, _TURN_S_MAX)
+            other_work_s = time.thread_time() - cpu_before_s
+            turn_s = min(other_work_s / 2, _TURN_S_MAX)
         await asyncio.to_thread(writer.finish)
     except BaseException:
         await asyncio.shield(asyncio.to_thread(writer.abort))
@@ -306,7 +318,7 @@ async def _store(
     return size
 
 
-def _made_within(chunks: Iterator[bytes], seconds: float) -> bytes:
+def _encode_for(chunks: Iterator[bytes], seconds: float) -> bytes:
     """Encode chunks for up to ``seconds`` of CPU time, and return them as one byte string.
 
     At least one chunk is encoded if any remain. Joining the chunks reduces overhead, because the

@@ -1,4 +1,7 @@
-"""Loads the etcd engine once a node needs it. Every member can be switched to that engine."""
+"""Delays importing the etcd engine until a node needs it.
+
+Every member must be able to switch to that engine while it runs, but most members never do.
+"""
 
 from typing import TYPE_CHECKING
 
@@ -17,7 +20,11 @@ if TYPE_CHECKING:
 
 
 class EtcdOnDemand:
-    """Has the arguments and the methods of ``EtcdLogs``, which it creates on first use."""
+    """A lazy proxy for ``EtcdLogs``, which manages a node's connections to logs in etcd.
+
+    ``make``, ``require_private`` and ``preflight`` create the real object. The other methods do not
+    need it, and pass the call on only if it exists.
+    """
 
     def __init__(self, me: Participant, access: EtcdSettings, settings: Settings) -> None:
         self._arguments = me, access, settings

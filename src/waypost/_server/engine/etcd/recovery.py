@@ -1,7 +1,8 @@
-"""Return a registry of diskless nodes to the state before a log entry that cannot be applied.
+"""Recover a registry in etcd from a log entry that cannot be applied because of a bug.
 
-That state begins a new epoch, which becomes current in one transaction. The old epoch's keys stay
-in etcd as a copy.
+This recovery is for nodes without a data directory. It rebuilds the state before the failed entry,
+and starts a new *epoch* (a log under a new key prefix) from that state. The new epoch becomes
+current in one transaction. The old epoch's keys stay in etcd as a copy.
 """
 
 import asyncio
@@ -29,9 +30,9 @@ _POLL_S: Final = 1.0
 """How often a recovery looks for running nodes. The lease of a crashed node lasts a few seconds."""
 
 
-def log_loss(found: LogContents, failed: FailedEntry) -> None:
+def log_loss(stored_log: LogContents, failed: FailedEntry) -> None:
     """Log the writes that a recovery discards."""
-    batches = _batches(found)
+    batches = _batches(stored_log)
     discarded = [payload for index, payload in batches.items() if index >= failed.index]
     for line in describe_loss(discarded):
         log.error("%s", line)
@@ -42,27 +43,34 @@ async def discard_failed_entry(
 ) -> None:
     """Discard the first entry that cannot be applied and all later ones, if there is one.
 
-    ``shut_out`` must name the failed write. Such a write cannot enter the log again, so options
-    that remain from this recovery do not confirm the next one.
+    ``shut_out`` is the value of ``--shut-out``, which keeps the named writes out of the log.
+    It must name the failed write as a confirmation. An option that is left over from an earlier
+    recovery thus cannot discard data, because the write that it names cannot fail again.
+
+    Raises:
+        FailedEntry: An entry cannot be applied, but ``shut_out`` does not name its write.
     """
     keys = keys_of(root, cluster, epoch)
-    # Members with a data directory would not follow. They use 'waypost cluster recover'.
-    if NO_MEMBER not in epoch.members.values():
+    # Members with a data directory would not enter the new epoch. They use 'waypost cluster
+    # recover' instead. An epoch without such members lists the placeholder ``NO_MEMBER``.
+    is_diskless = NO_MEMBER in epoch.members.values()
+    if not is_diskless:
         return
 
     while True:
-        # A node whose version can apply the entry keeps writing, so read the log after this.
+        # A node of another version may be able to apply the entry, and keep writing. List the live
+        # nodes before reading the log, so that the log is complete if the list is empty.
         alive = await client.range(rpc.range_request(keys.alive, keys.alive_end))
-        found = await read(client, keys, None)
-        if found is None:
+        stored_log = await read(client, keys, None)
+        if stored_log is None:
             return
-        failed = _failure_in(found)
+        failed = _failure_in(stored_log)
         if failed is None:
             return
 
         names_other_write = bool(failed.names) and failed.names.isdisjoint(shut_out)
         if not shut_out or names_other_write:
-            log_loss(found, failed)
+            log_loss(stored_log, failed)
             text = "Nothing was discarded, because --shut-out does not name the failed write."
             log.error(text, exc_info=failed.__cause__)
             raise failed
@@ -72,8 +80,8 @@ async def discard_failed_entry(
         log.warning("The recovery is waiting until all other nodes have stopped.")
         await asyncio.sleep(_POLL_S)
 
-    log_loss(found, failed)
-    state = _state_before(found, failed.index)
+    log_loss(stored_log, failed)
+    state = _state_before(stored_log, failed.index)
     new = replace(epoch, number=epoch.number + 1, first=failed.index, seal_ballot=ballot_in(epoch))
     await open_epoch(client, root, cluster, new, node, lambda: dump(state), is_member=True)
     log.warning(
@@ -81,27 +89,35 @@ async def discard_failed_entry(
     )
 
 
-def _failure_in(found: LogContents) -> FailedEntry | None:
+def _failure_in(stored_log: LogContents) -> FailedEntry | None:
+    """Replay the whole log, and return the error of the first entry that fails, if any."""
+    end = _index_of(stored_log, stored_log.position.version) + 1
     try:
-        _state_before(found, found.init.s + found.position.version)
+        _state_before(stored_log, end)
     except FailedEntry as failed:
         return failed
     return None
 
 
-def _batches(found: LogContents) -> dict[int, bytes]:
+def _batches(stored_log: LogContents) -> dict[int, bytes]:
     """Return the payloads of the batches that are not empty, by log index."""
     batches: dict[int, bytes] = {}
-    for entry in found.entries:
+    for entry in stored_log.entries:
         if entry.kind == KIND_BATCH and entry.payload:
-            index = found.init.s + entry.version - 1
-            batches[index] = entry.payload
+            batches[_index_of(stored_log, entry.version)] = entry.payload
     return batches
 
 
-def _state_before(found: LogContents, end: int) -> Catalog:
-    catalog = load(iter(found.chunks))
-    for index, payload in _batches(found).items():
+def _index_of(stored_log: LogContents, version: int) -> int:
+    """Convert a version of the head key to a log index. Version 1 is the epoch's initial state."""
+    initial_index = stored_log.init.s
+    return initial_index + version - 1
+
+
+def _state_before(stored_log: LogContents, end: int) -> Catalog:
+    """Return the catalog after replaying the entries whose index is below ``end``."""
+    catalog = load(iter(stored_log.chunks))
+    for index, payload in _batches(stored_log).items():
         if index < end:
             apply_entry(catalog, index, decode_batch(payload))
     return catalog

@@ -1,15 +1,19 @@
 """Detect that etcd was restored from a backup, and let an operator accept the loss.
 
-A restore keeps etcd's cluster id if the peer URLs stay the same, so the id is not enough. A restore
-is also detected if the log is shorter than this node remembers, or if etcd's own Raft log has
-started over. The second test needs no state on the node. Each etcd revision takes at least one Raft
-entry, so the Raft index minus the revision (the *surplus*) never decreases. A restore keeps the
-revision but resets the index and the term. Nodes therefore record the surplus and the term in
-``P/init``, where they become part of every backup.
+There are three signs of a restore:
 
-The first node that detects a restore overwrites the cluster id in ``P/init``, so that all other
-nodes refuse the log too. Accepting the loss gives the registry a new id, because its revisions will
-be used again.
+1. etcd's cluster id has changed. However, a restore keeps the id if the peer URLs stay the same.
+2. The log is shorter than this node remembers.
+3. etcd's own Raft log has started over, so that its term or its *surplus* has decreased.
+
+The surplus is etcd's Raft index minus its revision. Each revision takes at least one Raft entry, so
+the surplus normally never decreases. A restore keeps the revision but resets the index. For
+example, index 900 at revision 500 (a surplus of 400) may become index 5 at revision 500.
+
+Nodes record the cluster id, the term and the surplus in the log's ``init`` key, where they become
+part of every backup. The first node that detects a restore overwrites the cluster id there, so that
+all other nodes refuse the log too. Accepting the loss gives the registry a new id, because its
+revisions will be used again.
 """
 
 import contextlib
@@ -28,7 +32,9 @@ from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable
 log = logging.getLogger("waypost.consensus.etcd")
 
 _RESTORED: Final = "restored"
-"""The value that replaces the etcd cluster id in ``P/init`` once a restore has been detected."""
+"""The value that replaces the cluster id in the ``init`` key once a restore has been detected."""
+_UNKNOWN_INDEX: Final = 0
+"""Stands for etcd's Raft index if this node has no permission to read it."""
 
 
 def restore_error(client: EtcdClient, evidence: str) -> CorruptData:
@@ -75,25 +81,29 @@ async def require_not_restored(
         raise restore_error(client, f"its id is {client.cluster_id:x} instead of {init.cluster_id}")
 
     index = await _raft_index(client, header.revision)
-    # The surplus cannot be compared if etcd hides its index now, or did so for the last record.
-    has_lower_surplus = (
-        index != 0 and init.raft_surplus is not None and index - header.revision < init.raft_surplus
-    )
     if head.version < version or header.revision < revision:
         evidence = "it lacks changes that this node has seen"
-    elif header.raft_term < init.raft_term or has_lower_surplus:
+    elif header.raft_term < init.raft_term or _has_lower_surplus(init, index, header.revision):
         evidence = "its Raft log has started over"
     else:
-        # If the update fails, the earlier record remains valid.
+        # There is no sign of a restore. If the update fails, the earlier record remains valid.
         with contextlib.suppress(Unavailable, Invalid):
             updated = await _with_position(client, keys, init, index)
             await _update(client, keys, stored, updated)
         return
 
+    # Mark the log as restored, so that the other nodes refuse it too.
     with contextlib.suppress(Unavailable, Invalid):
         value = msgspec.json.encode(replace(init, cluster_id=_RESTORED))
         await client.txn([rpc.exists(keys.init)], [rpc.put(keys.init, value)])
     raise restore_error(client, evidence)
+
+
+def _has_lower_surplus(init: Init, index: int, revision: int) -> bool:
+    """Return True if the current surplus is below the recorded one, and both are known."""
+    if index == _UNKNOWN_INDEX or init.raft_surplus is None:
+        return False
+    return index - revision < init.raft_surplus
 
 
 async def accept_restore(client: EtcdClient, keys: Keys) -> None:
@@ -117,7 +127,8 @@ async def accept_restore(client: EtcdClient, keys: Keys) -> None:
         return
 
     init = decoded(stored.value, Init, keys.init)
-    if init.registry_id and alive and not is_detected:
+    is_accepted_and_in_use = bool(init.registry_id and alive)
+    if is_accepted_and_in_use and not is_detected:
         return
 
     init = replace(init, cluster_id=f"{client.cluster_id:x}", registry_id=secrets.token_hex(8))
@@ -133,35 +144,36 @@ async def accept_restore(client: EtcdClient, keys: Keys) -> None:
 
 
 async def read_registry_id(client: EtcdClient, keys: Keys) -> str | None:
-    """Return the id that the registry got when a restore was accepted, or "" if there was none.
+    """Read the id that the registry got when a restore was accepted.
 
-    Return None if the log does not exist.
+    Returns:
+        The id, "" if no restore was ever accepted, or None if the log does not exist.
     """
     stored = (await client.range(rpc.range_request(keys.init))).one
     return decoded(stored.value, Init, keys.init).registry_id if stored.create_revision else None
 
 
 async def _raft_index(client: EtcdClient, revision: int) -> int:
-    """Return a Raft index at which etcd had reached ``revision``, or 0 if access is denied."""
+    """Return a Raft index at which etcd had reached ``revision``, or ``_UNKNOWN_INDEX``."""
     try:
         header, index = await client.raft_index()
     except Invalid:  # With authentication, etcd 3.6 reports its status only to the root role.
-        return 0
+        return _UNKNOWN_INDEX
     if header.revision < revision:
         raise TimedOut(f"The etcd at {client.endpoint} lags behind its cluster. Try again.")
     return index
 
 
 async def _with_position(client: EtcdClient, keys: Keys, init: Init, index: int) -> Init:
-    """Return ``init`` with etcd's current term and surplus. ``index`` is 0 if it is unknown."""
+    """Return ``init`` with etcd's current term and surplus. ``index`` is the Raft index."""
     # Read the revision after the index, so that the result never exceeds the real surplus.
     header = (await client.snapshot_of([rpc.get(keys.head)])).header
-    surplus = index - header.revision if index else None
+    surplus = None if index == _UNKNOWN_INDEX else index - header.revision
     return replace(init, raft_term=header.raft_term, raft_surplus=surplus)
 
 
 async def _update(client: EtcdClient, keys: Keys, stored: rpc.KeyValue, init: Init) -> None:
-    """Replace the value of ``P/init``, unless another node has just changed it."""
+    """Replace the value of the ``init`` key, unless another node has just changed it."""
     await client.txn(
         [rpc.modified_at(keys.init, stored.mod_revision)],
         [rpc.put(keys.init, msgspec.json.encode(init))],

@@ -2,7 +2,7 @@
 
 Invariants:
 
-- The snapshot that ``P/snaphead`` refers to is complete and was verified by reading it back.
+- The snapshot that the key ``snaphead`` refers to is complete and was verified by reading it back.
 - An entry is only deleted once a snapshot covers it.
 - If two nodes write a snapshot concurrently, only one of them succeeds.
 
@@ -93,8 +93,9 @@ async def write_snapshot(
 
     published = (await client.range(rpc.range_request(keys.snaphead))).one
     if published.value != value:
-        prefix = keys.snap + state.ulid.encode()
-        await client.delete(prefix + b"/", prefix + b"0")
+        # The snapshot was not published, so delete its chunks.
+        own_prefix = keys.snap + state.ulid.encode() + b"/"
+        await client.delete(own_prefix, _end_of(own_prefix))
         return None
 
     await _delete_covered(client, keys, head)
@@ -103,11 +104,10 @@ async def write_snapshot(
 
 async def _delete_covered(client: EtcdClient, keys: Keys, head: SnapshotHead) -> None:
     """Delete all other snapshots, the initial state and the entries that ``head`` covers."""
-    # "0" is the character that follows "/", so it ends the range of the keys under a prefix.
-    ulid = head.ulid.encode()
-    await client.delete(keys.snap, keys.snap + ulid)
-    await client.delete(keys.snap + ulid + b"0", keys.snap[:-1] + b"0")
-    await client.delete(keys.chunk, keys.chunk[:-1] + b"0")
+    kept = keys.snap + head.ulid.encode()
+    await client.delete(keys.snap, kept)  # The snapshots that sort before the kept one
+    await client.delete(_end_of(kept + b"/"), _end_of(keys.snap))  # Those that sort after it
+    await client.delete(keys.chunk, _end_of(keys.chunk))  # The initial state
 
     request = rpc.range_request(
         keys.log, keys.log_end, keys_only=True, max_mod_revision=head.mod_revision
@@ -116,3 +116,8 @@ async def _delete_covered(client: EtcdClient, keys: Keys, head: SnapshotHead) ->
     for start in range(0, len(covered), _DELETES):
         deletes = [rpc.delete(key) for key in covered[start : start + _DELETES]]
         await client.txn([], deletes)
+
+
+def _end_of(prefix: bytes) -> bytes:
+    """Return the exclusive end of the range of keys under a prefix that ends with a slash."""
+    return prefix[:-1] + b"0"  # "0" follows "/" in ASCII.

@@ -1,9 +1,15 @@
 """Appends entries to the etcd log, with one transaction per entry and at most once each.
 
-Each transaction writes the entry's ULID to ``P/owner/<node>``, on the condition that this key still
-has the expected creation revision and version. If a response is lost, the transaction can safely be
-resent, because at most one of the attempts can succeed and the key shows whether one did. The same
-condition blocks a process that was replaced by another one with the same node name.
+Every entry has a unique id (a ULID), and every node has an *owner key* in etcd. A transaction
+writes the entry, and stores its ULID in the owner key. It succeeds only if the owner key still has
+the expected creation revision and version. These two conditions have separate purposes:
+
+- The version increases with every write. If a response is lost, the transaction can safely be
+  resent, because at most one attempt can succeed. The owner key then shows whether one did.
+- The creation revision changes when a new process takes over the node name. That blocks all further
+  writes of the previous process.
+
+A *seal* is the entry that ends a log. No entry can be appended after it.
 
 Only one transaction is in flight at a time, which preserves the order of a node's entries. Commands
 that arrive in the meantime are batched into the next entry, which provides group commit.
@@ -92,8 +98,8 @@ class Writer:
         self._idle = asyncio.Event()
         self._idle.set()
         # The creation revision and the version that the owner key must have for the next write.
-        self._created = 0
-        self._version = 0
+        self._owner_created = 0
+        self._owner_version = 0
 
         self.is_reachable = True
         """True if etcd responded to the most recent write or read."""
@@ -102,9 +108,14 @@ class Writer:
         self.rejection = ""
         """The reason why etcd rejects writes, or "" if it accepts them."""
         self._last_response = 0.0
+        """The event loop time of etcd's latest response."""
+
         self.write_s = WRITE_S
+        """How long a write is retried."""
         self.transactions = 0
+        """The number of successful writes."""
         self.seconds = 0.0
+        """The total duration of the successful writes."""
 
     @property
     def is_busy(self) -> bool:
@@ -112,6 +123,7 @@ class Writer:
         return not self._idle.is_set()
 
     def put(self, item: Item) -> None:
+        """Queue an entry. Report it to ``on_failed`` instead if it is too large."""
         if len(item.payload) > BATCH_BYTES_MAX:
             error = Invalid(
                 f"The batch has {len(item.payload)} bytes, but the limit for etcd is "
@@ -154,8 +166,8 @@ class Writer:
                     raise
                 continue
             if response.succeeded:
-                self._created = response.header.revision
-                self._version = 1
+                self._owner_created = response.header.revision
+                self._owner_version = 1
                 return
         raise Superseded(
             f"Another process keeps taking over the node name {self._node!r} in etcd. Give each "
@@ -164,7 +176,7 @@ class Writer:
 
     def check_owner(self, owner: rpc.KeyValue) -> None:
         """Raise ``Superseded`` if this process no longer owns the node's name."""
-        if owner.create_revision != self._created:
+        if owner.create_revision != self._owner_created:
             raise Superseded(
                 f"Another process took over the node name {self._node!r} in etcd. Give each node "
                 "a unique name."
@@ -189,7 +201,7 @@ class Writer:
     async def give_back(self) -> None:
         """Release this node's name in etcd. No further writes are possible afterward."""
         key = self.owner_key
-        await self._client.txn([rpc.created_at(key, self._created)], [rpc.delete(key)])
+        await self._client.txn([rpc.created_at(key, self._owner_created)], [rpc.delete(key)])
 
     async def run(self) -> None:
         """Write queued entries until the task is canceled or a fatal error is raised."""
@@ -201,20 +213,20 @@ class Writer:
 
             item = self._queue.popleft()
             try:
-                await self._put(item)
+                await self._write(item)
             except (Superseded, CorruptData) as error:
-                self._on_failed(item, _unknown(error.message))
+                self._on_failed(item, _unknown_outcome(error.message))
                 raise
 
             if not self._queue:
                 self._idle.set()
             self._on_settled()
 
-    async def _put(self, item: Item) -> None:
+    async def _write(self, item: Item) -> None:
         """Write one entry, retrying after timeouts. Report any failure to ``on_failed``."""
         loop = asyncio.get_running_loop()
         began = loop.time()
-        failures = 0
+        timeouts = 0
         while True:
             tried = loop.time()
             try:
@@ -223,47 +235,55 @@ class Writer:
                 # After one timeout, etcd may only be slow. The next attempt waits longer.
                 if loop.time() - began >= self.write_s:
                     self.on_no_response(tried, error)
-                    self._on_failed(item, _unknown(error.message))
+                    self._on_failed(item, _unknown_outcome(error.message))
                     return
-                failures += 1
-                await pause_after(failures)
+                timeouts += 1
+                await pause_after(timeouts)
                 continue
             except WaypostError as error:
-                reported = error
-                if isinstance(error, Invalid) and error.field == "etcd":
-                    # This node's etcd settings are at fault, so the client should try another node.
-                    reported = CutOff(f"Node {self._node} cannot write to etcd. {error.message}")
-                if isinstance(reported, ReadOnly | CutOff):
-                    self.rejection = error.message
-                # This attempt was rejected, but an earlier attempt may have succeeded.
-                self._on_failed(item, _unknown(error.message) if failures else reported)
+                self._handle_rejection(item, error, has_timed_out=timeouts > 0)
                 return
 
             self.on_response()
             if response.succeeded:
-                self._version += 1
+                self._owner_version += 1
                 self.transactions += 1
                 self.seconds += loop.time() - began
                 return
-            if self._handle_unmet_conditions(response, item):
+            is_finished = self._handle_unmet_conditions(response, item)
+            if is_finished:
                 return
+
+    def _handle_rejection(self, item: Item, error: WaypostError, *, has_timed_out: bool) -> None:
+        """Report a rejected attempt. ``has_timed_out`` is True if an earlier attempt timed out."""
+        reported = error
+        if isinstance(error, Invalid) and error.field == "etcd":
+            # This node's etcd settings are at fault, so the client should try another node.
+            reported = CutOff(f"Node {self._node} cannot write to etcd. {error.message}")
+        if isinstance(reported, ReadOnly | CutOff):
+            self.rejection = error.message
+
+        if has_timed_out:  # The earlier attempt may have succeeded.
+            reported = _unknown_outcome(error.message)
+        self._on_failed(item, reported)
 
     async def _attempt(self, item: Item) -> rpc.TxnResponse:
         """Send the transaction for ``item`` once. A creation revision of 0 means "no such key"."""
         keys = self._keys
         owner = self.owner_key
         compares = [
-            rpc.created_at(owner, self._created),
-            rpc.version_is(owner, self._version),
-            rpc.created_at(keys.entry(item.ulid), 0),
-            rpc.created_at(keys.seal, 0),
-            rpc.exists(keys.init),
+            rpc.created_at(owner, self._owner_created),
+            rpc.version_is(owner, self._owner_version),
+            rpc.created_at(keys.entry(item.ulid), 0),  # The entry has not been written yet.
+            rpc.created_at(keys.seal, 0),  # The log has not ended.
+            rpc.exists(keys.init),  # The log has not been deleted.
         ]
         puts = [
             rpc.put(keys.entry(item.ulid), encode_entry(item.kind, item.payload)),
             rpc.put(keys.head, item.ulid),
             rpc.put(owner, item.ulid),
         ]
+        # If a comparison fails, etcd returns these keys, which show the reason.
         gets = [rpc.get(owner), rpc.get(keys.seal), rpc.get(keys.init)]
 
         if item.guard is not None:
@@ -279,18 +299,18 @@ class Writer:
         """
         owner, seal, init = (result.one for result in response.ranges)
         if seal.create_revision and not owner.create_revision:
-            self._on_failed(item, _unknown("The log has ended and was deleted."))
+            self._on_failed(item, _unknown_outcome("The log has ended and was deleted."))
             return True
 
         self.check_owner(owner)
-        if owner.version != self._version:
-            assert owner.version > self._version
+        if owner.version != self._owner_version:
+            assert owner.version > self._owner_version
             log.info(
                 "A response from etcd was lost. The owner key is at version %d instead of %d.",
                 owner.version,
-                self._version,
+                self._owner_version,
             )
-            self._version = owner.version
+            self._owner_version = owner.version
             # If the owner key contains this entry's ULID, an earlier attempt succeeded and the
             # watch will deliver the entry. Otherwise, the entry must be sent again.
             return owner.value == item.ulid
@@ -318,7 +338,7 @@ def new_item(
     return Item(request_id, new_ulid(), kind, payload, guard)
 
 
-def _unknown(why: str) -> TimedOut:
+def _unknown_outcome(why: str) -> TimedOut:
     return TimedOut(
         f"The change may still be applied. Check the current state before retrying. Cause: {why}"
     )
