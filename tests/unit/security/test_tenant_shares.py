@@ -241,7 +241,7 @@ def test_expired_jwts_of_one_rule_hide_none_of_another(monkeypatch: pytest.Monke
     node = Mock(clock=lambda: 0, catalog=Feed().catalog)
     logins = refused_logins.RefusedLogins(Mock(node=node), Mock())
     for name in ("early@prod", *SUBJECTS, "late@prod"):
-        logins._note(name)
+        logins._record(name)
 
     assert {"early@prod", "late@prod"} < logins._refusals.keys()
     assert len(logins._refusals) <= 16

@@ -3,12 +3,12 @@
 The catalog decides on the changes (``catalog/declarations.py``). This module adds the checks that
 need the network, and writes nothing to the log if nothing would change.
 
-A *source* is a named set of files that declares entries. The *applicant* is the identity that
-applies them. A *pipeline* is an applicant that may operate services, but is not an admin. The
-*origin* of a webhook limits the addresses to which a node may connect for it.
+An *entry* is one declared service, worker, job, identity or trust rule. A *source* is a named set
+of files that declares entries, and the *applicant* is the identity that applies them. A *pipeline*
+is an applicant that may operate services, but is not an admin. The *origin* of a webhook limits the
+addresses to which a node may connect for it.
 """
 
-import asyncio
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 
@@ -24,7 +24,6 @@ from waypost._protocol.native.configuration import (
     validate_header,
 )
 from waypost._protocol.native.declarations import (
-    NAMED_KINDS,
     WEBHOOKS,
     DeclaredService,
     Entry,
@@ -32,13 +31,16 @@ from waypost._protocol.native.declarations import (
     EntryKey,
     key_text,
 )
-from waypost._protocol.routing.rollouts import HOW_TO_REPORT
-from waypost._server.catalog.declarations import (
-    Applicant,
-    applicant_of,
-    plan,
-    stored_entry,
-    stored_keys,
+from waypost._server.catalog.declarations import Applicant, applicant_of, plan
+from waypost._server.features.access.configuration_views import (
+    describe_changes,
+    export,
+    shown_entry,
+)
+from waypost._server.features.access.configuration_warnings import (
+    evidence_warnings,
+    follow_up_warnings,
+    prune_warnings,
 )
 from waypost._server.features.access.identities import IdentityOperations
 from waypost._server.features.access.protection import ServiceProtection
@@ -50,7 +52,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import error_of, unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Denied, Invalid, Rejected
-from waypost.model import ServiceName, namespace_of
+from waypost.model import ServiceName
 
 
 class ConfigurationOperations:
@@ -89,40 +91,54 @@ class ConfigurationOperations:
         applicant = applicant_of(self._node.catalog, principal.identity.name if principal else "")
 
         if request.action == "export":
-            return await self._export(applicant, request.configuration.namespace)
+            return await export(self._node.catalog, applicant, request.configuration.namespace)
+        return await self._diff_or_apply(request, applicant)
 
+    async def _diff_or_apply(
+        self, request: ConfigurationRequest, applicant: Applicant
+    ) -> ConfigurationResult:
+        """Plan the changes and check them. Then commit them, unless the request is a diff."""
+        is_diff = request.action == "diff"
         # A viewer sees the changes that an admin would make, so a review needs no right to write.
-        is_review = request.action == "diff" and applicant.grants.viewer
+        is_review = is_diff and applicant.grants.viewer
         if is_review:
             applicant = Applicant(applicant.identity, Grants(admin=True))
+
         command = await self._validated(request.configuration, applicant)
         changes = plan(self._node.catalog, command, applicant)
         if isinstance(changes, Refused):
             raise error_of(changes)
         self._refuse_silent_replacement(command, changes)
 
-        warnings = self._evidence_warnings(command)
-        warnings += self._prune_warnings(request.configuration, applicant)
-        result = replace(self._result(command, changes), warnings=warnings)
+        warnings = evidence_warnings(command, self._callers_of)
+        warnings += prune_warnings(self._node.catalog, request.configuration, applicant)
+        result = replace(describe_changes(self._node.catalog, command, changes), warnings=warnings)
 
-        writes = [change for change in changes if change.action in ("add", "change", "take")]
         if not is_review:
-            command = await self._admit(command, writes, is_diff=request.action == "diff")
-        if not request.anyway and (refusal := await self._refusal_of(command, changes)):
+            command = await self._admit(command, _stored_by(changes), is_diff=is_diff)
+
+        refusal = "" if request.anyway else await self._refusal_of(command, changes)
+        if refusal:
             if request.action == "apply":
                 raise Rejected(refusal)
             return replace(result, refusal=refusal)
 
-        kinds = {change.kind for change in changes if change.is_write}
-        if request.action == "diff" or not kinds:
+        if is_diff or not any(change.is_write for change in changes):
             return result
+        return await self._commit(command, changes, result)
 
-        result = replace(result, enforced=self._newly_enforced(command))
+    async def _commit(
+        self, command: Apply, changes: list[EntryChange], planned: ConfigurationResult
+    ) -> ConfigurationResult:
+        """Write a command to the log, and complete the result that was planned for it."""
+        newly_enforced = self._newly_enforced(command)
         done = await self._registry.write_setting([command])
         unwrap(done.outcomes[0])
-        if "trust" in kinds:
+        if any(change.is_write and change.kind == "trust" for change in changes):
             await self._identities.purge_revoked()
-        return replace(result, warnings=result.warnings + await self._warnings(command, writes))
+
+        warnings = await follow_up_warnings(self._issuers, command, _stored_by(changes))
+        return replace(planned, enforced=newly_enforced, warnings=planned.warnings + warnings)
 
     def _refuse_silent_replacement(self, command: Apply, changes: list[EntryChange]) -> None:
         """Refuse to change an identity that no file has declared, unless it is taken over.
@@ -141,19 +157,6 @@ class ConfigurationOperations:
                     "has declared it. Pass --take-over to replace them, and keep its token."
                 )
 
-    def _prune_warnings(self, configuration: Apply, applicant: Applicant) -> list[str]:
-        """Return a warning if a pipeline's prune leaves identities behind."""
-        sources = self._node.catalog.declarations.sources
-        if applicant.grants.admin or not configuration.prunes:
-            return []
-
-        warning = "An identity that is no longer in the files keeps its grants. Let an admin prune."
-        for (kind, name), source in sources.items():
-            is_own_identity = kind == "identities" and source.name == configuration.source
-            if is_own_identity and name not in configuration.identities:
-                return [warning]
-        return []
-
     async def _refusal_of(self, command: Apply, changes: list[EntryChange]) -> str:
         """Return the message that lists the clients or callers that would be cut off, or ""."""
         for name in self._newly_enforced(command):
@@ -162,6 +165,7 @@ class ConfigurationOperations:
         return await self._identities.in_use.refusal_of(command, changes)
 
     def _newly_enforced(self, command: Apply) -> list[ServiceName]:
+        """Return the services for which a command turns on the enforcement of mutual TLS."""
         wanted = (name for name, service in command.services.items() if service.mtls == "enforced")
         return [name for name in wanted if name not in self._node.catalog.enforced]
 
@@ -171,7 +175,7 @@ class ConfigurationOperations:
         entries = dict[EntryKey, Entry]()
         async for key, written in cooperatively(configuration.entries().items()):
             kind, written_name = key
-            with _about(key):
+            with _naming_entry(key):
                 name, entry = validate_entry(written_name, written)
                 if (kind, name) in entries:
                     raise Invalid("The entry appears twice. Remove one.", field="name")
@@ -180,14 +184,20 @@ class ConfigurationOperations:
 
             # A file also declares the identities of its programs, which only an admin may do. Skip
             # the unchanged ones, so that a pipeline can apply the same file.
-            is_unchanged = kind == "identities" and entry == self._shown((kind, name), None)
-            is_skipped = is_unchanged and applicant.grants.operate and not applicant.grants.admin
-            if not is_skipped:
+            is_pipeline = applicant.grants.operate and not applicant.grants.admin
+            is_unchanged = kind == "identities" and entry == shown_entry(
+                self._node.catalog, (kind, name), wanted=None
+            )
+            if not (is_pipeline and is_unchanged):
                 entries[kind, name] = entry
         return configuration.with_entries(entries)
 
     def _with_stored_urls(self, name: str, service: DeclaredService) -> DeclaredService:
-        """Fill in the URLs of the variables that are not set where the command runs."""
+        """Fill in the missing webhook URLs of a service from its stored declaration.
+
+        A file can take a URL from an environment variable. If that variable is not set on the
+        applicant's machine, the URL that the same variable supplied earlier stays in use.
+        """
         before = self._node.catalog.declarations.of(name)
         for field, variable in service.variables.items():
             assert service.rollout is not None
@@ -201,7 +211,7 @@ class ConfigurationOperations:
     async def _admit(self, command: Apply, writes: list[EntryChange], *, is_diff: bool) -> Apply:
         """Check the changed trust rules and webhooks, and add the origins of the webhooks."""
         if newly_enforced := self._newly_enforced(command):
-            with _about(("services", newly_enforced[0])):
+            with _naming_entry(("services", newly_enforced[0])):
                 require_secured(self._node)
 
         services = dict(command.services)
@@ -211,7 +221,7 @@ class ConfigurationOperations:
         origin = origin_of("", PRINCIPAL.get())
         admitted_urls = {""}  # An empty URL means that the webhook is not set.
         for change in writes:
-            with _about(change.key):
+            with _naming_entry(change.key):
                 if change.kind == "trust" and change.action != "take":
                     self._identities.admit_rule(command.trust[change.name])
                 elif change.kind == "services":
@@ -230,7 +240,11 @@ class ConfigurationOperations:
         origin: str,
         admitted_urls: set[str],
     ) -> DeclaredService:
-        """Set the origin of a service's webhooks. Validate new URLs, and add them to the set."""
+        """Return the service with the origin of its webhooks.
+
+        Unchanged webhooks keep their stored origin. Otherwise, each URL that is not yet in
+        ``admitted_urls`` is validated and added to that set.
+        """
         urls = _urls(service)
         if before is not None and _urls(before) == urls:
             return replace(service, origin=before.origin)
@@ -243,80 +257,14 @@ class ConfigurationOperations:
                 admitted_urls.add(url)
         return replace(service, origin=origin)
 
-    def _evidence_warnings(self, command: Apply) -> list[str]:
-        return [
-            f"No caller of {name!r} has reported calls. Until one does, require_evidence rejects "
-            f"every new version. {HOW_TO_REPORT}"
-            for name, service in command.services.items()
-            if service.rollout and service.rollout.require_evidence and not self._callers_of(name)
-        ]
 
-    async def _warnings(self, command: Apply, writes: list[EntryChange]) -> list[str]:
-        """Load the new trust rules' keys, and list what the admin still has to do."""
-        rules = [command.trust[change.name] for change in writes if change.kind == "trust"]
-        failures = await asyncio.gather(*map(self._issuers.load, rules))
-        warnings = [
-            f"The trust rule {rule.name!r} was saved, but the node cannot load its keys "
-            f"({failure}). Repair the issuer, or correct the rule."
-            for rule, failure in zip(rules, failures, strict=True)
-            if failure
-        ]
-
-        for change in writes:
-            is_new_identity = change.kind == "identities" and change.action == "add"
-            if is_new_identity and change.name not in WITHOUT_TOKEN:
-                name = change.name
-                warnings.append(
-                    f"The identity {name!r} has no token yet. Run 'waypost rotate {name}'."
-                )
-        return warnings
-
-    async def _export(self, applicant: Applicant, namespace: str) -> ConfigurationResult:
-        """Return the stored entries that an applicant may read. The namespace "" selects all."""
-        catalog = self._node.catalog
-        changes = list[EntryChange]()
-        entries = dict[EntryKey, Entry]()
-        async for key in cooperatively(stored_keys(catalog)):
-            kind, name = key
-            source = catalog.declarations.sources.get(key)
-            is_selected = (
-                not namespace
-                or (kind in NAMED_KINDS and namespace_of(name) == namespace)
-                # Applying the export with --prune would otherwise remove the entry.
-                or (source is not None and source.namespace == namespace)
-            )
-            if not is_selected or not applicant.may_read(key):
-                continue
-
-            like = DeclaredService(mtls="enforced") if name in catalog.enforced else None
-            if entry := self._shown(key, like):
-                changes.append(EntryChange(kind, name, "keep", source))
-                entries[key] = entry
-
-        warnings = [
-            f"The service {name!r} enforces mutual TLS, but is not declared. To keep that in a "
-            'file, declare it with mtls = "enforced".'
-            async for name in cooperatively(list(catalog.enforced))
-            if name not in catalog.declarations.services
-            and namespace in ("", namespace_of(name))
-            and applicant.may_read(("services", name))
-        ]
-        return ConfigurationResult(changes, Apply("").with_entries(entries), warnings)
-
-    def _result(self, command: Apply, changes: list[EntryChange]) -> ConfigurationResult:
-        """Return the changes, with the stored values of the entries that they affect."""
-        keys = (change.key for change in changes if change.action != "keep")
-        wanted = command.entries()
-        entries = {key: entry for key in keys if (entry := self._shown(key, wanted.get(key)))}
-        return ConfigurationResult(changes, Apply("").with_entries(entries))
-
-    def _shown(self, key: EntryKey, wanted: Entry | None) -> Entry | None:
-        """Return the result of ``stored_entry`` without its secrets."""
-        entry = stored_entry(self._node.catalog, key, wanted)
-        return entry.without_secrets if isinstance(entry, DeclaredService) else entry
+def _stored_by(changes: list[EntryChange]) -> list[EntryChange]:
+    """Return the changes that add an entry, change it, or take it over from another source."""
+    return [change for change in changes if change.action in ("add", "change", "take")]
 
 
 def _urls(service: DeclaredService) -> tuple[str, ...]:
+    """Return the URL of each webhook in ``WEBHOOKS``, with "" for those that are not set."""
     return tuple(getattr(service.rollout, field, "") for field in WEBHOOKS)
 
 
@@ -331,7 +279,7 @@ def _require_variables(service: DeclaredService) -> None:
 
 
 @contextmanager
-def _about(key: EntryKey) -> Generator[None]:
+def _naming_entry(key: EntryKey) -> Generator[None]:
     """Name an entry in the errors of the ``with`` block."""
     try:
         yield

@@ -1,9 +1,11 @@
 """Keep the latest report of each inbound proxy.
 
+An *inbound proxy* terminates mutual TLS in front of one instance, and reports the callers that it
+has seen. A service is *enforced* if its proxies must admit only the callers with a grant for it.
+
 The node that receives a report relays it to its peers, so that any node can show it. Reports stay
 in memory. An instance that leaves the catalog without having stopped may still serve, so its report
-is retained for a while. Such an instance is called *lost*. A service is *enforced* if its inbound
-proxies must admit only the callers that have a grant for it.
+is retained for a while. Such an instance is called *lost*.
 """
 
 from collections import Counter
@@ -20,13 +22,7 @@ from waypost._server.indexes import add_count, discard_from
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import tenant_of
-from waypost.model import (
-    Instance,
-    InstanceKey,
-    Record,
-    Revision,
-    ServiceName,
-)
+from waypost.model import Instance, InstanceKey, Record, Revision, ServiceName
 
 RELAY_NS: Final = 5_000_000_000
 """How often an unchanged report is relayed, so that a node that has restarted soon has it."""
@@ -39,7 +35,7 @@ _LOST_MAX: Final = 100
 
 
 class Received(NamedTuple):
-    """A report.
+    """A report that this node has stored.
 
     Attributes:
         owner: The identity that has registered the instance.
@@ -60,14 +56,19 @@ class Reported(NamedTuple):
     is_lost: bool = False
 
 
+class _Lost(NamedTuple):
+    instance: Instance
+    since_ns: int
+    """The time at which the instance left the catalog."""
+
+
 class InboundReports:
     """The reports of all services."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._reports: dict[ServiceName, dict[InstanceKey, Received]] = {}
-        self._lost: dict[ServiceName, dict[InstanceKey, tuple[Instance, int]]] = {}
-        """The lost instances, each with the time at which it left the catalog."""
+        self._lost: dict[ServiceName, dict[InstanceKey, _Lost]] = {}
         self._callers_by_tenant = Counter[str]()
         self._channel = node.peers.channel("inbound reports", self._take_relayed)
         node.observers.on_applied.append(self._note_losses)
@@ -98,9 +99,14 @@ class InboundReports:
             instance = record.instance
             addresses.add((instance.host, instance.port))
             received = reports.pop((service, instance.id), None)
-            is_own = received and received.report.incarnation == instance.incarnation
-            yield Reported(instance, received if is_own and has_mutual_tls(instance) else None)
+            # The incarnation shows whether the report is from the instance's current process.
+            is_current = received and received.report.incarnation == instance.incarnation
+            if is_current and has_mutual_tls(instance):
+                yield Reported(instance, received)
+            else:
+                yield Reported(instance, received=None)
 
+        # A lost instance cannot still serve if a registered one has its address.
         for key, (instance, _) in list(self._lost.get(service, {}).items()):
             if (instance.host, instance.port) not in addresses:
                 yield Reported(instance, reports.get(key), is_lost=True)
@@ -109,12 +115,8 @@ class InboundReports:
         """Forget a service's former instances, in steps. A lost one is kept for ``LOST_NS``."""
         lost = self._lost.get(service, {})
         for key in {*self._reports.get(service, ()), *lost}:
-            is_due = True
-            if key in lost:
-                _, lost_ns = lost[key]
-                is_due = self._node.clock() - lost_ns >= LOST_NS
-
-            if is_due:
+            is_retained = key in lost and self._node.clock() - lost[key].since_ns < LOST_NS
+            if not is_retained:
                 if self._node.catalog.find(*key) is None:
                     self._forget(key)
                 else:  # The instance is registered, so its report stays.
@@ -163,13 +165,14 @@ class InboundReports:
             return
 
         for service, kind, _author, row in applied.entry.changes:
-            if kind != "down" or not self.is_used_by(service):
+            is_removal = kind == "down"
+            if not is_removal or not self.is_used_by(service):
                 continue
 
             record = unpack(row)
             key = service, record.instance.id
             if self._may_still_serve(key, record) and len(self._lost.get(service, ())) < _LOST_MAX:
-                self._lost.setdefault(service, {})[key] = record.instance, self._node.clock()
+                self._lost.setdefault(service, {})[key] = _Lost(record.instance, self._node.clock())
             else:
                 self._forget(key)
 
@@ -180,7 +183,9 @@ class InboundReports:
         if removed.cause == "lost":
             # If the instance's port had been found closed, its session would have ended too.
             return catalog.sessions.find(removed.session) is not None
-        return bool(known and known.owner and known.owner not in catalog.identities.by_name)
+        if known is None or not known.owner:
+            return False
+        return known.owner not in catalog.identities.by_name
 
 
 def _without_times(report: InboundReport) -> object:

@@ -91,6 +91,7 @@ class Issuer:
         self._requested_ns = clock() - RETRY_NS
         """The time at which a JWT last caused a fetch."""
         self._fetching: asyncio.Future[list[_Key]] | None = None
+        """The fetch that is in progress, if any."""
         self._failure = ""
 
     @property
@@ -117,6 +118,9 @@ class Issuer:
     async def verify(self, text: str, rule: TrustRule, in_turn: InTurn = at_once) -> str:
         """Check the signature, algorithm, issuer, audience and validity period of a JWT.
 
+        The cached keys are tried first. If none of them has signed the JWT, the keys may be fetched
+        again for a second try. ``in_turn`` runs each try, and may queue it to limit the CPU time.
+
         Returns:
             The fingerprint of the key that has signed the JWT.
 
@@ -127,21 +131,18 @@ class Issuer:
         """
         tried_keys = self._keys if self.has_keys else None
         check = partial(self._signer, text, rule)
-        if tried_keys and (signer := await in_turn(check)):
-            return signer
+        if tried_keys:
+            signer = await in_turn(check)
+            if signer:
+                return signer
 
-        # The issuer may have a new key, even if this node has just fetched the keys by itself.
-        # Nomad creates its first key shortly after its start, and does not retry a refused login.
-        if self._fetching or self._clock() - self._requested_ns >= RETRY_NS:
-            if not self._fetching:
-                self._requested_ns = self._clock()
-            await asyncio.wait([self.fetch()], timeout=_WAIT_S if tried_keys else FETCH_S)
-
+        await self._wait_for_new_keys(timeout_s=_WAIT_S if tried_keys else FETCH_S)
         if not self.has_keys:
             raise Unavailable(
                 "The keys of the JWT's issuer cannot be loaded. Ask an admin to check 'waypost "
                 "status'."
             )
+
         has_new_keys = self._keys is not tried_keys
         signer = await in_turn(check) if has_new_keys else ""
         if not signer:
@@ -149,6 +150,18 @@ class Issuer:
                 "The JWT is not signed with a key of its issuer. Request a new JWT from the issuer."
             )
         return signer
+
+    async def _wait_for_new_keys(self, timeout_s: float) -> None:
+        """Wait for the running fetch, or start one unless another JWT has recently caused one.
+
+        A recent periodic fetch is no reason to skip this one. Nomad, for example, creates its first
+        key shortly after its start, and does not retry a refused login.
+        """
+        if not self._fetching:
+            if self._clock() - self._requested_ns < RETRY_NS:
+                return
+            self._requested_ns = self._clock()
+        await asyncio.wait([self.fetch()], timeout=timeout_s)
 
     def accepting_key(self, text: str, rule: TrustRule) -> str:
         """Return the result of ``verify`` with only the cached keys, or "" for any failure."""
@@ -192,8 +205,9 @@ class Issuer:
             ) from None
 
     def _try_keys(self, text: str, rule: TrustRule) -> str:
-        """Like ``_signer``, but raise the errors of the JWT library."""
+        """Return the signing key's fingerprint or "". Raise PyJWT's error for a bad claim."""
         key_id = jwt.get_unverified_header(text).get("kid")
+        # A JWT without a key id may match any key, and a key without an id may match any JWT.
         keys = [key for key in self._keys if key_id is None or key.jwk.key_id in (key_id, None)]
         for key in keys[:_KEYS_MAX]:
             with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
@@ -225,11 +239,13 @@ class Issuer:
     def _fetched(self, fetch: "asyncio.Future[list[_Key]]") -> None:
         self._fetching = None
         self.attempted_ns = self._clock()
-        if (error := fetch.exception()) is None:
+        error = fetch.exception()
+        if error is None:
             self._keys = fetch.result()
             self._fetched_ns = self._clock()
             self._failure = "" if self._keys else "the key set has no supported signing key"
-        else:  # The repr of a decoding error would contain the whole file.
+        else:
+            # Use one short, printable line. The repr of a decoding error contains the whole file.
             why = f"{type(error).__name__}: {error}".splitlines()[0][:_FAILURE_CHARS_MAX]
             self._failure = "".join(filter(str.isprintable, why))
 
@@ -238,12 +254,14 @@ def _load_keys(rule: TrustRule, result: Future[list[_Key]]) -> None:
     if not result.set_running_or_notify_cancel():
         return
     try:
-        result.set_result([key for entry in read_key_set(rule) if (key := _key_of(entry))])
+        keys = [_key_of(entry) for entry in read_key_set(rule)]
+        result.set_result([key for key in keys if key is not None])
     except Exception as error:  # noqa: BLE001 - the node reports it as the issuer's failure
         result.set_exception(error)
 
 
 def _key_of(entry: Any) -> _Key | None:
+    """Parse an entry of a key set. Return None unless it is a supported signing key."""
     try:
         jwk = jwt.PyJWK({name: entry[name] for name in _PUBLIC_FIELDS if name in entry})
     except (jwt.PyJWTError, KeyError, TypeError, ValueError):

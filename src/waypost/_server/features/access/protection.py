@@ -1,16 +1,17 @@
 """Tell inbound proxies who may call their services, and enforce mutual TLS without losing a caller.
 
-An inbound proxy polls for its admission. Each request confirms the admission that it applies, and
-reports the callers that it has seen. A service counts as enforced only once all have confirmed.
-
 An *admission* tells a proxy whether mutual TLS is enforced, and lists the identities that may call
 the service, each with its *stamp*. The stamp is a value in an identity's certificates. It is
 replaced to revoke them all.
+
+The inbound proxy in front of each instance polls for its admission. Each poll confirms the
+admission that the proxy applies, and reports the callers that it has seen. A service counts as
+enforced only once all of its proxies have confirmed.
 """
 
 import asyncio
 from collections.abc import Iterator, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._protocol.access.call_grants import caller_text
 from waypost._protocol.access.identities import Grants, covers_service
@@ -49,14 +50,35 @@ _RECENT_NS: Final = 6 * RELAY_NS
 """The age from which a report may lack callers. It outlasts a failover to another node."""
 _REPORT_WAIT_NS: Final = 2 * RELAY_NS
 """How long to wait for a missing report, because the instance or this node may be new."""
-_LOOK_S: Final = 0.5
+_POLL_S: Final = 0.5
 """The pause between two searches for such a report, each of which reads all instances."""
 _CACHED_MAX: Final = 4_096
 """The number of services at which the cache of stamps is cleared, to bound its memory."""
 _LISTED_MAX: Final = 500
-"""The number of verified callers of a service that are listed, and that of other callers."""
+"""The maximum number of listed callers, for the verified ones and for the others separately."""
 _IDS_MAX: Final = 100
 """The number of instances in each list of a state, which keeps the response small."""
+
+
+class _CachedStamps(NamedTuple):
+    """The stamp of each permitted caller of a service, by identity."""
+
+    version: object
+    """The ``IdentityTable.callers_version`` at which the stamps were collected."""
+    stamps: dict[str, str]
+
+
+class _Tally(NamedTuple):
+    """A comparison of the reports of a service's instances with its current admission."""
+
+    unconfirmed: list[str]
+    """The ids of the instances that have not confirmed whether mutual TLS is enforced."""
+    outdated: list[str]
+    """The ids of the instances that enforce mutual TLS, but with an older admission."""
+    reports: list[InboundReport]
+    """The reports of the registered instances."""
+    total: int
+    """The number of registered instances."""
 
 
 class ServiceProtection:
@@ -66,8 +88,7 @@ class ServiceProtection:
         self._registry = registry
         self._node = registry.node
         self._reports = InboundReports(self._node)
-        self._stamps: dict[ServiceName, tuple[object, dict[str, str]]] = {}
-        """The permitted callers of each service, with their ``IdentityTable.callers_version``."""
+        self._stamps: dict[ServiceName, _CachedStamps] = {}
         # The object registers itself with the node, so no reference is needed.
         ProtectionProblems(self._node, self._reports, self._admission)
 
@@ -105,7 +126,7 @@ class ServiceProtection:
             }
             if len(self._stamps) >= _CACHED_MAX:
                 self._stamps.clear()
-            self._stamps[service] = version, stamps
+            self._stamps[service] = _CachedStamps(version, stamps)
 
         return Admission(
             enforced_at=catalog.enforced.get(service, 0),
@@ -175,7 +196,7 @@ class ServiceProtection:
             unknown = set(await self._unreported(instances))
             if not unknown or self._node.clock() >= ends_ns:
                 return instances, unknown
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
     async def _unreported(self, instances: list[Reported]) -> list[str]:
         return [
@@ -189,31 +210,15 @@ class ServiceProtection:
         if reported.is_lost or not has_mutual_tls(reported.instance):
             return False
         received = reported.received
-        now_ns = self._node.clock()
-        return not (received and received.has_callers and now_ns - received.at_ns < _RECENT_NS)
+        if received is None or not received.has_callers:
+            return True
+        return self._node.clock() - received.at_ns >= _RECENT_NS
 
     async def state_of(self, service: ServiceName) -> Protection:
         """Return the state of a service, without the parts that the principal may not see."""
         instances = await list_cooperatively(self._reports.instances_of(service))
         admission = await self._admission(service)
-        unconfirmed = list[str]()  # These instances have not confirmed the current setting.
-        outdated = list[str]()  # These enforce it, but with an older admission.
-        reports = list[InboundReport]()
-        digest = admission.digest
-        total = 0
-
-        async for instance, received, is_lost in cooperatively(instances):
-            if received is None:
-                if admission.is_enforced or has_mutual_tls(instance):
-                    unconfirmed.append(instance.id)
-            elif received.report.enforced_at != admission.enforced_at:
-                unconfirmed.append(instance.id)
-            elif admission.is_enforced and received.report.known != digest:
-                outdated.append(instance.id)
-            if not is_lost:
-                total += 1
-                if received:
-                    reports.append(received.report)
+        unconfirmed, outdated, reports, total = await _tally(instances, admission)
 
         is_shown = may_inspect(effective_identity(PRINCIPAL.get()), service)
         unreported = await self._unreported(instances)
@@ -247,6 +252,8 @@ class ServiceProtection:
             verdict = self._verdict_on(caller, admission)
             if verdict is None:
                 continue
+
+            # Each group has its own limit, and keeps the most recent call of each caller.
             latest = verified if verdict == "verified" else others
             key = (caller.name, verdict)
             if key in latest or len(latest) < _LISTED_MAX:
@@ -268,6 +275,29 @@ class ServiceProtection:
         if caller.stamp == NO_STAMP or (identity and identity.stamp == caller.stamp):
             return "no grant"
         return None if caller.was_verified else "revoked"
+
+
+async def _tally(instances: list[Reported], admission: Admission) -> _Tally:
+    unconfirmed = list[str]()
+    outdated = list[str]()
+    reports = list[InboundReport]()
+    digest = admission.digest
+    total = 0
+
+    async for instance, received, is_lost in cooperatively(instances):
+        if received is None:
+            if admission.is_enforced or has_mutual_tls(instance):
+                unconfirmed.append(instance.id)
+        elif received.report.enforced_at != admission.enforced_at:
+            unconfirmed.append(instance.id)
+        elif admission.is_enforced and received.report.known != digest:
+            outdated.append(instance.id)
+
+        if not is_lost:
+            total += 1
+            if received:
+                reports.append(received.report)
+    return _Tally(unconfirmed, outdated, reports, total)
 
 
 def _reported_callers(

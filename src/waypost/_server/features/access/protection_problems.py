@@ -3,6 +3,12 @@
 An *admission* lists the callers that may connect to a service. Each inbound proxy reports the
 digest of the admission that it applies, and is *behind* if that is not the current one. A service
 is *enforced* if its proxies must refuse all other callers.
+
+A periodic review looks for three kinds of problem:
+
+- The renewal of a proxy's certificate is overdue.
+- A proxy has been behind for ``GRACE_NS``.
+- A proxy's own file asks for enforcement, but the service has not been enforced for ``GRACE_NS``.
 """
 
 import asyncio
@@ -52,7 +58,8 @@ class ProtectionProblems:
         self._overdue: dict[ServiceName, str] = {}
         """A note on the expiry of each service's oldest certificate, if its renewal is overdue."""
         self._behind: dict[ServiceName, _Behind] = {}
-        self._expected_ns: dict[ServiceName, int] = {}
+        """The instances of each service that are behind."""
+        self._unenforced_since_ns: dict[ServiceName, int] = {}
         """The time since which each service is not enforced, although a file expects that."""
         self._reviewed_ns = 0
         """The time at which the latest review began."""
@@ -74,7 +81,7 @@ class ProtectionProblems:
             else:
                 self._overdue = {}
                 self._behind = {}
-                self._expected_ns = {}
+                self._unenforced_since_ns = {}
 
     def _close(self) -> None:
         if self._task is not None:
@@ -83,7 +90,7 @@ class ProtectionProblems:
     async def _review(self, services: set[ServiceName]) -> None:
         overdue = dict[ServiceName, str]()
         behind = dict[ServiceName, _Behind]()
-        expected_ns = dict[ServiceName, int]()
+        unenforced_since_ns = dict[ServiceName, int]()
 
         async for service in cooperatively(services):
             await in_slices(self._reports.expire(service))
@@ -103,34 +110,39 @@ class ProtectionProblems:
                 behind[service] = lagging
 
             # Enforcement has to wait until a rolling update has replaced the other instances.
-            is_due = all(
+            can_be_enforced = all(
                 reported.is_lost or has_mutual_tls(reported.instance) for reported in instances
             )
             is_expected = any(report.expects_enforcement for report in reports)
-            if is_due and is_expected and not admission.is_enforced:
-                expected_ns[service] = self._expected_ns.get(service, self._reviewed_ns)
+            if can_be_enforced and is_expected and not admission.is_enforced:
+                unenforced_since_ns[service] = self._unenforced_since_ns.get(
+                    service, self._reviewed_ns
+                )
 
         self._overdue = overdue
         self._behind = behind
-        self._expected_ns = expected_ns
+        self._unenforced_since_ns = unenforced_since_ns
 
     async def _find_behind(
         self, service: ServiceName, instances: list[Reported], admission: Admission
     ) -> _Behind:
+        """Return the instances that are behind, keeping the times from the previous review."""
         before = self._behind.get(service, {})
         behind = _Behind()
         digest = admission.digest
         async for instance, received, _ in cooperatively(instances):
-            known = received.report.known if received else b""
+            applied_digest = received.report.known if received else b""
             # An outdated admission is harmless if neither the registry nor the proxy enforces.
             matters = admission.is_enforced or (received and received.report.enforced_at)
-            if matters and known != digest:
+            if matters and applied_digest != digest:
                 # The digest is part of the key, so the time starts again whenever the instance
                 # applies another admission. Following a series of changes is thus no problem.
-                behind[instance.id, known] = before.get((instance.id, known), self._reviewed_ns)
+                key = (instance.id, applied_digest)
+                behind[key] = before.get(key, self._reviewed_ns)
         return behind
 
     def _problems(self, shows: Shows, _with_private: bool) -> Iterator[NodeProblem]:
+        """Yield the problems of the latest review, for the services that ``shows`` accepts."""
         notes = {service: note for service, note in self._overdue.items() if shows(service)}
         yield from per_service("CredentialEnding", "error", "mutual TLS", _OVERDUE, notes)
 
@@ -147,6 +159,8 @@ class ProtectionProblems:
         yield from per_service("MtlsUnconfirmed", "error", "", _UNCONFIRMED, notes)
 
         notes = {
-            name: "" for name, at in self._expected_ns.items() if at <= before_ns and shows(name)
+            service: ""
+            for service, since_ns in self._unenforced_since_ns.items()
+            if since_ns <= before_ns and shows(service)
         }
         yield from per_service("MtlsNotEnforced", "error", "", _NOT_ENFORCED, notes)

@@ -44,9 +44,14 @@ class NearMiss(NamedTuple):
     rule: TrustRule
     claims: Claims
     unmet: list[tuple[str, str]]
+    """The name and the required glob of each claim that does not match."""
 
     def distance(self) -> tuple[int, int]:
-        """Return a key that is smallest for the rule that the client probably meant."""
+        """Return a key that is smallest for the rule that the client probably meant.
+
+        That rule has the fewest unmet claims. On a tie, the glob of its first unmet claim shares
+        the longest prefix with the actual value.
+        """
         claim, glob = self.unmet[0]
         value = str(self.claims.get(claim, ""))
         common_prefix = 0
@@ -80,6 +85,10 @@ class RefusalLog:
         self._limit = LogLimit(LINES_PER_MINUTE, 60)
 
     def write(self, sender: str, reason: str, signed_for: str = "") -> None:
-        """Log a new reason. Forgers cannot use up the lines of the rule ``signed_for``."""
+        """Log a refusal, unless it is repeated or over the limit.
+
+        ``signed_for`` names the rule whose key has signed the JWT, or is "" for an unverified JWT.
+        Each value has its own limit, so forged JWTs cannot crowd out the lines of genuine ones.
+        """
         if self._limit.admit(signed_for, self._clock() / 1e9, reason):
             log.warning("Refused a JWT from %s. %s", describe(sender), reason)

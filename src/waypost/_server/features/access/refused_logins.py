@@ -3,6 +3,9 @@
 Only a credential that was once valid counts, so a forged one cannot raise a problem. A connection
 that a node closes because its token has expired counts too, which covers the clients that never
 try again. Each node repeats its problems to its peers, so that all nodes report them.
+
+An identity without any valid token is *locked out*, which is an error. If it still has a valid
+token, only some of its clients use an expired one, which is a warning.
 """
 
 from math import inf
@@ -55,32 +58,35 @@ class RefusedLogins:
         self._refusals: dict[str, _Refusal] = {}
         self._shares = SharedLimit(IDENTITIES_MAX)
         """Limits the size of ``_refusals``, and divides that limit among the tenants."""
-        self._own: dict[str, NodeProblem] = {}
+        self._own_problems: dict[str, NodeProblem] = {}
         """The problems that this node found in its latest review, by subject."""
         self._relayed: dict[str, tuple[NodeProblem, float]] = {}
         """The latest problem of any peer for each subject, and the time of its arrival."""
 
         self._reviewed_s = -inf
         self._channel = node.peers.channel("refused logins", self._take_relayed)
-        registry.connection_tracker.on_expired_token.append(self._note_token)
-        issuers.on_expired_jwt.append(self._note)
+        registry.connection_tracker.on_expired_token.append(self._on_expired_token)
+        issuers.on_expired_jwt.append(self._record)
         node.on_tick.append(self._review)
         node.problems.add(self._problems, is_private=True)
 
     def _now_s(self) -> float:
         return self._node.clock() / 1e9
 
-    def _note_token(self, name: str) -> None:
+    def _on_expired_token(self, name: str) -> None:
         is_workload = bool(rule_name_of(name))  # A trust rule has created the identity.
-        self._note(name, RENEWAL_S if is_workload else 0)
+        self._record(name, RENEWAL_S if is_workload else 0)
 
-    def _note(self, name: str, grace_s: float = 0) -> None:
+    def _record(self, name: str, grace_s: float = 0) -> None:
         """Record a refusal. ``grace_s`` delays the warning if the identity has a valid token."""
         now_s = self._now_s()
         before = self._refusals.pop(name, None)
         if before is None and not self._shares.take(name):
-            return
-        counts_from_s = min(now_s + grace_s, before.counts_from_s if before else inf)
+            return  # There is no room to track another identity of this tenant.
+
+        counts_from_s = now_s + grace_s
+        if before is not None:  # The grace period runs from the first refusal.
+            counts_from_s = min(counts_from_s, before.counts_from_s)
         self._refusals[name] = _Refusal(now_s, counts_from_s, self._valid_until_ms(name))
 
     def _valid_until_ms(self, name: str) -> float:
@@ -92,7 +98,9 @@ class RefusedLogins:
         ends = [credential.until_ms for credential in identity.credentials] if identity else []
         if not all(ends):  # A token without an end never expires.
             return inf
-        return max(ends) if ends and not has_passed(self._node, max(ends)) else 0
+        if not ends or has_passed(self._node, max(ends)):
+            return 0
+        return max(ends)
 
     def _review(self) -> None:
         """Forget outdated refusals, derive the problems from the others, and tell the peers."""
@@ -107,18 +115,21 @@ class RefusedLogins:
         for name, refusal in list(self._refusals.items()):
             until_ms = self._valid_until_ms(name)
             has_new_token = until_ms > refusal.valid_until_ms
-            retained_s = RECENT_S if until_ms else LOCKED_OUT_S
+            is_locked_out = not until_ms
+            retained_s = LOCKED_OUT_S if is_locked_out else RECENT_S
+            is_outdated = now_s - refusal.last_s > retained_s
             exists = name in table.by_name or rule_name_of(name) in table.rules
-            if has_new_token or now_s - refusal.last_s > retained_s or not exists:
+
+            if has_new_token or is_outdated or not exists:
                 del self._refusals[name]
                 self._shares.add(name, -1)
-            elif not until_ms:
+            elif is_locked_out:
                 locked_out.append(name)
             elif refusal.last_s >= refusal.counts_from_s:
                 refused.append(name)
 
         problems = [] if self._node.is_cut_off else _describe(locked_out, refused)
-        self._own = {problem.subject: problem for problem in problems}
+        self._own_problems = {problem.subject: problem for problem in problems}
         if problems:
             self._channel.broadcast(msgspec.msgpack.encode(problems))
 
@@ -130,7 +141,7 @@ class RefusedLogins:
     def _problems(self) -> list[NodeProblem]:
         since_s = self._now_s() - _RELAYED_S
         relayed = {key: problem for key, (problem, at_s) in self._relayed.items() if at_s > since_s}
-        return list((relayed | self._own).values())
+        return list((relayed | self._own_problems).values())
 
 
 def _describe(locked_out: list[str], refused: list[str]) -> list[NodeProblem]:

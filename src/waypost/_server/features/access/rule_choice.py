@@ -1,11 +1,17 @@
 """Choose among the trust rules that match the claims of one JWT.
 
-Two clusters can use the same issuer name with different keys. But keys are public, so one rule's
-source may also contain the keys of another. A login therefore goes to the oldest rule that has its
-key, and a newer rule gets it only if the older ones are known to lack that key.
+Several rules can match, because two clusters may use the same issuer name with different keys. The
+signing key normally shows which rule is meant. However, keys are public, so the key set of one rule
+may contain a copy of another rule's key. The choice therefore follows two principles:
 
-The log records such a result as a *precedent* of the newer rule. From then on, the newer rule comes
-first for that key, so the older one can neither copy the key nor block its logins by failing.
+1. The oldest rule that has the signing key gets the login. A newer rule gets it only if all older
+   rules are known to lack that key.
+2. Once a newer rule has won in this way, it stays ahead of those older rules for that key. The log
+   records this as a *precedent* of the newer rule.
+
+For example, rule A is older than rule B, and only B has the key K. The first login with K must wait
+for A's current keys, to confirm that A lacks K. Later logins with K go to B directly, even if A's
+issuer is down or has copied K.
 """
 
 import hashlib
@@ -14,7 +20,12 @@ from typing import NamedTuple
 
 from waypost._protocol.access.trust_rules import Match, TrustRule
 
-Candidate = tuple[TrustRule, Match]
+
+class Candidate(NamedTuple):
+    """A rule that matches the claims of a JWT whose signature has not been checked yet."""
+
+    rule: TrustRule
+    match: Match
 
 
 class Choice(NamedTuple):
@@ -37,20 +48,24 @@ def choose(
         lacking: The names of the rules whose current keys have not signed the JWT.
     """
     for rule, match in candidates:
-        if (key := signers.get(rule.name)) is None:
+        key = signers.get(rule.name)
+        if key is None:
             continue
+
         ahead = [other for other, _ in candidates if _comes_before(other, rule, key)]
         if all(other.name in lacking for other in ahead):
-            new = tuple(_precedent(other, key) for other in ahead if other.since < rule.since)
-            return Choice(rule, match, new)
+            older = [other for other in ahead if other.since < rule.since]
+            return Choice(rule, match, tuple(_precedent(other, key) for other in older))
     return None
 
 
 def _comes_before(rule: TrustRule, other: TrustRule, key: str) -> bool:
+    """Return True if ``rule`` has priority over ``other`` for a key, by precedent or by age."""
     if _precedent(rule, key) in other.precedents:
         return False
     return rule.since < other.since or _precedent(other, key) in rule.precedents
 
 
 def _precedent(older: TrustRule, key: str) -> str:
+    """Return the digest that records that the rule ``older`` did not have a key."""
     return hashlib.sha256(f"{older.since} {key}".encode()).hexdigest()[:16]

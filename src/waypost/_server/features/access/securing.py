@@ -41,21 +41,22 @@ async def wait_until_secured(registry: NodeRegistry, *, may_be_open: bool) -> No
     def is_acceptable() -> bool:
         return node.catalog.mode != "open" or (may_be_open and node.catalog.trust.is_reopened)
 
-    complaint = ""
+    last_warning = ""
     while node.startup.waits_until_secured:
         identities = node.catalog.identities
         if is_acceptable():
             node.mark_secured()
             return
         try:
-            if node.startup.bootstraps_secured and not identities.revision:
-                await registry.write([SetAccess(True, is_first=True)])
+            has_access_settings = bool(identities.revision)
+            if node.startup.bootstraps_secured and not has_access_settings:
+                await registry.write([SetAccess(is_enforced=True, is_first=True)])
             else:
                 await node.barrier()
                 if not is_acceptable():
                     raise Invalid(_OPEN, field="access")
         except Unavailable as error:
-            if error.message != complaint:
-                complaint = error.message
-                log.warning("Waiting for the registry to be secured: %s", complaint)
+            if error.message != last_warning:
+                last_warning = error.message
+                log.warning("Waiting for the registry to be secured: %s", last_warning)
         await asyncio.sleep(_AGAIN_S)

@@ -44,13 +44,16 @@ async def sign(node: Node, request: SignRequest) -> Signed:
     principal = PRINCIPAL.get()
     keys = node.keys
     service = validate_service(request.service) if request.service else ""
-    # Running programs must survive 'waypost secure --back'. The mixed mode also checks grants.
+
+    # Signing is allowed in a lower mode than "enforced", so that running programs can still renew
+    # their certificates after 'waypost secure --back'. It is refused only without a secret, or for
+    # a service in open mode, which does not check grants. ``require_secured`` raises that error.
     if keys.present is None or (service and node.catalog.mode == "open"):
         require_secured(node)
     if keys.present is None or node.catalog.trust.fingerprint not in ("", keys.fingerprint):
         raise Unavailable("This node has an outdated cluster secret. Try another node.")
 
-    identity = Identity(ANYONE, Grants(), 0) if principal is None else principal.identity
+    identity = Identity(ANYONE, Grants(), generation=0) if principal is None else principal.identity
     if service and not (identity.grants.admin or may_register(identity.grants, service)):
         raise denied(identity, f"serve {service!r}")
 

@@ -1,7 +1,10 @@
-"""Find the trust rule that accepts a JWT, and keep the keys of the rules' issuers loaded.
+"""Find the trust rule that accepts a JWT.
 
-Every node loads the keys in the background, so that it reports a broken issuer before a login
-fails, and has recent keys when an outage of the issuer begins.
+A JWT is verified in up to two stages:
+
+1. A quick check tries the cached keys. Most valid JWTs are accepted here.
+2. Any other JWT waits in the rate-limited queue of ``signature_checks``. This stage may fetch new
+   keys, and finds the reason for a refusal.
 
 A *candidate* is a rule whose issuer and claims match a JWT, before the signature is checked. A
 rule's *key source* says where its keys come from, and several rules may share one.
@@ -11,8 +14,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from waypost._protocol.access.claims import select_claims
 from waypost._protocol.access.credentials import validate_jwt_size
@@ -23,7 +25,7 @@ from waypost._protocol.access.trust_rules import (
     match_claims,
     oldest_first,
 )
-from waypost._protocol.problems import NodeProblem, Severity
+from waypost._server.features.access.issuer_cache import IssuerCache
 from waypost._server.features.access.refusal_reasons import (
     InvalidClaim,
     NearMiss,
@@ -38,11 +40,6 @@ from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import Priority
 from waypost.errors import TokenExpired, Unauthenticated, Unavailable, WaypostError
 
-if TYPE_CHECKING:
-    from waypost._server.features.access.issuers import Issuer
-
-_SECOND_NS: Final = 1_000_000_000
-
 
 def _has_audience(claims: dict[str, Any], audience: str) -> bool:
     claimed = claims.get("aud")
@@ -50,20 +47,19 @@ def _has_audience(claims: dict[str, Any], audience: str) -> bool:
 
 
 def _one_per_source(claims: dict[str, Any], candidates: list[Candidate]) -> list[Candidate]:
-    """Keep the first candidate for each source of keys, preferring those with a JWT's audience."""
+    """Keep one candidate per key source: the first with the JWT's audience, or else the first."""
 
     def lacks_audience(candidate: Candidate) -> bool:
-        rule, _ = candidate
-        return not _has_audience(claims, rule.audience)
+        return not _has_audience(claims, candidate.rule.audience)
 
     first: dict[tuple[str, ...], Candidate] = {}
-    for rule, match in sorted(candidates, key=lacks_audience):
-        first.setdefault(rule.key_source, (rule, match))
+    for candidate in sorted(candidates, key=lacks_audience):
+        first.setdefault(candidate.rule.key_source, candidate)
     return list(first.values())
 
 
 class _Login(NamedTuple):
-    """A login that has failed the first check. ``payload`` has the unverified claims."""
+    """A login that has failed the quick check. ``payload`` has the unverified claims."""
 
     text: str
     payload: dict[str, Any]
@@ -72,13 +68,18 @@ class _Login(NamedTuple):
 
 
 class _Refusal(NamedTuple):
+    """The error with which a candidate has refused a JWT."""
+
     rule: TrustRule
     match: Match
     error: WaypostError
 
 
-def _weight(login: _Login, refusal: _Refusal) -> tuple[bool, ...]:
-    """Return a key that is largest for the refusal of the rule that the client probably meant."""
+def _likelihood(login: _Login, refusal: _Refusal) -> tuple[bool, ...]:
+    """Return a key that is largest for the refusal of the rule that the client probably meant.
+
+    The criteria are in order of importance.
+    """
     return (
         _has_audience(login.payload, refusal.rule.audience),
         isinstance(refusal.error, TokenExpired),
@@ -94,15 +95,9 @@ class TrustedIssuers:
         self.on_expired_jwt: list[Callable[[str], None]] = []
         """Callbacks that receive the identity of each JWT whose only fault is its age."""
         self._node = node
-        self._issuers: dict[tuple[str, ...], Issuer] = {}
-        """The issuer of each key source, which all rules with that source share."""
-        self._import: asyncio.Future[object] | None = None
-        """The import of ``issuers`` and its libraries, or None until a rule needs them."""
+        self._issuers = IssuerCache(node)
         self._checks = SignatureChecks()
         self._log = RefusalLog(node.clock)
-        self._ticked_ns = node.clock()
-        node.on_tick.append(self._tick)
-        node.problems.add(self._problems, is_private=True)
 
     async def verify(self, text: str, sender: str) -> Choice:
         """Return the rule that gets a JWT's login (see ``rule_choice``), and the matched claims.
@@ -118,23 +113,27 @@ class TrustedIssuers:
 
         with self._checks.login(sender) as in_turn:
             login = _Login(text, await self._payload_of(text, sender), sender, in_turn)
-            candidates = list[Candidate]()
-            misses = list[NearMiss]()
-            for rule in oldest_first(self._node.catalog.identities.rules.values()):
-                if claimed_issuer(login.payload) != rule.issuer:
-                    continue
-                await pause()
-                claims = select_claims(login.payload, ["sub", *dict(rule.globs)])
-                match = match_claims(rule, claims)
-                if isinstance(match, Match):
-                    candidates.append((rule, match))
-                else:
-                    misses.append(NearMiss(rule, claims, match.unmet))
-
+            candidates, misses = await self._match_rules(login.payload)
             if not candidates:
                 closest = min(misses, key=NearMiss.distance, default=None)
                 raise await self._no_rule(login, closest)
             return await self._choose(login, _one_per_source(login.payload, candidates))
+
+    async def _match_rules(self, payload: dict[str, Any]) -> tuple[list[Candidate], list[NearMiss]]:
+        """Split the rules of a JWT's issuer into those that match its claims and the others."""
+        candidates = list[Candidate]()
+        misses = list[NearMiss]()
+        for rule in oldest_first(self._node.catalog.identities.rules.values()):
+            if claimed_issuer(payload) != rule.issuer:
+                continue
+            await pause()  # Let other requests run.
+            claims = select_claims(payload, ["sub", *dict(rule.globs)])
+            match = match_claims(rule, claims)
+            if isinstance(match, Match):
+                candidates.append(Candidate(rule, match))
+            else:
+                misses.append(NearMiss(rule, claims, match.unmet))
+        return candidates, misses
 
     async def identity_of(self, text: str) -> str:
         """Return the identity that a JWT would log in as, or "" if no cached key accepts it."""
@@ -142,12 +141,13 @@ class TrustedIssuers:
         return f"{accepted.match.name}@{accepted.rule.name}" if accepted else ""
 
     async def _accepted_at_once(self, text: str) -> Choice | None:
-        """Verify a JWT without the queue, with at most one check for each source of keys.
+        """Run the quick check, with at most one signature check for each key source.
 
-        A forger could otherwise delay or block the logins at its address by filling the queue. The
-        time counts toward the sender's turn in the scheduler, like that of any other request.
+        This check bypasses the queue, because a forger could otherwise delay or block the valid
+        logins from its address by filling the queue. Its time counts toward the sender's turn in
+        the scheduler, like that of any other request.
         """
-        if not self._issuers:  # The libraries may not be imported yet.
+        if self._issuers.is_empty:  # The libraries may not be imported yet.
             return None
         from waypost._server.features.access.issuers import unverified_claims
 
@@ -164,14 +164,15 @@ class TrustedIssuers:
                 await pause(Priority.INPUT)
                 match = match_claims(rule, select_claims(payload, ["sub", *dict(rule.globs)]))
                 if isinstance(match, Match):
-                    candidates.append((rule, match))
+                    candidates.append(Candidate(rule, match))
 
             candidates = _one_per_source(payload, candidates)
             for rule, _ in candidates:
-                issuer = self._issuers.get(rule.key_source)
+                issuer = self._issuers.find(rule)
                 key = issuer.accepting_key(text, rule) if issuer else ""
                 # Cached keys may be old, so they cannot show that another rule lacks this key.
-                if key and (choice := choose(candidates, {rule.name: key}, lacking=())):
+                choice = choose(candidates, {rule.name: key}, lacking=()) if key else None
+                if choice:
                     return choice
         return None
 
@@ -183,7 +184,7 @@ class TrustedIssuers:
                     self._node, "No trust rule matches, because none exists. Add one."
                 )
             validate_jwt_size(text)
-            await asyncio.shield(self._begin_import())
+            await asyncio.shield(self._issuers.begin_import())
             from waypost._server.features.access.issuers import unverified_claims
 
             await pause()
@@ -203,8 +204,11 @@ class TrustedIssuers:
 
         if miss is None:
             self._log.write(login.sender, f"Its issuer is {issuer}, which no trust rule has.")
+            return not_admitted(self._node, message)
+
         # Only a client whose JWT is genuine learns which of its claims does not match.
-        elif await login.in_turn(partial(self._issuer_of(miss.rule).knows, login.text, miss.rule)):
+        is_genuine = partial(self._issuers.of_rule(miss.rule).knows, login.text, miss.rule)
+        if await login.in_turn(is_genuine):
             self._log.write(login.sender, miss.for_log(), miss.rule.name)
             message = miss.for_client()
         else:
@@ -215,21 +219,22 @@ class TrustedIssuers:
         """Try all sources of keys at once, and wait only for those that can change the choice."""
         # Only these rules can get the login. The others are tried to explain a refusal.
         rivals = [
-            (rule, match)
-            for rule, match in candidates
-            if _has_audience(login.payload, rule.audience)
+            candidate
+            for candidate in candidates
+            if _has_audience(login.payload, candidate.rule.audience)
         ]
         signers = dict[str, str]()  # The fingerprint of the signing key, by accepting rule.
         lacking = set[str]()  # The rules whose current keys have not signed the JWT.
         refusals = list[_Refusal]()
 
         async def attempt(rule: TrustRule, match: Match) -> None:
-            issuer = self._issuer_of(rule)
+            issuer = self._issuers.of_rule(rule)
             try:
                 signers[rule.name] = await issuer.verify(login.text, rule, login.in_turn)
             except (Unauthenticated, Unavailable) as error:
                 refusals.append(_Refusal(rule, match, error))
-                if issuer.is_current and not isinstance(error, TokenExpired | InvalidClaim):
+                has_valid_signature = isinstance(error, TokenExpired | InvalidClaim)
+                if issuer.is_current and not has_valid_signature:
                     lacking.add(rule.name)
 
         attempts = {asyncio.create_task(attempt(rule, match)) for rule, match in candidates}
@@ -250,12 +255,12 @@ class TrustedIssuers:
             names = ", ".join(repr(rule.name) for rule, _ in rivals if rule.name not in lacking)
             reason = f"Its key may belong to any of the trust rules {names}."
             fix = "Repair their keys, or give each rule its own audience."
-            self._log.write(login.sender, f"{reason} {fix}", min(signers))
+            self._log.write(login.sender, f"{reason} {fix}", signed_for=min(signers))
             raise Unavailable(
                 "Another trust rule may own the JWT's key. Ask an admin to check the node's log."
             )
 
-        likeliest = max(refusals, key=partial(_weight, login))
+        likeliest = max(refusals, key=partial(_likelihood, login))
         self._report(login, likeliest.rule, likeliest.match, likeliest.error)
         raise likeliest.error
 
@@ -273,57 +278,9 @@ class TrustedIssuers:
 
     async def load(self, rule: TrustRule) -> str:
         """Load a rule's keys now. Return the reason for a failure, or "" if they were loaded."""
-        await asyncio.shield(self._begin_import())
+        await asyncio.shield(self._issuers.begin_import())
         from waypost._server.features.access.issuers import STUCK_S
 
-        issuer = self._issuer_of(rule)
+        issuer = self._issuers.of_rule(rule)
         await asyncio.wait([issuer.fetch()], timeout=STUCK_S + 1)
         return issuer.failure
-
-    def _begin_import(self) -> "asyncio.Future[object]":
-        """Import the libraries in a thread. They load slowly, and most nodes never need them."""
-        if self._import is None:
-            self._import = asyncio.get_running_loop().run_in_executor(
-                None, import_module, "waypost._server.features.access.issuers"
-            )
-        return self._import
-
-    def _issuer_of(self, rule: TrustRule) -> "Issuer":
-        from waypost._server.features.access.issuers import Issuer
-
-        if (source := rule.key_source) not in self._issuers:
-            self._issuers[source] = Issuer(rule, self._node.clock)
-        return self._issuers[source]
-
-    def _tick(self) -> None:
-        """Once a second, drop the unused issuers, and refresh the keys that have waited longest."""
-        if (now_ns := self._node.clock()) - self._ticked_ns < _SECOND_NS:
-            return
-        self._ticked_ns = now_ns
-        rules = self._node.catalog.identities.rules.values()
-        if rules and not self._begin_import().done():
-            return
-
-        self._issuers = {rule.key_source: self._issuer_of(rule) for rule in rules}
-        # Start only one fetch per second, because each takes CPU time to load the CAs.
-        if due := [issuer for issuer in self._issuers.values() if issuer.is_due]:
-            min(due, key=lambda issuer: issuer.attempted_ns).fetch()
-
-    def _problems(self) -> list[NodeProblem]:
-        if self._node.is_cut_off:
-            return []
-
-        problems: list[NodeProblem] = []
-        for rule in self._node.catalog.identities.rules.values():
-            issuer = self._issuers.get(rule.key_source)
-            if issuer is not None and issuer.failure:
-                effect = "use cached keys for now" if issuer.has_keys else "fail"
-                message = (
-                    f"Cannot load the keys of the trust rule {rule.name!r} ({issuer.failure}), so "
-                    f"its logins {effect}. Repair the issuer or the rule's files on this node."
-                )
-                severity: Severity = "warning" if issuer.has_keys else "error"
-                problems.append(
-                    NodeProblem("LoginFailing", severity, message, rule.name, scope="clients")
-                )
-        return problems

@@ -1,15 +1,16 @@
 """Exchange the JWT of a workload for a short-lived token.
 
-Cluster time is divided into periods of a third of the rule's lifetime. All logins of one subject
-in one period receive the same token, which is derived from the cluster secret. Only the first of
-them writes to the log, so the stored state does not grow with the number of replicas or logins.
+A login normally receives a *shared token*. Cluster time is divided into periods of a third of the
+trust rule's token lifetime. All logins of one subject in one period receive the same token, which
+is derived from the cluster secret. Only the first of them writes to the log, so the stored state
+does not grow with the number of replicas or logins.
 
-A Consul client receives its own token instead, because it logs out when it stops. Nomad does not
-log out all of these tokens, so an identity can reach its limit. No older token can be dropped then,
-because a forgotten token looks like an idle one. The login receives a shared token instead.
+A Consul client receives its own random token instead, because it logs out when it stops. If its
+identity has reached the limit on tokens, it falls back to a shared token. This can happen because
+Nomad does not always log out, and an abandoned token cannot be told from an idle one.
 
-A token records the claims that its rule has accepted, so that a change of the rule can end the
-tokens of one subject and keep those of another subject with the same name.
+A token records the claims that its rule has accepted. Several subjects can map to one identity, and
+a change of the rule then ends only the tokens whose claims no longer match.
 
 A node without a quorum cannot store a token, but no token expires there either. The node therefore
 returns the subject's latest shared token, so that workloads can still start and read.
@@ -18,8 +19,7 @@ returns the subject's latest shared token, so that workloads can still start and
 import hmac
 import secrets
 from contextlib import suppress
-from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._protocol.access.claims import Claims
 from waypost._protocol.access.credentials import RENEWAL_GRACE_MS, SECRET_BYTES
@@ -44,10 +44,22 @@ _PERIODS: Final = 3
 RECORDED_BYTES_MAX: Final = 1_024
 """The maximum size of the claims that a token records. A GitHub workflow needs about 200."""
 SEPARATE_TOKENS_MAX: Final = 32
-"""The number of shared tokens per identity after which logins get one that records no claims.
+"""The maximum number of shared tokens per identity that record their claims.
 
-Any number of subjects can therefore have the same name.
+Further logins all share one token without claims, so any number of subjects can map to an identity.
 """
+
+
+class _Login(NamedTuple):
+    """A login whose JWT a trust rule has accepted."""
+
+    rule: TrustRule
+    precedents: tuple[str, ...]
+    """The precedents that the login adds to the rule (see ``rule_choice``)."""
+    name: str
+    """The name that the rule has extracted from the claims. The identity is ``name@rule``."""
+    subject: str
+    client: ClientInfo
 
 
 def current_workload() -> Principal | None:
@@ -88,7 +100,7 @@ class WorkloadLogins:
         sender = identity_name(client.principal) or account_at(network_of(client.address))
         rule, match, precedents = await self.issuers.verify(text, sender)
         name, claims = match
-        issue = partial(self._issue, rule.as_issued, precedents, name, str(claims["sub"]), client)
+        login = _Login(rule.as_issued, precedents, name, str(claims["sub"]), client)
         if len(encode(claims)) > RECORDED_BYTES_MAX:
             claims = {}
 
@@ -96,7 +108,7 @@ class WorkloadLogins:
         # ``Rejected`` means that a limit is reached.
         if not is_shared:
             with suppress(Rejected):
-                return await issue(claims, is_shared=False)
+                return await self._issue(login, claims, is_shared=False)
 
         stored = self._node.catalog.identities.by_name.get(f"{name}@{rule.name}")
         shared_tokens = (
@@ -104,32 +116,15 @@ class WorkloadLogins:
         )
         if shared_tokens < SEPARATE_TOKENS_MAX:
             with suppress(Rejected):
-                return await issue(claims, is_shared=True)
-        return await issue({}, is_shared=True)
+                return await self._issue(login, claims, is_shared=True)
+        return await self._issue(login, {}, is_shared=True)
 
-    async def _issue(
-        self,
-        rule: TrustRule,
-        precedents: tuple[str, ...],
-        name: str,
-        subject: str,
-        client: ClientInfo,
-        claims: Claims,
-        *,
-        is_shared: bool,
-    ) -> LoginToken:
+    async def _issue(self, login: _Login, claims: Claims, *, is_shared: bool) -> LoginToken:
         """Create or derive a token, and write it to the log unless the catalog already has it."""
         node = self._node
+        rule, precedents, name, subject, client = login
         identity = f"{name}@{rule.name}"
-        now_ms = node.writes.cluster_ms(node.clock())
-        if is_shared and node.is_cut_off and (latest := self._latest_token(rule, identity, claims)):
-            token = latest
-            until_ms = now_ms + RENEWAL_GRACE_MS
-        elif is_shared:
-            token, until_ms = self._shared_token(rule, identity, claims, now_ms)
-        else:
-            token = token_of(secrets.token_bytes(SECRET_BYTES))
-            until_ms = now_ms + rule.lifetime_ms
+        token, until_ms = self._token_for(rule, identity, claims, is_shared=is_shared)
 
         new = Credential(sha256_of(token), until_ms, claims=claims, is_shared=is_shared)
         if new.sha256 not in node.catalog.identities.by_token_hash:
@@ -154,6 +149,21 @@ class WorkloadLogins:
 
         client.note("jwt-log-in", subject, by=identity)
         return LoginToken(token, left_ms(node, until_ms), identity)
+
+    def _token_for(
+        self, rule: TrustRule, identity: str, claims: Claims, *, is_shared: bool
+    ) -> tuple[str, int]:
+        """Return the token for a login, and the cluster time at which it expires."""
+        node = self._node
+        now_ms = node.writes.cluster_ms(node.clock())
+        if not is_shared:
+            return token_of(secrets.token_bytes(SECRET_BYTES)), now_ms + rule.lifetime_ms
+
+        if node.is_cut_off:  # Without a quorum, only a token that is already stored can work.
+            latest = self._latest_token(rule, identity, claims)
+            if latest:
+                return latest, now_ms + RENEWAL_GRACE_MS
+        return self._shared_token(rule, identity, claims, now_ms)
 
     async def log_out(self) -> bool:
         """End the current principal's token and return True, unless other logins share the token.
@@ -194,15 +204,16 @@ class WorkloadLogins:
         """Return the newest shared token of a subject in the catalog, or "" if it has none."""
         identity = self._node.catalog.identities.by_name.get(name)
         for stored in reversed(identity.credentials if identity else ()):
-            if stored.claims in (claims, {}) and (
-                token := self._token_if_shared(rule, name, stored)
-            ):
+            if stored.claims not in (claims, {}):  # A token without claims fits every subject.
+                continue
+            if token := self._token_if_shared(rule, name, stored):
                 return token
         return ""
 
     def _token_if_shared(self, rule: TrustRule, name: str, stored: Credential) -> str:
         """Derive the token of a stored credential again. Return "" if it is not a shared one."""
-        token, _ = self._shared_token(rule, name, stored.claims, stored.until_ms - _span_ms(rule))
+        period_start_ms = stored.until_ms - _span_ms(rule)
+        token, _ = self._shared_token(rule, name, stored.claims, period_start_ms)
         return token if sha256_of(token) == stored.sha256 else ""
 
     def _shared_token(
@@ -214,7 +225,8 @@ class WorkloadLogins:
         if not keys:
             raise Unavailable("This node has no cluster secret. Run 'waypost secure' first.")
 
-        until_ms = now_ms // period_ms * period_ms + _span_ms(rule)
+        period_start_ms = now_ms // period_ms * period_ms
+        until_ms = period_start_ms + _span_ms(rule)
         # The rule and its serial are part of the input, so a revoked token is never issued again.
         message = f"workload token {identity} {until_ms} {rule!r} {sorted(claims.items())}".encode()
         return token_of(hmac.digest(keys[0], message, "sha256")), until_ms

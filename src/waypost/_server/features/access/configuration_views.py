@@ -1,0 +1,75 @@
+"""Show the stored configuration, without its secrets, for an export or a diff.
+
+An *entry* is one declared service, worker, job, identity or trust rule. Its *source* is the named
+set of files that declares it. The *applicant* is the identity that sends the request.
+"""
+
+from waypost._protocol.native.commands import Apply
+from waypost._protocol.native.configuration import ConfigurationResult
+from waypost._protocol.native.declarations import (
+    NAMED_KINDS,
+    DeclaredService,
+    Entry,
+    EntryChange,
+    EntryKey,
+)
+from waypost._server.catalog.declarations import Applicant, stored_entry, stored_keys
+from waypost._server.catalog.state import Catalog
+from waypost._server.runtime.chunking import cooperatively
+from waypost.model import namespace_of
+
+
+async def export(catalog: Catalog, applicant: Applicant, namespace: str) -> ConfigurationResult:
+    """Return the stored entries that an applicant may read. The namespace "" selects all."""
+    changes = list[EntryChange]()
+    entries = dict[EntryKey, Entry]()
+    async for key in cooperatively(stored_keys(catalog)):
+        kind, name = key
+        source = catalog.declarations.sources.get(key)
+        is_selected = (
+            not namespace
+            or (kind in NAMED_KINDS and namespace_of(name) == namespace)
+            # Applying the export with --prune would otherwise remove the entry.
+            or (source is not None and source.namespace == namespace)
+        )
+        if not is_selected or not applicant.may_read(key):
+            continue
+
+        # Export the ``mtls`` setting only for the services that enforce mutual TLS.
+        wanted = DeclaredService(mtls="enforced") if name in catalog.enforced else None
+        if entry := shown_entry(catalog, key, wanted):
+            changes.append(EntryChange(kind, name, "keep", source))
+            entries[key] = entry
+
+    warnings = [
+        f"The service {name!r} enforces mutual TLS, but is not declared. To keep that in a "
+        'file, declare it with mtls = "enforced".'
+        async for name in cooperatively(list(catalog.enforced))
+        if name not in catalog.declarations.services
+        and namespace in ("", namespace_of(name))
+        and applicant.may_read(("services", name))
+    ]
+    return ConfigurationResult(changes, Apply(source="").with_entries(entries), warnings)
+
+
+def describe_changes(
+    catalog: Catalog, command: Apply, changes: list[EntryChange]
+) -> ConfigurationResult:
+    """Return the planned changes, with the stored values of the entries that they affect."""
+    wanted = command.entries()
+    entries = dict[EntryKey, Entry]()
+    for change in changes:
+        if change.action == "keep":
+            continue
+        if entry := shown_entry(catalog, change.key, wanted.get(change.key)):
+            entries[change.key] = entry
+    return ConfigurationResult(changes, Apply(source="").with_entries(entries))
+
+
+def shown_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry | None:
+    """Return a stored entry without its secrets, or None if it does not exist.
+
+    A service includes its ``mtls`` setting only if the ``wanted`` entry has one too.
+    """
+    entry = stored_entry(catalog, key, wanted)
+    return entry.without_secrets if isinstance(entry, DeclaredService) else entry
