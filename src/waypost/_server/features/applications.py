@@ -1,4 +1,9 @@
-"""Let an admin read and write the record of a deployed application."""
+"""Let an admin read and write the record of a deployed application.
+
+The record lists the application's programs. It is stored under the name of its *source*, which is
+the set of files that declares the application. An instance is *silent* while it does not renew its
+lease.
+"""
 
 from typing import Final
 
@@ -29,7 +34,7 @@ class ApplicationOperations:
         self._node = registry.node
 
     async def handle(self, request: str | PutApplication) -> ApplicationState | None:
-        """Return the state of a source's application, or write a record.
+        """Read an application's state if ``request`` is a source name, or else write a record.
 
         Raises:
             Denied: The principal is not an admin.

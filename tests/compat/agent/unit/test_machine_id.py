@@ -353,7 +353,7 @@ async def test_listing_after_a_force_leave_does_not_erase_the_journal(
         patch.undo()
         await server.request("/v1/agent/force-leave/m1", method="PUT")
         has_left.set()
-        return await server.features.agents.entries(name)
+        return await server.features.agents.machine_checks.entries(name)
 
     has_left = asyncio.Event()
     async with running(server.native_address) as agent:
@@ -361,7 +361,7 @@ async def test_listing_after_a_force_leave_does_not_erase_the_journal(
         mark, own = agent.agent._journal.mark(), agent.agent.session
         await wait_until(lambda: own.replay._listed_mark > mark, "the service is listed")
         with monkeypatch.context() as patch:
-            patch.setattr(server.features.agents, "entries", leave_and_list)
+            patch.setattr(server.features.agents.machine_checks, "entries", leave_and_list)
             await agent.register("db")
             await has_left.wait()
 

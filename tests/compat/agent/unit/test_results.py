@@ -20,7 +20,8 @@ async def test_write_that_fails_after_its_agent_has_left_logs_no_traceback(tmp_p
         await cluster.kill("a", "b")
         server, result = cluster.up["c"], ReportCheck("web", "web-1", "", "http", "critical")
         abandoned, awaited = (
-            asyncio.create_task(server.features.agents._write_results([result])) for _ in range(2)
+            asyncio.create_task(server.features.agents.machine_checks._write_results([result]))
+            for _ in range(2)
         )
         await asyncio.sleep(0.1)
 

@@ -46,7 +46,7 @@ from waypost._server.api.http_server import open_connections
 from waypost._server.api.http_server.connection import HttpConnection
 from waypost._server.api.http_server.request import Request as HttpRequest
 from waypost._server.api.http_server.responses import BufferedResponse
-from waypost._server.features.agents import sessions as agent_sessions
+from waypost._server.features.agents import machine_checks
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.listeners import ListenerContext
@@ -272,7 +272,7 @@ async def test_hung_probes_fail_only_the_checks_of_their_tenant(
 async def test_checks_that_do_not_fit_into_the_listing_fail(
     server: LocalServer, start: Start, web: str, other: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(agent_sessions, "PROBED_BYTES_MAX", 1_000)
+    monkeypatch.setattr(machine_checks, "PROBED_BYTES_MAX", 1_000)
     async with start() as agent:
         await add_checks(agent, "other", other, 20, Status="passing")
         await wait_until(lambda: "critical" in statuses(server, "other"), "some checks fail")
@@ -343,7 +343,7 @@ async def test_checks_fail_if_a_new_process_cannot_list_them(
     async with start() as agent:
         await add_checks(agent, "web", web)
         await wait_until(lambda: statuses(server, "web") == ["passing"], "the check passes")
-    monkeypatch.setattr(server.features.agents, "entries", refuse)
+    monkeypatch.setattr(server.features.agents.machine_checks, "entries", refuse)
 
     async with start():
         await wait_until(lambda: statuses(server, "web") == ["critical"], "the check fails")

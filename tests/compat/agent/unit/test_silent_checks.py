@@ -27,14 +27,16 @@ async def test_timeout_on_an_agent_is_a_silence_unless_the_check_failed(
         url = f"http://127.0.0.1:{server.port}/"
         check = Check("c", kind="http", target=url, registered_from=by_agent("m1", ""))
         await machines.checks.put("web", "m1", check, status="passing")
-        local.update((await machines.agents.entries("m1")).probed)
+        local.update((await machines.agents.machine_checks.entries("m1")).probed)
         for step in steps.split():
             server.handler = hangs if step == "hang" else ok(status=step)
             await machines.run(30)
             if is_connected:
-                await machines.agents.store(AgentResults(sender, results := local.take_batch()))
+                await machines.agents.machine_checks.store(
+                    AgentResults(sender, results := local.take_batch())
+                )
                 local.confirm(results)
-        await machines.agents.store(AgentResults(sender, local.take_batch()))
+        await machines.agents.machine_checks.store(AgentResults(sender, local.take_batch()))
         local.update({})
         await machines.run(1)
 

@@ -148,9 +148,9 @@ async def test_results_of_an_agent_count_until_their_commit(
     batch = agent_wire.AgentResults(agent_wire.AgentReport("m1", "127.0.0.1"), results)
 
     with using_principal(principal), patch.object(agents.machines, "require_free_name"):
-        stores = (agents.store(batch) for _ in range(20))
+        stores = (agents.machine_checks.store(batch) for _ in range(20))
         errors = await asyncio.gather(*stores, return_exceptions=True)
-        await agents.store(batch)
+        await agents.machine_checks.store(batch)
 
     assert {type(each) for each in errors} == {type(None), Overloaded}
 

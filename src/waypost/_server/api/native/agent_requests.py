@@ -9,7 +9,7 @@ from waypost._protocol.check_validation import validate_node_name
 from waypost._protocol.native import agent_wire, wire
 from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.requester import Requester, Work, within_limits
-from waypost._server.features.agents.sessions import RUN_AGENT
+from waypost._server.features.agents.machine_checks import RUN_AGENT
 from waypost._server.registry.namespaces import scope_of_agent
 from waypost.errors import Overloaded
 
@@ -31,17 +31,17 @@ def report(requester: Requester, frame_id: int, body: bytes) -> None:
 
 def store_results(requester: Requester, frame_id: int, body: bytes) -> None:
     """Store the results of the health checks that an agent has run."""
-    agents = requester.features.agents
+    checks = requester.features.agents.machine_checks
     batch = within_limits(agent_wire.decode_agent_results(body))
-    requester.respond_later(frame_id, wire.PIECE, lambda: agents.store(batch), size=len(body))
+    requester.respond_later(frame_id, wire.PIECE, lambda: checks.store(batch), size=len(body))
 
 
 def list_entries(requester: Requester, frame_id: int, body: bytes) -> None:
     """Respond with the catalog's entries for an agent's machine. The response may be large."""
-    agents = requester.features.agents
+    checks = requester.features.agents.machine_checks
     name = wire.decode_text(body)
     validate_node_name(name)
-    listing = requester.respond_later(frame_id, wire.PIECE, lambda: agents.entries(name))
+    listing = requester.respond_later(frame_id, wire.PIECE, lambda: checks.entries(name))
     requester.connection.wait_for(listing)
 
 

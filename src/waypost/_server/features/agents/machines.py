@@ -1,8 +1,14 @@
 """Decide which agent has a machine's name, and remove the machines that are gone.
 
-An agent stores a random *key*, from which its public id is derived. Each of its processes has a
-random *run*. The session records the run, and a hash of the key and the name. Another agent can
-copy an id, but not that hash, so it cannot pose as a copy of the machine.
+A machine's *session* is a TTL check, which the agent on that machine renews by sending *reports*.
+A report identifies its sender by two random values:
+
+- The *key* is stored in the agent's data directory, so it survives restarts. The agent's public id
+  is derived from it.
+- The *run* is different for each process of the agent.
+
+The session records the run, and a hash of the key and the machine's name. Another agent can copy a
+public id, but cannot compute that hash without the key.
 
 An agent that reports under a name gets these results:
 
@@ -15,9 +21,11 @@ Expired, with this key      Inherited                  Its old instances are rem
 Expired, with another key   Inherited                  The old machine is removed
 =========================== ========================== =================================
 
-A process that has lost a live session does not take it back, so two agents never alternate. A
-session with the same key under another name belongs to a copy if it is alive, and to a renamed
-machine otherwise. The agent's journal registers the services of a moved or renamed machine again.
+A process that has lost a live session does not take it back, so two agents never alternate.
+
+A *twin* is a session with the same key under another name. A live twin means that the data
+directory was copied, and an expired twin means that the machine was renamed. The agent of a moved
+or renamed machine registers its services again.
 """
 
 import logging
@@ -67,6 +75,11 @@ class Machines:
     def session_of(self, name: NodeName) -> CheckState | None:
         return agent_session(self._node.catalog.checks.of_node(name))
 
+    def session_id(self, name: NodeName) -> str:
+        """Return an id that changes with the cluster and with the revision of a machine's entry."""
+        entry = self._node.catalog.nodes.entries.get(name) or NodeEntry(name)
+        return f"{self._node.cluster}:{entry.revision}"
+
     def require_free_name(self, report: agent_wire.AgentReport) -> None:
         """Raise ``Rejected`` if another live agent has the name or the key of a report's sender."""
         session = self.session_of(report.name)
@@ -74,12 +87,7 @@ class Machines:
             if _is_held_by(session, report):
                 return
             address = session.check.registered_from
-            # A process that this cluster has not accepted yet is taken to be newer than the
-            # session's holder. It has just started, or the registry was restored from a backup.
-            # A process is also newer if the holder has stopped, which may be committed late.
-            is_newer = report.accepted_by != self._node.cluster or session.check.is_stopped
-            is_successor = address == report.address and is_newer
-            if address and not is_successor:
+            if address and not self._is_successor(report, session):
                 raise Rejected(
                     f"Another agent at {address} already has the name {report.name!r}. Run one "
                     "agent per machine, and give each machine its own host name or --name."
@@ -92,6 +100,16 @@ class Machines:
                     "copied from that machine, delete the copy and restart the agent. If the "
                     "machine was renamed, wait a few seconds."
                 )
+
+    def _is_successor(self, report: agent_wire.AgentReport, session: CheckState) -> bool:
+        """Return True if the sender is a newer process at the address of a session's holder."""
+        if report.address != session.check.registered_from:
+            return False
+        # A process that this cluster has not accepted yet has just started, or the registry was
+        # restored from a backup. In both cases, it is taken to be newer than the holder.
+        is_new_to_cluster = report.accepted_by != self._node.cluster
+        # The holder's stop may be committed late, after its successor was first accepted.
+        return is_new_to_cluster or session.check.is_stopped
 
     async def join(self, report: agent_wire.AgentReport) -> bool:
         """Give a report's sender a session and an entry. Return True if the session is new."""
@@ -115,7 +133,16 @@ class Machines:
                 registered_from=report.address,
             )
             # The catalog refuses this write if another agent has taken the name meanwhile.
-            await self._write(PutCheck("", "", report.name, check, "passing", ALIVE_OUTPUT))
+            await self._write(
+                PutCheck(
+                    service="",
+                    id="",
+                    node=report.name,
+                    check=check,
+                    status="passing",
+                    output=ALIVE_OUTPUT,
+                )
+            )
 
         if entry := self._new_entry(report):
             await self._write(PutNode(entry))
@@ -152,7 +179,7 @@ class Machines:
         session = self.session_of(report.name)
         if session is not None and _is_held_by(session, report):
             check = structs.replace(session.check, is_stopped=True)
-            await self._write(PutCheck("", "", report.name, check))
+            await self._write(PutCheck(service="", id="", node=report.name, check=check))
 
     def _has_session(self, report: agent_wire.AgentReport) -> bool:
         """Return True if the name's session has the sender's process and address, even if dead."""
@@ -185,10 +212,11 @@ class Machines:
         if session is not None and not is_live_agent(session):
             address = session.check.registered_from
             if address not in ("", report.address):
-                # The same machine has moved, and loses only the instances at its old address. For
-                # another machine, the empty host removes the whole machine.
+                # With the same key, the machine has moved, and loses only the instances at its old
+                # address. With another key, the empty host removes the whole old machine.
                 host = address if _has_key(session, report.key) else ""
                 await self._remove(RemoveMachine(report.name, session.revision, host))
+
         for twin in self._twins(report):
             if is_live_agent(twin):
                 continue
@@ -209,7 +237,9 @@ class Machines:
             pass
 
     async def _write(self, command: Command) -> int:
-        return unwrap((await self._registry.write([command])).outcomes[0])
+        """Commit a command and return its outcome. A removal returns the instances that remain."""
+        done = await self._registry.write([command])
+        return unwrap(done.outcomes[0])
 
 
 def _id_of(key: bytes) -> str:
@@ -230,6 +260,7 @@ def _holder_of(report: agent_wire.AgentReport) -> str:
 
 
 def _has_key(session: CheckState, key: bytes) -> bool:
+    """Return True if a session was opened with ``key``. See ``_holder_of`` for the format."""
     return bool(key) and session.check.external.endswith(_key_hash(key, session.node))
 
 

@@ -8,12 +8,14 @@ spread evenly over the others. They move back when the member returns.
 Nodes may briefly disagree about which members are alive, so a check may be probed twice or skipped.
 This is harmless, because proposing the same result twice has no further effect.
 
-Some targets are only reachable from one machine. Most check definitions use ``localhost``, because
-a Consul agent probes the services on its own machine. Such a check runs on the registry node on
-that machine. While that node is down, another node probes the instance's address instead, which
-detects the loss of the whole machine. A refused connection is ignored in that case, because it
-shows that the machine is still up. If the machine has no registry node, the probe connects to the
-machine's address, because the loopback interface of a node would report on the wrong machine.
+Most check definitions use ``localhost``, because a Consul agent probes the services on its own
+machine. Such a target needs special handling:
+
+- If the machine has a registry node, that node runs the check.
+- While that node is down, another node probes the instance's address instead, which detects the
+  loss of the whole machine. A refused connection is ignored, because the machine is then still up.
+- If the machine has no registry node, the probe connects to the machine's address. The loopback
+  interface of the probing node would report on the wrong machine.
 """
 
 from collections.abc import Sequence
@@ -55,9 +57,13 @@ def _factor(member: str) -> int:
 
 def owner_of(seed: int, members: Sequence[str]) -> str:
     """Return the member that runs the check with this seed, or "" if there are no members."""
-    # Score the members with multiplicative hashing (Dietzfelbinger et al., 1997). The high bits of
-    # the product depend on all bits of the seed, so checks are spread evenly across the members.
-    return max(members, key=lambda member: (seed * _factor(member) & _MASK, member), default="")
+
+    def score(member: str) -> tuple[int, str]:
+        # This is multiplicative hashing (Dietzfelbinger et al., 1997). The high bits of the 64-bit
+        # product depend on all bits of the seed, so checks are spread evenly. The name breaks ties.
+        return (seed * _factor(member)) & _MASK, member
+
+    return max(members, key=score, default="")
 
 
 def required_node(catalog: Catalog, key: CheckKey, check: Check) -> NodeName:
@@ -88,6 +94,7 @@ def machine_host(catalog: Catalog, key: CheckKey, check: Check) -> str:
     """Return the host that the loopback address in a check stands for, or "" if none is known."""
     if not _is_on_loopback(check):
         return ""
+    # Prefer the address from which the check was registered, and then that of the check's node.
     if check.registered_from not in ("", ANYWHERE):
         return check.registered_from
 
@@ -95,7 +102,8 @@ def machine_host(catalog: Catalog, key: CheckKey, check: Check) -> str:
     entry = catalog.nodes.entries.get(node)
     if entry is not None:
         return entry.address
-    return node if read_address(node) else ""
+    is_named_by_address = bool(read_address(node))
+    return node if is_named_by_address else ""
 
 
 def at_host(check: Check, host: str) -> Check:
@@ -106,6 +114,8 @@ def at_host(check: Check, host: str) -> Check:
         url = urlsplit(check.target)
         user, at, _ = url.netloc.rpartition("@")
         return structs.replace(check, target=url._replace(netloc=f"{user}{at}{address}").geturl())
+
+    # Keep the service name in a target such as "localhost:9000/orders".
     _, slash, service = check.target.partition("/")
     return structs.replace(check, target=f"{address}{slash}{service}")
 

@@ -211,7 +211,9 @@ async def test_agent_cannot_report_a_silence(machines: Machines) -> None:
     await machines.checks.put("web", "m1", check, status="passing")
 
     result = ReportCheck("web", "m1", "", "c", "critical", is_silent=True)
-    await machines.agents.store(AgentResults(AgentReport("m1", machines.addresses["m1"]), [result]))
+    await machines.agents.machine_checks.store(
+        AgentResults(AgentReport("m1", machines.addresses["m1"]), [result])
+    )
 
     assert machines.usable() == []
 
