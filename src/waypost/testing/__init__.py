@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from waypost._protocol.json_views import InstanceView
-    from waypost.testing._controller import Provider
+    from waypost.testing._providers import Provider
     from waypost.testing._registry import (
         AsyncClock,
         AsyncTemporaryRegistry,
@@ -31,7 +31,8 @@ __all__ = [
     "registry",
 ]
 
-_HOMES = {"InstanceView": "waypost._protocol.json_views", "Provider": "waypost.testing._controller"}
+_HOMES = {"InstanceView": "waypost._protocol.json_views", "Provider": "waypost.testing._providers"}
+"""The modules of the lazy names that are not defined in ``_registry``."""
 
 
 def registry() -> "RegistryContext":

@@ -8,11 +8,9 @@ Invariants:
 
 import asyncio
 from collections.abc import Iterator
-from typing import Final, Protocol
-from urllib.parse import urlsplit
+from typing import Final, NamedTuple
 
 from waypost._client.settings.namespace import chosen_namespace
-from waypost._net.host_port import join_host_port
 from waypost._protocol.json_views import InstanceView, instance_view
 from waypost._protocol.native.commands import Expire
 from waypost._protocol.native.wire import DEADLINE_MS, PINGS_PER_LEASE
@@ -21,21 +19,18 @@ from waypost._server.api.native.server import NativeServer
 from waypost._server.app import Server
 from waypost._server.registry.views.pull_watch import follow
 from waypost.errors import Invalid, UnknownInstance
-from waypost.model import HealthFilter, Instance, Query, Record, qualified, validate_service
+from waypost.model import HealthFilter, Query, Record, qualified, validate_service
+from waypost.testing._clients import ResponsiveClients
 from waypost.testing._partition import Cut
+from waypost.testing._providers import (
+    Provider,
+    describe_provider,
+    describe_record,
+    matches_provider,
+)
 
 WAIT_S: Final = 5.0
 """The default timeout of ``wait_for``. It is long enough for a provider process to start."""
-RESPONSE_TIMEOUT_S: Final = 0.5
-"""How long a client may take to respond, in real time, before it is considered hung.
-
-Local clients respond within milliseconds, so this leaves a wide margin for a busy machine.
-"""
-_TURNS: Final = 50
-"""The number of event loop iterations to busy-poll for a client's response.
-
-Most clients respond within this many iterations. After that, the controller sleeps between polls.
-"""
 
 
 class FakeClock:
@@ -54,26 +49,13 @@ class FakeClock:
         self._now_ns += by_ns
 
 
-class RegisteredInstance(Protocol):
-    """A ``Registration`` or a ``BlockingRegistration``."""
+class _CutProvider(NamedTuple):
+    """A provider that the test has silenced or killed."""
 
-    @property
-    def instance(self) -> Instance:
-        """The registered instance."""
-        ...
-
-
-class Providing(Protocol):
-    """An object with a provider URL, such as a ``ServiceProvider``."""
-
-    @property
-    def url(self) -> str:
-        """The base URL of the provider."""
-        ...
-
-
-Provider = str | RegisteredInstance | Providing
-"""A provider's instance id, URL, ``host:port``, registration or ``ServiceProvider``."""
+    cut: Cut
+    """The simulated network partition between the provider and the registry."""
+    records: list[Record]
+    """Its instances at the time of the cut. ``revive`` needs them even after their eviction."""
 
 
 class RegistryController:
@@ -84,23 +66,15 @@ class RegistryController:
         self._native: NativeServer = server.native
         self._node = server.node
         self._clock = clock
-        self._cuts: dict[NativeConnection, tuple[Cut, list[Record]]] = {}
-        """The connections of silenced and killed providers, with the records that they held.
-
-        ``revive`` finds a provider by these records, because the catalog may have evicted them.
-        """
-        self._pings = 0
-        """The number of the latest ping, which clients echo."""
-        self._hung: set[NativeConnection] = set()
-        """The connections that did not respond to a ping.
-
-        The current operation does not wait for these connections again.
-        """
+        self._cuts: dict[NativeConnection, _CutProvider] = {}
+        """The connections of silenced and killed providers."""
+        self._clients = ResponsiveClients(self._native, self._cuts)
 
     async def take_over(self) -> None:
         """Stop the node's background ticker, so that timers fire only during ``advance``."""
         self._node.ticker.stop()
-        # The port of a provider stays open after ``kill``, which must count as a death anyway.
+        # A real node tests the port of a disconnected provider to see whether it is still alive.
+        # Turn that off, because the port stays open after a simulated ``kill``.
         self._node.sessions.test_port = None
 
     # Advancing the clock
@@ -123,24 +97,25 @@ class RegistryController:
                 field="seconds",
             )
 
-        self._hung.clear()
+        self._clients.forget_hung()
         left_ns = round(seconds * 1e9)
-        await self._ping_all()
+        await self._clients.ping_all()
         while left_ns > 0:
             step_ns = min(left_ns, self._step_ns())
             left_ns -= step_ns
             self._clock.move(step_ns)
-            await self._ping_all()
+            await self._clients.ping_all()
             self._node.tick()
-            await self._committed()
+            await self._wait_until_committed()
             await self._end_expired_sessions()
 
-        await self._all_applied()
+        await self._clients.wait_until_applied()
 
     async def _end_expired_sessions(self) -> None:
         """End each silent session whose lease has elapsed.
 
-        The node's own decision depends on the other providers, which a test should not notice.
+        A real node also considers the other providers before it ends a session. A test should get
+        the same result whatever else is registered, so this method decides by the lease alone.
         """
         for session in list(self._node.sessions):
             if (
@@ -151,24 +126,9 @@ class RegistryController:
 
     async def settle(self) -> None:
         """Wait until every responsive client has applied all changes so far."""
-        self._hung.clear()
-        await self._committed()
-        await self._all_applied()
-
-    async def _all_applied(self) -> None:
-        """Wait until every responsive client has confirmed the changes sent to its watches."""
-        loop = asyncio.get_running_loop()
-        until = loop.time() + RESPONSE_TIMEOUT_S
-        turns = 0
-        while self._poll_unconfirmed():
-            if loop.time() > until:
-                return
-            turns = await _turn(turns)
-
-    def _poll_unconfirmed(self) -> list[NativeConnection]:
-        """Poll every responsive client, and return those that have yet to confirm a change."""
-        connections = self._responding_connections()
-        return [client for client in connections if not client.handler.poll_confirmations()]
+        self._clients.forget_hung()
+        await self._wait_until_committed()
+        await self._clients.wait_until_applied()
 
     def _step_ns(self) -> int:
         """Return how far the clock may move before the clients need another ping."""
@@ -177,35 +137,7 @@ class RegistryController:
         ]
         return min([DEADLINE_MS * 1_000_000, *leases]) // PINGS_PER_LEASE
 
-    async def _ping_all(self) -> None:
-        """Ping every client and wait for the responses. Mark clients that time out as hung."""
-        self._pings += 1
-        ping = self._pings
-        pinged: set[NativeConnection] = set()
-        turns = 0
-        loop = asyncio.get_running_loop()
-        until = loop.time() + RESPONSE_TIMEOUT_S
-
-        while silent := self._without_echo(ping):
-            if loop.time() > until:
-                self._hung.update(silent)
-                return
-
-            for connection in silent:
-                if connection not in pinged and connection.handler.is_handshake_done:
-                    pinged.add(connection)
-                    connection.ping(ping)
-            turns = await _turn(turns)
-
-    def _without_echo(self, ping: int) -> list[NativeConnection]:
-        return [client for client in self._responding_connections() if client.echoed < ping]
-
-    def _responding_connections(self) -> Iterator[NativeConnection]:
-        for connection in self._native.connections:
-            if connection not in self._cuts and connection not in self._hung:
-                yield connection
-
-    async def _committed(self) -> None:
+    async def _wait_until_committed(self) -> None:
         """Wait until no write is pending."""
         while self._node.replica.waiting_commands:  # noqa: ASYNC110 - in memory, a turn or two
             await asyncio.sleep(0)
@@ -258,38 +190,40 @@ class RegistryController:
             UnknownInstance: The provider is not currently silenced or killed.
         """
         for connection, (cut, records) in list(self._cuts.items()):
-            if any(_is_meant(record, provider) for record in records):
+            if any(matches_provider(record, provider) for record in records):
                 del self._cuts[connection]
                 cut.end()
                 return
-        raise UnknownInstance(f"The provider {_shown(provider)} was neither silenced nor killed.")
+        raise UnknownInstance(
+            f"The provider {describe_provider(provider)} was neither silenced nor killed."
+        )
 
     def _cut(self, provider: Provider) -> Cut:
         """Start to drop the traffic of a provider's connection, unless it is already cut."""
         connection = self._connection_of(provider)
         if connection in self._cuts:
-            cut, _ = self._cuts[connection]
-            return cut
+            return self._cuts[connection].cut
 
         session = self._node.catalog.sessions.find(connection.handler.session.id)
         assert session is not None, "A provider's connection must have a session."
         cut = Cut(connection, lambda: self._node.revision)
-        self._cuts[connection] = cut, self._node.catalog.held(session)
+        self._cuts[connection] = _CutProvider(cut, self._node.catalog.held(session))
         return cut
 
     def _connection_of(self, provider: Provider) -> NativeConnection:
-        records = [record for record in self._records() if _is_meant(record, provider)]
+        records = [record for record in self._records() if matches_provider(record, provider)]
         if not records:
-            listed = ", ".join(_described(record) for record in self._records()) or "none"
+            listed = ", ".join(describe_record(record) for record in self._records()) or "none"
             raise UnknownInstance(
-                f"The provider {_shown(provider)} is not registered. Known instances: {listed}."
+                f"The provider {describe_provider(provider)} is not registered. "
+                f"Known instances: {listed}."
             )
 
         sessions = {record.session for record in records}
         if len(sessions) > 1:
-            listed = ", ".join(_described(record) for record in records)
+            listed = ", ".join(describe_record(record) for record in records)
             raise Invalid(
-                f"The provider {_shown(provider)} is ambiguous. Specify one of these "
+                f"The provider {describe_provider(provider)} is ambiguous. Specify one of these "
                 f"instances: {listed}.",
                 field="provider",
             )
@@ -299,8 +233,8 @@ class RegistryController:
             if session is not None and session.connection is connection.handler.session:
                 return connection
         raise Invalid(
-            f"The provider {_shown(provider)} has no connection to the registry. Let its lease "
-            "expire, or deregister it.",
+            f"The provider {describe_provider(provider)} has no connection to the registry. "
+            "Let its lease expire, or deregister it.",
             field="provider",
         )
 
@@ -341,12 +275,13 @@ class RegistryController:
         full_name = _full_name(service)
         try:
             async with asyncio.timeout(timeout):
+                # Count the instances again whenever the service changes.
                 async for _ in follow(self._server.registry.unfiltered, None, full_name, 0, ()):
                     if len(self._select(service)) == instances:
                         break
         except TimeoutError:
             records = [record for record in self._records() if record.instance.service == full_name]
-            registered = ", ".join(map(_described, records)) or "none"
+            registered = ", ".join(map(describe_record, records)) or "none"
             noun = "instance" if instances == 1 else "instances"
             raise AssertionError(
                 f"Expected {instances} usable {noun} of {service} within {timeout:g} s, but "
@@ -382,44 +317,5 @@ class RegistryController:
 
 def _full_name(service: str) -> str:
     """Return the name that a service has for the clients of the test's process."""
-    return validate_service(qualified(service, chosen_namespace()[0] or ""))
-
-
-async def _turn(turns: int) -> int:
-    """Let the event loop run between two polls, and return the new number of turns."""
-    await asyncio.sleep(0 if turns < _TURNS else 0.001)
-    return turns + 1
-
-
-def _is_meant(record: Record, provider: Provider) -> bool:
-    """Return True if ``provider``, in any of its forms, refers to the record's instance."""
-    instance = record.instance
-    if isinstance(provider, str):
-        where = urlsplit(provider).netloc if "://" in provider else provider
-        return where in (
-            instance.id,
-            f"{instance.service}/{instance.id}",
-            f"{instance.service.partition('/')[2]}/{instance.id}",  # Without the namespace
-            join_host_port(instance.host, instance.port),
-        )
-
-    registered = getattr(provider, "instance", None)
-    if isinstance(registered, Instance):
-        return (instance.service, instance.id) == (registered.service, registered.id)
-
-    url = getattr(provider, "url", None)
-    return isinstance(url, str) and _is_meant(record, url)
-
-
-def _shown(provider: Provider) -> str:
-    if isinstance(provider, str):
-        return repr(provider)
-    registered = getattr(provider, "instance", None)
-    return repr(registered.id if isinstance(registered, Instance) else provider)
-
-
-def _described(record: Record) -> str:
-    instance = record.instance
-    suspect = ", suspect" if record.suspect else ""
-    why = f": {record.why}" if record.why else ""
-    return f"{instance.service}/{instance.id} ({record.health}{suspect}{why})"
+    namespace, _ = chosen_namespace()
+    return validate_service(qualified(service, namespace or ""))
