@@ -25,6 +25,6 @@ def test_build_neither_reads_nor_leaves_modules_in_the_clone(tmp_path: Path) -> 
 
     files = files_of_wheel(source, tmp_path / "wheels")
 
-    assert {"waypost/simple.py", "waypost.pth"} <= set(files)
+    assert {"waypost/simple/__init__.py", "waypost.pth"} <= set(files)
     assert "waypost/of_another_commit.py" not in files
     assert list((source / "build").rglob("*.py")) == [stale]

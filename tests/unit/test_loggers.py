@@ -14,7 +14,7 @@ PACKAGE = ROOT / "src" / "waypost"
 LOGGERS = {
     "_os/": "waypost.client",
     "_client/": "waypost.client",
-    "simple.py": "waypost.client",
+    "simple/": "waypost.client",
     "_proxy/": "waypost.client",
     "_calls/access_log.py": "waypost.access",
     "_calls/": "waypost.integrations",

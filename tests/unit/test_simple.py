@@ -19,7 +19,8 @@ from waypost._lifecycle.sockets import own_listener
 from waypost._net.host_port import split_host_port
 from waypost.errors import Invalid, NoInstance, Unavailable
 from waypost.model import Instance
-from waypost.simple import ServiceConsumer, ServiceProvider, ServiceRegistry, url_of
+from waypost.simple import ServiceConsumer, ServiceProvider, ServiceRegistry
+from waypost.simple._urls import url_of
 
 
 @pytest.fixture

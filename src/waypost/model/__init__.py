@@ -9,6 +9,9 @@ as they were registered, so ``Orders`` and ``orders`` are the same service. A na
 without control characters, but only DNS labels work with every API. A name may have a namespace, as
 in ``team-a/orders``, which can also be written as ``orders.service.team-a.ns``.
 
+An instance is *suspect* if the registry has stopped hearing from it. A *site* is one of several
+connected registries, such as one per data center.
+
 This module performs no I/O and reads no clock. ``validate_instance`` enforces the limits on an
 instance when it enters the registry, and later code relies on that.
 """
@@ -168,7 +171,7 @@ _match_id = _ID.fullmatch
 _HOST = re.compile(r"[A-Za-z0-9:._%-]{1,253}")
 
 _CACHED_NAMES = 4_096
-"""The maximum number of entries in a validation cache.
+"""The maximum number of entries in each ``valid_*`` cache of values that have passed validation.
 
 A full cache is cleared, so clients cannot exhaust memory by sending many distinct values.
 """
@@ -345,8 +348,9 @@ class Query(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         health: The health state to match. The default, "resolvable", matches the healthy instances,
-            or the suspect ones if none is healthy. Under a split, this applies to each version
-            with a share, and the other versions match only if those do not. "any" matches all.
+            or the suspect ones if none is healthy. If traffic is split between versions, this
+            applies to each version with a share, and the other versions match only if those do
+            not. "any" matches all.
         tags: Tags that an instance must all have.
         zone: The required zone, or "" for any zone.
         version: The required version, or "" for any version.
@@ -439,7 +443,7 @@ def validate_host(host: str) -> None:
         return
 
     address, _, port = host.rpartition(":")
-    is_bare_ipv6 = ":" in address and not address.endswith("]")
+    is_bare_ipv6 = ":" in address and not address.endswith("]")  # The "1" in "::1" is no port.
     if "://" in host:
         problem = "is a URL. Pass the host name and the port separately."
     elif port.isdecimal() and address and not is_bare_ipv6:
@@ -474,7 +478,7 @@ def validate_instance(instance: Instance) -> Instance:
         Invalid: A field is malformed or exceeds its limit.
     """
     service = valid_services.get(instance.service) or validate_service(instance.service)
-    if service != instance.service:
+    if service != instance.service:  # Keep the registered spelling in ``name``, for display.
         name = written_name(instance.service)
         instance = msgspec.structs.replace(
             instance, service=service, name="" if name == service else name

@@ -1,4 +1,8 @@
-"""The blocking gRPC channel."""
+"""The blocking gRPC channel, which balances calls over the instances of a service.
+
+A stub asks the ``SyncChannel`` for one ``_SyncMethod`` per RPC method. Each invocation of that
+method is a ``_SyncGrpcCall``, which picks an instance and uses an ordinary gRPC channel to it.
+"""
 
 import threading
 import time
@@ -27,7 +31,7 @@ from waypost.integrations.grpc._sub_channels import (
 )
 
 _OnState = Callable[[grpc.ChannelConnectivity], None]
-_MORE_OPTIONS: Final = ("credentials", "wait_for_ready", "compression")
+_POSITIONAL_OPTIONS: Final = ("credentials", "wait_for_ready", "compression")
 """The options that a caller may pass by position, after ``metadata``."""
 
 
@@ -71,14 +75,15 @@ def _instrumented(named: "SyncChannel") -> grpc.Channel:
     turn streams into generators, so they cannot stay on the channels of the instances.
     """
     create: Any = grpc.insecure_channel
-    if type(create) is FunctionType and create.__globals__["__name__"] == "grpc":
+    is_original = type(create) is FunctionType and create.__globals__["__name__"] == "grpc"
+    if is_original:
         # No tracer has patched the function. Don't call it, because that would start gRPC's core,
         # and the process may still fork.
         return named
 
     # Create a throwaway channel to get the tracer's wrappers, and put ``named`` in its place.
-    *wrappers, unused = layers_of(create(named.name))
-    unused.close()
+    *wrappers, throwaway = layers_of(create(named.name))
+    throwaway.close()
     if not wrappers:
         return named
 
@@ -148,14 +153,14 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
             connects(channel, min(self.connect_s, self.limit_s))
             self.require_connected(channel)
 
-        start = self.rpc.at(self, endpoint)
+        invoke = self.rpc.at(self, endpoint)
         if self.with_call:
-            start = start.with_call
+            invoke = invoke.with_call
         options = self.attempt_options() if self.options else self.options
 
         timeout = None if self.limit_s == inf else self.limit_s
         try:
-            return start(self.request, timeout, **options)
+            return invoke(self.request, timeout, **options)
         except grpc.RpcError as error:
             self.note_error(error, endpoint)
             raise
@@ -164,8 +169,12 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
         return _NoInstanceError(self.no_instance_code, why)
 
     def start(self, method: str) -> Any:
-        """Open a stream or a future. ``method`` names the method of gRPC's callable to use."""
+        """Open a stream or a future.
+
+        ``method`` names the method of gRPC's callable to use: "__call__" or "future".
+        """
         try:
+            # Choose an instance. Each step is a pause, or the channel of an instance to try.
             for step in self.candidates():
                 if isinstance(step, Wait):
                     self.pause(step)
@@ -181,18 +190,18 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
         # gRPC cancels an abandoned stream when the call object is garbage collected. Use a weak
         # reference so that this callback does not keep the call alive.
         context = copy_context()
-        reference = weakref.ref(call)
+        call_ref = weakref.ref(call)
 
-        def end() -> None:
-            done = reference()
-            if done is None or done.cancelled():
+        def record_end() -> None:
+            ended = call_ref()
+            if ended is None or ended.cancelled():
                 context.run(self.closed)
             else:
-                status = done.code(), done.details(), done.trailing_metadata()
+                status = ended.code(), ended.details(), ended.trailing_metadata()
                 context.run(self.closed, *status)
 
-        if not call.add_callback(end):
-            end()
+        if not call.add_callback(record_end):  # The call has already ended.
+            record_end()
         return call
 
 
@@ -204,10 +213,10 @@ class _SyncMethod(NamedMethod):
         request: Any = None,
         timeout: float | None = None,
         metadata: Any = None,
-        *more: Any,
+        *positional_options: Any,
         **options: Any,
     ) -> Any:
-        call = self._prepare(request, timeout, metadata, more, options)
+        call = self._prepare(request, timeout, metadata, positional_options, options)
         if self.kind == "unary_unary":
             return call.run()
         if self.kind == "stream_unary":
@@ -219,10 +228,10 @@ class _SyncMethod(NamedMethod):
         request: Any = None,
         timeout: float | None = None,
         metadata: Any = None,
-        *more: Any,
+        *positional_options: Any,
         **options: Any,
     ) -> Any:
-        call = self._prepare(request, timeout, metadata, more, options)
+        call = self._prepare(request, timeout, metadata, positional_options, options)
         if self.kind == "stream_unary":
             future = call.start("future")
             return future.result(), future
@@ -234,17 +243,18 @@ class _SyncMethod(NamedMethod):
         request: Any = None,
         timeout: float | None = None,
         metadata: Any = None,
-        *more: Any,
+        *positional_options: Any,
         **options: Any,
     ) -> Any:
-        return self._prepare(request, timeout, metadata, more, options).start("future")
+        call = self._prepare(request, timeout, metadata, positional_options, options)
+        return call.start("future")
 
     def _prepare(
         self,
         request: Any,
         timeout: float | None,
         metadata: Any,
-        more: tuple[Any, ...],
+        positional_options: tuple[Any, ...],
         options: dict[str, Any],
     ) -> _SyncGrpcCall:
         """Create a call, after closing the unused channels of instances.
@@ -255,9 +265,11 @@ class _SyncMethod(NamedMethod):
         for sub in channel.subs.take_unused():
             sub.channel.close()
 
+        # A method with a request stream names its first parameter ``request_iterator``.
         request = options.pop("request_iterator", request)
-        if more:
-            options.update(zip(_MORE_OPTIONS[: len(more)], more, strict=True))
+        if positional_options:
+            names = _POSITIONAL_OPTIONS[: len(positional_options)]
+            options.update(zip(names, positional_options, strict=True))
         if metadata is not None:
             options["metadata"] = metadata
 
@@ -291,7 +303,8 @@ class SyncChannel(NamedChannel, grpc.Channel):
         self.router.find(self.host)
         reported = None
         while callback in self._subscribed and not self.is_closed:
-            if (state := self.get_state()) != reported:
+            state = self.get_state()
+            if state != reported:
                 reported = state
                 never_raises(callback)(state)
             time.sleep(STATE_POLL_S)

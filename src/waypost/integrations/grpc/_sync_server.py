@@ -2,7 +2,8 @@
 
 import inspect
 import signal
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Generator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any, Final, Unpack
 
 import grpc
@@ -14,8 +15,8 @@ from waypost.integrations.grpc._call_meter import CallMeter
 from waypost.integrations.grpc._rejecter import Rejecter
 from waypost.integrations.grpc._server_setup import STOP_GRACE_S, add_hook, observe
 
-_SIGNAL_S: Final = 0.1
-"""How often to look for a signal, which does not end the wait for the server."""
+_SIGNAL_POLL_S: Final = 0.1
+"""How often to check for a signal, because signals do not interrupt ``wait_for_termination``."""
 
 
 def serve(
@@ -53,20 +54,28 @@ def serve(
     hook = Hook(name, checked_options(name, {**options, "port": port}))
     add_hook(server, hook, load, is_async=False)
 
-    received: list[int] = []
+    received_signals: list[int] = []
     is_serving = True
     server.start()
-    with ExitStack() as stack:
-        stack.callback(lambda: server.stop(stop_grace).wait())
-        with ExitStack() as handlers:
-            with suppress(ValueError):  # Only the main thread can handle signals.
-                for number in signals.STOP:
-                    previous = signal.signal(number, lambda number, _: received.append(number))
-                    handlers.callback(signal.signal, number, previous)
-            observer = stack.enter_context(closing(observe(hook)))
-            while is_serving and not received:
-                is_serving = server.wait_for_termination(_SIGNAL_S)  # True means that it timed out.
+    with ExitStack() as cleanup:
+        cleanup.callback(lambda: server.stop(stop_grace).wait())
+        with _recording_stop_signals(received_signals):
+            observer = cleanup.enter_context(closing(observe(hook)))
+            while is_serving and not received_signals:
+                # gRPC returns True if the wait has timed out, and False if the server has stopped.
+                is_serving = server.wait_for_termination(_SIGNAL_POLL_S)
         observer.leave(drain=is_serving)
+
+
+@contextmanager
+def _recording_stop_signals(received: list[int]) -> Generator[None]:
+    """Append each stop signal to ``received``, and restore the previous handlers on exit."""
+    with ExitStack() as restore:
+        with suppress(ValueError):  # Only the main thread can handle signals.
+            for number in signals.STOP:
+                previous = signal.signal(number, lambda number, _: received.append(number))
+                restore.callback(signal.signal, number, previous)
+        yield
 
 
 class LoadInterceptor(grpc.ServerInterceptor):

@@ -31,6 +31,8 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
     """
     conceal_registry(options)
     validate_hook_options(options)
+    # The patch for gunicorn does the registration, for each name in ``automatic``. The returned
+    # hook only checks the worker class.
     automatic[name] = Hook(name, options).settings.options
     patch_servers()
 

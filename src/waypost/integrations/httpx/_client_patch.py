@@ -1,4 +1,10 @@
-"""Patches the network transports of httpx and httpx2, which custom transports extend or wrap."""
+"""Patches httpx and httpx2, so that every client can call hosts that end in ".waypost".
+
+The patch is on the libraries' network transports, which custom transports extend or wrap. On its
+first request to a service, a transport gets an *adapter*, which is a load-balancing transport with
+the same settings. The transport stores the adapter in the attribute named by ``POOLS``, and closes
+it when it is closed itself.
+"""
 
 from functools import wraps
 from typing import Any, Final
@@ -11,43 +17,50 @@ from waypost.integrations._client_patches import (
     with_method,
 )
 
-_OPTIONS: Final = "http1", "http2", "uds", "local_address", "retries", "socket_options"
-_LIMITS: Final = "max_connections", "max_keepalive_connections", "keepalive_expiry"
+_POOL_OPTIONS: Final = "http1", "http2", "uds", "local_address", "retries", "socket_options"
+_POOL_LIMITS: Final = "max_connections", "max_keepalive_connections", "keepalive_expiry"
+"""httpcore's pool stores these options and limits in attributes with a leading underscore."""
 
 
 def install(module: Any, registry: Any) -> None:
     require(module, (0, 25, 1))
-    sync = module.HTTPTransport
-    aio = module.AsyncHTTPTransport
-    plain_sync = sync.handle_request
-    plain_async = aio.handle_async_request
+    sync_class = module.HTTPTransport
+    async_class = module.AsyncHTTPTransport
+    original_handle = sync_class.handle_request
+    original_handle_async = async_class.handle_async_request
 
-    @wraps(plain_sync)
+    @wraps(original_handle)
     def handle_request(self: Any, request: Any) -> Any:
         if is_service(request.url.raw_host.decode()):
-            kind = with_method(sync, "handle_request", plain_sync)
-            if adapter := _adapter_of(self, kind, module, registry):
+            unpatched_class = with_method(sync_class, "handle_request", original_handle)
+            if adapter := _adapter_of(self, unpatched_class, module, registry):
                 return adapter.handle_request(request)
-        return plain_sync(self, request)
+        return original_handle(self, request)
 
-    @wraps(plain_async)
+    @wraps(original_handle_async)
     async def handle_async_request(self: Any, request: Any) -> Any:
         if is_service(request.url.raw_host.decode()):
-            kind = with_method(aio, "handle_async_request", plain_async)
-            if adapter := _adapter_of(self, kind, module, registry):
+            unpatched_class = with_method(
+                async_class, "handle_async_request", original_handle_async
+            )
+            if adapter := _adapter_of(self, unpatched_class, module, registry):
                 return await adapter.handle_async_request(request)
-        return await plain_async(self, request)
+        return await original_handle_async(self, request)
 
-    sync.close = _closing(sync.close)
-    sync.__exit__ = _closing(sync.__exit__)
-    aio.aclose = _async_closing(aio.aclose)
-    aio.__aexit__ = _async_closing(aio.__aexit__)
-    sync.handle_request = handle_request
-    aio.handle_async_request = handle_async_request
+    sync_class.close = _also_closing_adapter(sync_class.close)
+    sync_class.__exit__ = _also_closing_adapter(sync_class.__exit__)
+    async_class.aclose = _also_closing_async_adapter(async_class.aclose)
+    async_class.__aexit__ = _also_closing_async_adapter(async_class.__aexit__)
+    sync_class.handle_request = handle_request
+    async_class.handle_async_request = handle_async_request
 
 
-def _adapter_of(transport: Any, kind: Any, module: Any, registry: Any) -> Any:
-    """Return an adapter with a transport's settings, or None to send the request as usual."""
+def _adapter_of(transport: Any, unpatched_class: Any, module: Any, registry: Any) -> Any:
+    """Return an adapter with a transport's settings, or None to send the request as usual.
+
+    The adapter reaches each instance through an object of ``unpatched_class``. Such an object has
+    the attribute ``waypost_is_instance``, and gets no adapter of its own.
+    """
     adapter = transport.__dict__.get(POOLS)
     if adapter or hasattr(transport, "waypost_is_instance"):
         return adapter
@@ -57,8 +70,9 @@ def _adapter_of(transport: Any, kind: Any, module: Any, registry: Any) -> Any:
 
     try:
         pool = transport._pool
-        options = {name: getattr(pool, f"_{name}") for name in _OPTIONS}
-        options["limits"] = module.Limits(**{name: getattr(pool, f"_{name}") for name in _LIMITS})
+        options = {name: getattr(pool, f"_{name}") for name in _POOL_OPTIONS}
+        limits = {name: getattr(pool, f"_{name}") for name in _POOL_LIMITS}
+        options["limits"] = module.Limits(**limits)
         options["verify"] = pool._ssl_context or True
         backend = pool._network_backend
     except AttributeError as error:
@@ -66,30 +80,32 @@ def _adapter_of(transport: Any, kind: Any, module: Any, registry: Any) -> Any:
         warn_of_missing(module, attribute, "hosts that end in .waypost are not called by name")
         return None
 
-    def make(**settings: Any) -> Any:
-        inner = kind(**settings)
+    def make_transport(**settings: Any) -> Any:
+        inner = unpatched_class(**settings)
         inner._pool._network_backend = backend  # A custom backend may forbid some addresses.
         return inner
 
     is_async = isinstance(transport, module.AsyncHTTPTransport)
-    adapter = transport_over(module, make, balancer_for(registry), is_async=is_async, **options)
+    adapter = transport_over(
+        module, make_transport, balancer_for(registry), is_async=is_async, **options
+    )
     return transport.__dict__.setdefault(POOLS, adapter)
 
 
-def _closing(plain: Any) -> Any:
-    @wraps(plain)
+def _also_closing_adapter(original_close: Any) -> Any:
+    @wraps(original_close)
     def close(self: Any, *arguments: Any, **options: Any) -> None:
-        plain(self, *arguments, **options)
+        original_close(self, *arguments, **options)
         if adapter := self.__dict__.pop(POOLS, None):
             adapter.close()
 
     return close
 
 
-def _async_closing(plain: Any) -> Any:
-    @wraps(plain)
+def _also_closing_async_adapter(original_close: Any) -> Any:
+    @wraps(original_close)
     async def close(self: Any, *arguments: Any, **options: Any) -> None:
-        await plain(self, *arguments, **options)
+        await original_close(self, *arguments, **options)
         if adapter := self.__dict__.pop(POOLS, None):
             await adapter.aclose()
 

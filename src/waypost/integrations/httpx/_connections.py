@@ -1,7 +1,12 @@
 """The connections from httpx and httpx2 to instances.
 
-A request keeps its URL, which tracers and mocks read. The network backend of each instance's
-transport connects to that instance instead.
+A request keeps the URL with the service name, because tracers and mocks read it. To reach an
+instance anyway, the *network backend* of the instance's transport is replaced. That is the object
+with which httpcore, the layer below httpx, opens sockets.
+
+This module also keeps requests off connections that the server may be about to close (see
+``_calls.reuse``). ``_ExtraInfo`` retires connections that have been idle for too long, and
+``_ChunkedBody`` deals with servers that close the connection after a streamed response.
 """
 
 import asyncio
@@ -27,9 +32,9 @@ from waypost.model import Instance
 
 lookup_limit_s: Final = ContextVar[float | None]("lookup_limit_s", default=None)
 """The time limit for the current attempt's name lookup, or None for no limit."""
-_checked: Final = ContextVar[TrackedEndpoint | None]("checked", default=None)
-"""The instance that is being called, if the call checks the age of its connection."""
-_FOLLOWS_S: Final = 1.0
+_age_checked_endpoint: Final = ContextVar[TrackedEndpoint | None]("checked", default=None)
+"""The instance that is being called if the call avoids long-idle connections, or else None."""
+_BLAME_REUSE_S: Final = 1.0
 """How soon after a chunked response a lost request is blamed on the reuse of its connection.
 
 httpx does not report which connection failed, so the time is the only evidence. After this time,
@@ -48,13 +53,14 @@ def as_stream_of(module: Any, wrapper: type) -> Any:
 
 
 class InstanceTransport:
-    """A wrapper that applies the rules in ``reuse`` to the library's transport for one instance.
+    """A wrapper around the library's transport that connects it to one instance.
 
     Attributes:
         destination: The instance's address and name.
-        url_parts: The attributes of a URL to replace, if the backend cannot be replaced.
-        target: The value of the ``TARGET_HEADER`` for the instance.
-        needs_lookup: Whether the instance's host is a name.
+        url_parts: The host and port to put into each request's URL. This fallback is empty unless
+            the network backend could not be replaced.
+        target: The value of the header that tells the server which instance a request is meant for.
+        needs_lookup: Whether the instance's host is a DNS name instead of an IP address.
         reuse: What is known about the server's handling of idle connections.
         chunks_ended_s: The time at which the latest chunked response ended. The initial value is
             too early for any request to count as following it.
@@ -65,7 +71,7 @@ class InstanceTransport:
     ) -> None:
         self._transport = transport
         self._chunked_class = as_stream_of(module, _ChunkedBody)
-        transport.waypost_is_instance = True
+        transport.waypost_is_instance = True  # The client patch must not balance it again.
         self._lost_errors = module.RemoteProtocolError, module.ReadError, module.WriteError
 
         self.destination = destination
@@ -74,45 +80,45 @@ class InstanceTransport:
         self.target = target_of(instance.service, host, instance.port)
         self.needs_lookup = not is_ip_address(host)
         self.reuse = reuse_of(host, port)
-        self.chunks_ended_s = -_FOLLOWS_S
+        self.chunks_ended_s = -_BLAME_REUSE_S
         is_async = isinstance(transport, module.AsyncBaseTransport)
 
-        def wrap(backend: Any, core: Any) -> _RedirectedBackend:
+        def wrap(backend: Any, httpcore: Any) -> _RedirectedBackend:
             if is_async and self.needs_lookup:
-                backend = _ResolvingBackend(backend, core)
+                backend = _ResolvingBackend(backend, httpcore)
             return _RedirectedBackend(backend, host, port)
 
         self.url_parts: dict[str, object] = {}
         if not wrap_network_backend(module, transport, wrap, _WITHOUT_BACKEND):
             self.url_parts = {"raw_host": host.encode(), "port": port}
 
-    def handle_request(self, request: Any, checked: TrackedEndpoint | None) -> Any:
-        """Send a request. ``checked`` is the instance if the call avoids old connections."""
+    def handle_request(self, request: Any, age_checked: TrackedEndpoint | None) -> Any:
+        """Send a request. Pass the instance as ``age_checked`` to avoid long-idle connections."""
         if self.reuse.is_distrusted and "upgrade" not in request.headers:
             # The pool can hand a connection to another thread without noticing that its socket was
             # just closed. With this header, the connection never returns to the pool.
             request.headers["connection"] = "close"
 
         began_s = monotonic()
-        _checked.set(checked)
+        _age_checked_endpoint.set(age_checked)
         try:
-            return _note_response(self._transport.handle_request(request))
+            return _record_response_time(self._transport.handle_request(request))
         except self._lost_errors:
             self._note_lost(began_s)
             raise
         finally:
-            _checked.set(None)
+            _age_checked_endpoint.set(None)
 
-    async def handle_async_request(self, request: Any, checked: TrackedEndpoint | None) -> Any:
+    async def handle_async_request(self, request: Any, age_checked: TrackedEndpoint | None) -> Any:
         began_s = monotonic()
-        _checked.set(checked)
+        _age_checked_endpoint.set(age_checked)
         try:
-            return _note_response(await self._transport.handle_async_request(request))
+            return _record_response_time(await self._transport.handle_async_request(request))
         except self._lost_errors:
             self._note_lost(began_s)
             raise
         finally:
-            _checked.set(None)
+            _age_checked_endpoint.set(None)
 
     def close(self) -> None:
         self._transport.close()
@@ -127,19 +133,20 @@ class InstanceTransport:
             response.stream = self._chunked_class(self, response)
 
     def _note_lost(self, began_s: float) -> None:
-        """Distrust the server if a request was lost just after a chunked response."""
-        if began_s - self.chunks_ended_s < _FOLLOWS_S:
+        """Stop reusing connections if a request was lost just after a chunked response."""
+        if began_s - self.chunks_ended_s < _BLAME_REUSE_S:
             self.reuse.note_closed()
 
 
-def _note_response(response: Any) -> Any:
+def _record_response_time(response: Any) -> Any:
     """Record the time of a response on its connection, and return the response."""
     try:
         stream = response.extensions["network_stream"]
-        info = stream.get_extra_info
-        if type(info) is not _ExtraInfo:
-            info = stream.get_extra_info = _ExtraInfo(info)
-        info.responded_s = monotonic()
+        extra_info = stream.get_extra_info
+        if type(extra_info) is not _ExtraInfo:  # This is the connection's first response.
+            extra_info = _ExtraInfo(extra_info)
+            stream.get_extra_info = extra_info
+        extra_info.responded_s = monotonic()
     except (KeyError, AttributeError):  # A mocked response has no real stream.
         pass
     return response
@@ -154,27 +161,35 @@ class _ExtraInfo:
     """
 
     responded_s = inf
+    """The time of the latest response on the connection."""
 
     def __init__(self, method: Any) -> None:
-        # A reference cycle would keep the buffers of a closed stream in memory.
+        # Store the bound method as its function and a weak reference to its stream. A reference
+        # cycle would keep the buffers of a closed stream in memory.
         self._function = method.__func__
         self._stream = ref(method.__self__)
 
     def __call__(self, info: str) -> Any:
         value = self._function(self._stream(), info)
-        if info == "is_readable" and not value and (endpoint := _checked.get()):
-            return is_too_old(endpoint, self.responded_s, is_open=lambda: True)
+        if info == "is_readable" and not value:  # The connection is open and idle.
+            endpoint = _age_checked_endpoint.get()
+            if endpoint:
+                return is_too_old(endpoint, self.responded_s, is_open=lambda: True)
         return value
 
 
 class _ChunkedBody:
-    """A body that closes its connection, if necessary, before the pool can reuse it."""
+    """A chunked response body that decides at its end whether its connection may be reused.
+
+    If not, it closes the connection before the pool can give it to another request.
+    """
 
     def __init__(self, transport: InstanceTransport, response: Any) -> None:
         self._transport = transport
         self._stream = response.stream
         self._content_type = response.headers.get("content-type", "")
         self._socket = response.extensions["network_stream"]
+        # After the body, the socket is readable only if the server has closed it.
         self._is_closed = partial(self._socket.get_extra_info, "is_readable")
         self.close = getattr(self._stream, "close", None)
         self.aclose = getattr(self._stream, "aclose", None)
@@ -214,32 +229,33 @@ class _ResolvingBackend:
     name server would make every instance look unreachable.
     """
 
-    def __init__(self, backend: Any, core: Any) -> None:
-        self._core = core
+    def __init__(self, backend: Any, httpcore: Any) -> None:
+        self._httpcore = httpcore
         self._backend = backend
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._backend, name)
 
     async def connect_tcp(self, host: str, port: int, **options: Any) -> Any:
-        if (loop := any_loop.asyncio_loop()) is None:
+        loop = any_loop.asyncio_loop()
+        if loop is None:
             return await self._backend.connect_tcp(host, port, **options)
 
         try:
             async with asyncio.timeout(lookup_limit_s.get()):
                 results = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except TimeoutError as error:
-            raise self._core.ConnectTimeout(f"The lookup of {host} timed out.") from error
+            raise self._httpcore.ConnectTimeout(f"The lookup of {host} timed out.") from error
         except OSError as error:
-            raise self._core.ConnectError(error) from error
+            raise self._httpcore.ConnectError(error) from error
 
         addresses = [socket_address[0] for *_, socket_address in results]
-        *others, last = dict.fromkeys(addresses)
+        *others, last = dict.fromkeys(addresses)  # Remove duplicates, and keep the order.
 
-        # The async backend would try the addresses concurrently. Don't let one of them use up the
-        # caller's whole timeout.
-        brief = options | {"timeout": shorter(options.get("timeout"), CONNECT_S)}
+        # The addresses are tried in turn. All but the last get a short timeout, so that an
+        # unreachable address does not use up the caller's whole timeout.
+        short_options = options | {"timeout": shorter(options.get("timeout"), CONNECT_S)}
         for address in others:
-            with suppress(self._core.ConnectError, self._core.ConnectTimeout):
-                return await self._backend.connect_tcp(address, port, **brief)
+            with suppress(self._httpcore.ConnectError, self._httpcore.ConnectTimeout):
+                return await self._backend.connect_tcp(address, port, **short_options)
         return await self._backend.connect_tcp(last, port, **options)

@@ -1,4 +1,9 @@
-"""Passes the frames on an httpcore stream to an ``OpenWebSocket``."""
+"""Lets the balancer observe a WebSocket that was opened with httpx.
+
+After the upgrade, the caller reads and writes through the response's ``network_stream``. These
+classes wrap that stream (``_target``) and report its data and its end to an ``OpenWebSocket``
+(``_socket``).
+"""
 
 from typing import Any
 

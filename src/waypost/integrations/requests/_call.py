@@ -38,14 +38,14 @@ def send_by_name(
     for pool in pools.take_unused():
         pool.manager.disconnect()
 
-    sent = request
-    if "Proxy-Authorization" in sent.headers:  # A redirect adds the credentials for a proxy.
-        sent = sent.copy()
-        del sent.headers["Proxy-Authorization"]
+    outgoing = request
+    if "Proxy-Authorization" in outgoing.headers:  # A redirect adds the credentials for a proxy.
+        outgoing = outgoing.copy()
+        del outgoing.headers["Proxy-Authorization"]
 
     target = f"{url.path}?{url.query}"
-    called = (host, port, url.scheme == "https")
-    new_call = partial(_RequestsCall, router, pools, route, sent, target, called, options)
+    origin = (host, port, url.scheme == "https")
+    new_call = partial(_RequestsCall, router, pools, route, outgoing, target, origin, options)
     response = run_with_retry(
         new_call, adapter.max_retries, request.method or "", url.path, request.body
     )
@@ -58,29 +58,39 @@ def send_by_name(
 
 
 class InstanceAdapter(HTTPAdapter):
-    """The adapter for one instance. It calls the hooks of ``like``, which may be a subclass."""
+    """The adapter that sends the attempts for one instance.
+
+    ``parent`` is the adapter that is mounted in the session. It may belong to a subclass that
+    overrides methods such as ``cert_verify``, so this class calls those methods on the parent.
+    """
 
     waypost_is_instance = True
+    """Tells the client patch not to balance this adapter's requests again."""
 
-    def __init__(self, destination: Destination, like: HTTPAdapter) -> None:
+    def __init__(self, destination: Destination, parent: HTTPAdapter) -> None:
         super().__init__()
-        self._like = like
-        defaults = like.poolmanager.connection_pool_kw
+        self._parent = parent
+        defaults = parent.poolmanager.connection_pool_kw
         self.manager = InstanceManager(destination, defaults)
         self.poolmanager = self.manager
         self.destination = destination
 
     def cert_verify(self, conn: Any, url: str, verify: Any, cert: Any) -> None:
         # requests turns verification off if the URL's scheme is http, so pass the pool's scheme.
-        self._like.cert_verify(conn, f"{conn.scheme}:{url.partition(':')[2]}", verify, cert)
+        _, _, after_scheme = url.partition(":")
+        self._parent.cert_verify(conn, f"{conn.scheme}:{after_scheme}", verify, cert)
 
     def add_headers(self, request: Any, **options: Any) -> None:
-        self._like.add_headers(request, **options)
+        self._parent.add_headers(request, **options)
 
     def build_response(self, req: Any, resp: Any) -> requests.Response:
-        response = self._like.build_response(req, resp)
-        if self.destination.is_renamed and (location := response.headers.get("location")):
-            response.headers["location"] = as_called(location, self.destination, str(req.url))
+        response = self._parent.build_response(req, resp)
+        if self.destination.is_renamed:
+            # The instance was addressed by another name. Put the called name back into a redirect.
+            location = response.headers.get("location")
+            if location:
+                response.headers["location"] = as_called(location, self.destination, str(req.url))
+
         if self.destination.uses_tls and response.is_redirect:
             # Keep the caller's scheme. That prevents a downgrade of an https:// call, and lets an
             # http:// call continue in a session that has the adapter mounted only for http://.
@@ -93,10 +103,12 @@ class InstanceAdapter(HTTPAdapter):
     def build_connection_pool_key_attributes(
         self, request: Any, verify: Any, cert: Any = None
     ) -> Any:
-        return self._like.build_connection_pool_key_attributes(request, verify, cert)
+        return self._parent.build_connection_pool_key_attributes(request, verify, cert)
 
 
 class _RequestsCall(Urllib3Call[requests.Response]):
+    """One balanced call. The base class runs the retry loop, and calls ``send`` per attempt."""
+
     status_field = "status_code"
 
     def __init__(
@@ -106,13 +118,13 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         route: Route,
         request: requests.PreparedRequest,
         target: str,
-        called: tuple[str, int | None, bool],
+        origin: tuple[str, int | None, bool],
         options: Mapping[str, Any],
     ) -> None:
         self._pools = pools
         self._request = request
         self._options = options
-        self._host, self._port, self.needs_tls = called
+        self._host, self._port, self.needs_tls = origin
         super().__init__(
             router,
             route,
@@ -157,10 +169,15 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         return getattr(error, "request", None) is not None
 
     def exhausted(self, error: exceptions.MaxRetryError, last: Exception | None) -> Exception:
-        kind: Any = requests.exceptions.RetryError if last is None else type(last)
-        if isinstance(last, requests.ReadTimeout):
-            kind = requests.ConnectionError
-        final: Exception = kind(error, request=self._request)
+        """Return the exception that requests itself raises once its ``Retry`` is exhausted."""
+        error_class: Any
+        if last is None:  # The last call returned a response with a status that is retried.
+            error_class = requests.exceptions.RetryError
+        elif isinstance(last, requests.ReadTimeout):
+            error_class = requests.ConnectionError
+        else:
+            error_class = type(last)
+        final: Exception = error_class(error, request=self._request)
         return final
 
     def no_instance(self, why: str) -> Exception:

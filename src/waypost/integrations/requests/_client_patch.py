@@ -1,4 +1,9 @@
-"""Patches ``HTTPAdapter``, which custom adapters of requests also extend."""
+"""Patches requests, so that every session can call hosts that end in ".waypost".
+
+The patch is on ``HTTPAdapter``, which custom adapters also extend. On its first request to a
+service, an adapter gets an attribute (named by ``POOLS``) that holds one ``InstanceAdapter`` per
+instance. Those have the attribute ``waypost_is_instance``, so the patch lets their requests pass.
+"""
 
 import sys
 import weakref
@@ -22,13 +27,13 @@ def install(module: Any, registry: Any) -> None:
         require_supported(sys.modules["urllib3"])
     except UnsupportedVersionError:
         return  # The patch for urllib3 logs the warning.
-    require(module, (2, 32, 3))
+    require(module, oldest=(2, 32, 3))
 
-    kind = module.adapters.HTTPAdapter
-    plain_send = kind.send
-    plain_close = kind.close
+    adapter_class = module.adapters.HTTPAdapter
+    original_send = adapter_class.send
+    original_close = adapter_class.close
 
-    def by_name(
+    def send_to_service(
         adapter: Any,
         request: Any,
         stream: bool = False,
@@ -41,30 +46,32 @@ def install(module: Any, registry: Any) -> None:
         from waypost._calls.instance_pools import InstancePools
         from waypost.integrations.requests._call import InstanceAdapter, send_by_name
 
-        if (pools := adapter.__dict__.get(POOLS)) is None:
-            make = with_method(InstanceAdapter, "send", plain_send)
-            like = weakref.proxy(adapter)
-            pools = adapter.__dict__.setdefault(POOLS, InstancePools(lambda _, to: make(to, like)))
+        pools = adapter.__dict__.get(POOLS)
+        if pools is None:
+            unpatched_class = with_method(InstanceAdapter, "send", original_send)
+            parent = weakref.proxy(adapter)  # A cycle would keep a dropped adapter's pools open.
+            new_pools = InstancePools(lambda _, destination: unpatched_class(destination, parent))
+            pools = adapter.__dict__.setdefault(POOLS, new_pools)  # Another thread may be faster.
 
         options = {"stream": stream, "timeout": timeout, "verify": verify, "cert": cert}
         return send_by_name(adapter, router_of(balancer_for(registry)), pools, request, options)
 
-    @wraps(plain_send)
+    @wraps(original_send)
     def send(self: Any, request: Any, *arguments: Any, **options: Any) -> Any:
         if (
             ".waypost" in str(request.url).lower()  # This is faster than parsing every URL.
             and is_service(urlsplit(str(request.url)).hostname)
             and not hasattr(self, "waypost_is_instance")
         ):
-            return by_name(self, request, *arguments, **options)
-        return plain_send(self, request, *arguments, **options)
+            return send_to_service(self, request, *arguments, **options)
+        return original_send(self, request, *arguments, **options)
 
-    @wraps(plain_close)
+    @wraps(original_close)
     def close(self: Any) -> None:
-        plain_close(self)
+        original_close(self)
         if pools := self.__dict__.pop(POOLS, None):
             for pool in pools.take_all():
                 pool.close()
 
-    kind.send = send
-    kind.close = close
+    adapter_class.send = send
+    adapter_class.close = close

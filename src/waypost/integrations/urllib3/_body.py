@@ -1,4 +1,8 @@
-"""Connects a streamed urllib3 response to its ``OpenBody``. requests reads through it too."""
+"""Reports the reads and the end of a streamed urllib3 response to an ``OpenBody``.
+
+A call has already returned when its body is read. The ``OpenBody`` tells the balancer when the body
+ends, and whether it broke. Responses of requests are covered too, because they wrap urllib3's.
+"""
 
 from collections.abc import Callable, Generator
 from threading import get_ident
@@ -25,45 +29,52 @@ def follow(response: HTTPResponse, body: OpenBody) -> None:
 
 
 class _FollowedResponse(HTTPResponse):
-    open_body: OpenBody
-    _reader: int | None = None
-    """The thread that is reading. urllib3 closes a broken response before it raises the error."""
+    """A response that reports each read, and each way of closing it, to ``open_body``."""
 
-    def _follow(self, read: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        self._reader = get_ident()
+    open_body: OpenBody
+    _reading_thread: int | None = None
+    """The id of the thread that is inside a read, or None."""
+
+    def _read_and_report(self, read: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        self._reading_thread = get_ident()
         try:
             part = self.open_body.read(read, *arguments, **options)
         finally:
-            self._reader = None
+            self._reading_thread = None
         if self.isclosed():
             self.open_body.close()
         return part
 
-    def _close_body(self) -> None:
-        if self._reader != get_ident():
+    def _report_close(self) -> None:
+        """Report that the response was closed, unless a read on this thread is closing it.
+
+        urllib3 closes a broken response before it raises the error. Reporting that as an ordinary
+        close would hide the failure, which the read itself reports.
+        """
+        if self._reading_thread != get_ident():
             self.open_body.close()
 
     def read(self, *arguments: Any, **options: Any) -> Any:
-        return self._follow(super().read, *arguments, **options)
+        return self._read_and_report(super().read, *arguments, **options)
 
     def read1(self, *arguments: Any, **options: Any) -> Any:
-        return self._follow(super().read1, *arguments, **options)
+        return self._read_and_report(super().read1, *arguments, **options)
 
     def read_chunked(self, *arguments: Any, **options: Any) -> Generator[bytes]:
         chunks = super().read_chunked(*arguments, **options)
-        while (chunk := self._follow(next, chunks, None)) is not None:
+        while (chunk := self._read_and_report(next, chunks, None)) is not None:
             yield chunk
 
     def release_conn(self) -> None:
-        self._close_body()
+        self._report_close()
         super().release_conn()
 
     def shutdown(self) -> None:
-        self._close_body()
+        self._report_close()
         super().shutdown()
 
     def close(self) -> None:
-        self._close_body()
+        self._report_close()
         super().close()
 
 

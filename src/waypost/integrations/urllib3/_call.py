@@ -18,13 +18,26 @@ from waypost._calls.request import HeaderItems, bytes_of
 from waypost._calls.route import Route
 from waypost._protocol.calls.call_target import target_of
 from waypost.integrations.urllib3 import _body
-from waypost.integrations.urllib3._connections import Attempt, attempt, is_unsent, mark_unsent
+from waypost.integrations.urllib3._connections import (
+    Attempt,
+    current_attempt,
+    is_unsent,
+    mark_unsent,
+)
 
 _WHOLE_BODIES: Final = (bytes, str, NoneType)
+"""The types of request bodies that can be sent again, unlike a file or a generator."""
 _R = TypeVar("_R")
 
 
 class Urllib3Call(SyncCall[_R]):
+    """One balanced call through urllib3 or requests. ``_R`` is the library's response type.
+
+    ``SyncCall`` runs the attempts, and uses the methods here to inspect the request and its errors.
+    A subclass implements ``send``. The subclass for requests also overrides ``raw``, ``cause``,
+    ``is_seen_by_retry`` and ``exhausted``, because requests wraps urllib3's responses and errors.
+    """
+
     def __init__(
         self,
         router: CallRouter,
@@ -40,9 +53,10 @@ class Urllib3Call(SyncCall[_R]):
         self._headers = headers
         self._body = body
         self._timeout = timeout
-        self._total_s, self._connect_s, self.read_timeout_s = _parts_of(timeout)
+        self._total_s, self._connect_s, self.read_timeout_s = _split_timeout(timeout)
         timeout_s = self._total_s or timeout_of_call(self._connect_s, self.read_timeout_s)
-        super().__init__(router, route, method, isinstance(body, _WHOLE_BODIES), timeout_s)
+        can_resend = isinstance(body, _WHOLE_BODIES)
+        super().__init__(router, route, method, can_resend, timeout_s)
 
     def headers(self) -> HeaderItems:
         return self._headers.items()
@@ -100,14 +114,19 @@ class Urllib3Call(SyncCall[_R]):
         _body.follow(self.raw(response), body)
 
     def prepare(self, endpoint: TrackedEndpoint) -> Any:
-        """Pass an attempt's settings to its connection, and return its timeout."""
+        """Set up the next attempt, and return the ``timeout`` argument for the library.
+
+        urllib3 cannot pass other settings to a connection, so they go into a context variable.
+        """
         instance = endpoint.record.instance
-        limit_s = self.limit_s
+        limit_s = self.limit_s  # The time limit of this attempt, or infinity if it has none.
         target = target_of(instance.service, instance.host, instance.port)
-        checked = endpoint if self.checks_age else None
-        body_s = self.read_timeout_s or self._total_s
+        age_checked = endpoint if self.checks_age else None
+        body_timeout_s = self.read_timeout_s or self._total_s
         is_limited = limit_s < inf
-        attempt.set(Attempt(id(self), self.connect_s, target, checked, is_limited, body_s))
+        current_attempt.set(
+            Attempt(id(self), self.connect_s, target, age_checked, is_limited, body_timeout_s)
+        )
 
         if limit_s == inf:
             return self._timeout
@@ -116,7 +135,7 @@ class Urllib3Call(SyncCall[_R]):
         return Timeout(self._total_s, connect_s, read_s)
 
 
-def _parts_of(timeout: Any) -> tuple[float | None, float | None, float | None]:
+def _split_timeout(timeout: Any) -> tuple[float | None, float | None, float | None]:
     """Return the total, connect and read timeout. urllib3 itself rejects an invalid value."""
     if timeout is None or type(timeout) in (int, float):
         return None, timeout, timeout

@@ -1,4 +1,10 @@
-"""Patches urllib3's connection pools, because SDKs such as botocore call them directly."""
+"""Patches urllib3, so that every pool can call hosts that end in ".waypost".
+
+The patch is on the connection pools, because SDKs such as botocore call them without a manager. On
+its first request, the pool for a service gets an attribute (named by ``POOLS``) that holds a pool
+per instance. Those have the attribute ``waypost_is_instance``, so the patch lets their requests
+pass.
+"""
 
 from functools import partial, wraps
 from typing import Any
@@ -9,7 +15,7 @@ from waypost.integrations._patches import UnsupportedVersionError
 
 def require_supported(module: Any) -> None:
     """Raise ``UnsupportedVersionError`` if urllib3 is too old, or a fork has replaced it."""
-    require(module, (2, 0, 2))
+    require(module, oldest=(2, 0, 2))
     if hasattr(module, "backend"):  # Only the fork has this module, instead of ``http.client``.
         raise UnsupportedVersionError(
             f"Waypost cannot instrument this version of urllib3 ({module.__version__}), so urllib3 "
@@ -20,43 +26,48 @@ def require_supported(module: Any) -> None:
 
 def install(module: Any, registry: Any) -> None:
     require_supported(module)
-    kind = module.HTTPConnectionPool
-    manager = module.PoolManager
-    proxy = module.ProxyManager
-    plain_urlopen = kind.urlopen
-    plain_close = kind.close
-    plain_new_pool = manager._new_pool
-    through_proxy = proxy.connection_from_host
+    pool_class = module.HTTPConnectionPool
+    manager_class = module.PoolManager
+    proxy_manager_class = module.ProxyManager
+    original_urlopen = pool_class.urlopen
+    original_close = pool_class.close
+    original_new_pool = manager_class._new_pool
+    pool_through_proxy = proxy_manager_class.connection_from_host
 
-    @wraps(plain_urlopen)
+    @wraps(original_urlopen)
     def urlopen(self: Any, *arguments: Any, **options: Any) -> Any:
+        # ``self.pool`` is None once the pool is closed. urllib3 then raises its own error.
         if not is_service(self.host) or hasattr(self, "waypost_is_instance") or self.pool is None:
-            return plain_urlopen(self, *arguments, **options)
+            return original_urlopen(self, *arguments, **options)
         from waypost.integrations.urllib3._patched_pool import open_by_name
 
-        return open_by_name(self, balancer_for(registry), plain_urlopen, arguments, options)
+        return open_by_name(self, balancer_for(registry), original_urlopen, arguments, options)
 
-    @wraps(plain_close)
+    @wraps(original_close)
     def close(self: Any) -> None:
-        plain_close(self)
+        original_close(self)
         if pools := self.__dict__.pop(POOLS, None):
             for pool in pools.take_all():
                 pool.disconnect()
 
-    @wraps(plain_new_pool)
+    @wraps(original_new_pool)
     def new_pool(self: Any, scheme: str, host: str, *arguments: Any, **options: Any) -> Any:
-        pool = plain_new_pool(self, scheme, host, *arguments, **options)
-        if is_service(host) and (secure := self.pool_classes_by_scheme.get("https")):
+        pool = original_new_pool(self, scheme, host, *arguments, **options)
+        if is_service(host):
             # An instance may declare TLS, but a pool for http:// lacks the manager's TLS settings.
-            pool.waypost_secure_pool = partial(secure, **self.connection_pool_kw)
+            # Give the pool a factory for an HTTPS pool that has them.
+            https_pool_class = self.pool_classes_by_scheme.get("https")
+            if https_pool_class:
+                pool.waypost_secure_pool = partial(https_pool_class, **self.connection_pool_kw)
         return pool
 
-    @wraps(through_proxy)
+    @wraps(pool_through_proxy)
     def connection_from_host(self: Any, host: str | None, *arguments: Any, **options: Any) -> Any:
-        find = manager.connection_from_host if is_service(host) else through_proxy
+        # Services are called directly, even through a ``ProxyManager``.
+        find = manager_class.connection_from_host if is_service(host) else pool_through_proxy
         return find(self, host, *arguments, **options)
 
-    kind.urlopen = urlopen
-    kind.close = close
-    manager._new_pool = new_pool
-    proxy.connection_from_host = connection_from_host
+    pool_class.urlopen = urlopen
+    pool_class.close = close
+    manager_class._new_pool = new_pool
+    proxy_manager_class.connection_from_host = connection_from_host

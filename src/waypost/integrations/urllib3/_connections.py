@@ -1,9 +1,8 @@
 """The connections from urllib3 and requests to instances.
 
-Pools and connections have the host of the caller's URL, which tracers and mocks read. Only the
-socket goes to the instance. In addition, the connect timeout can be shortened without affecting
-uploads, errors before the request are marked, requests name their target, and the rules in
-``reuse`` apply.
+Pools and connections keep the host of the caller's URL, because tracers and mocks read it. Only the
+socket goes to the instance. Each instance has an ``InstanceManager``, which creates the pools.
+Their connections are ``InstanceConnection`` objects, which follow the ``current_attempt``.
 """
 
 import http.client
@@ -34,23 +33,28 @@ class Attempt(msgspec.Struct, frozen=True):
     connect_s: float = inf
     """The time limit for the connection. urllib3's own also applies while the body is sent."""
     target: str = ""
-    """The value of the ``TARGET_HEADER`` for the instance."""
-    checked: TrackedEndpoint | None = None
-    """The instance if the call avoids old connections (``checks_age``), or else None."""
+    """The value of the header that tells the server which instance the request is meant for."""
+    age_checked: TrackedEndpoint | None = None
+    """The instance that is being called if the call avoids long-idle connections, or else None."""
     is_limited: bool = False
-    """Whether the read timeout may be shorter than ``body_timeout_s``, which is the caller's."""
+    """Whether the attempt has its own time limit, which ends with the response headers."""
     body_timeout_s: float | None = None
+    """The caller's own read timeout, which applies again after the headers."""
 
 
-attempt: Final = ContextVar("waypost_attempt", default=Attempt())  # noqa: B039 (it is frozen)
+current_attempt: Final = ContextVar("waypost_attempt", default=Attempt())  # noqa: B039 (frozen)
 _UNSENT: Final = "waypost_unsent_by"
+"""The attribute of an exception in which ``mark_unsent`` stores the id of the call."""
 
+# ``InstanceConnection`` is a mixin, so it has a base class only for type checkers. The real
+# connection classes are taken from ``connectionpool``, because the test tool vcrpy replaces those
+# in ``connection`` while it records or replays requests.
 if TYPE_CHECKING:
     _Base = connection.HTTPConnection
-    _pooled = connection
+    _real_classes = connection
 else:
     _Base = object
-    _pooled = connectionpool  # During a cassette, vcrpy replaces the classes in ``connection``.
+    _real_classes = connectionpool
 
 
 def mark_unsent(error: Exception, call_id: int) -> None:
@@ -72,20 +76,31 @@ def is_unsent(error: object, call_id: int) -> bool:
 
 
 class InstanceConnection(_Base):
+    """A mixin for urllib3's connection classes, which adds what a balanced call needs.
+
+    - ``connect`` has a shorter timeout, and marks its errors as safe to retry.
+    - ``endheaders`` adds the header that names the instance.
+    - ``getresponse`` restores the caller's read timeout after the headers.
+    - ``is_connected`` refuses to reuse a connection that the server may be about to close, because
+      it has been idle for long or has just carried a chunked response. See ``_calls.reuse``.
+    """
+
     address: tuple[str, int]
+    """The host and port of the instance. The pool sets this attribute."""
     _chunked_type: str | None = None
     """The content type of the previous response, if that response was chunked."""
     _responded_s = inf
+    """The time of the previous response, or infinity if there was none."""
 
     def connect(self) -> None:
         self._chunked_type = None
         timeout_s = Timeout.resolve_default_timeout(self.timeout)
-        self.timeout = shorter(timeout_s, attempt.get().connect_s)
+        self.timeout = shorter(timeout_s, current_attempt.get().connect_s)
 
         try:
             super().connect()
         except Exception as error:
-            mark_unsent(error, attempt.get().call_id)
+            mark_unsent(error, current_attempt.get().call_id)
             raise
         finally:
             self.timeout = timeout_s
@@ -93,20 +108,21 @@ class InstanceConnection(_Base):
 
     def endheaders(self, *arguments: Any, **options: Any) -> None:
         # Add the header here, because the caller's headers must not change and copying is slower.
-        http.client.HTTPConnection.putheader(self, TARGET_HEADER, attempt.get().target)
+        http.client.HTTPConnection.putheader(self, TARGET_HEADER, current_attempt.get().target)
         super().endheaders(*arguments, **options)
 
     def getresponse(self) -> Any:
-        current = attempt.get()
+        current = current_attempt.get()
         response_class = self.response_class
         if current.is_limited:
+            # ``begin_response`` reads the headers, and then sets the socket's timeout for the body.
             limited: Any = partial(begin_response, response_class, current.body_timeout_s)
             self.response_class = limited
 
         try:
             response = super().getresponse()
         except ConnectionError:
-            if self._chunked_type is not None:
+            if self._chunked_type is not None:  # The server may close after each chunked response.
                 reuse_of(*self.address).note_closed()
             raise
         finally:
@@ -119,7 +135,7 @@ class InstanceConnection(_Base):
     @property
     def is_connected(self) -> bool:
         """Whether the connection can be reused. The pool checks this before each request."""
-        endpoint = attempt.get().checked
+        endpoint = current_attempt.get().age_checked
         if endpoint and is_too_old(endpoint, self._responded_s, self._is_open):
             return False
         if self._chunked_type is not None and self.sock is not None:
@@ -133,16 +149,19 @@ class InstanceConnection(_Base):
 
 
 # These classes have the names of urllib3's classes, because the names appear in error messages.
-class HTTPConnection(InstanceConnection, _pooled.HTTPConnection):
+class HTTPConnection(InstanceConnection, _real_classes.HTTPConnection):
     pass
 
 
-class HTTPSConnection(InstanceConnection, _pooled.HTTPSConnection):
+class HTTPSConnection(InstanceConnection, _real_classes.HTTPSConnection):
     pass
 
 
-def _unless_replaced(own: type, pool_class: Any) -> Any:
-    """Return a ``ConnectionCls`` that gives way to a test tool's stub, such as that of vcrpy."""
+def _connection_class_property(own: type, pool_class: Any) -> Any:
+    """Return a ``ConnectionCls`` property whose value is normally the class ``own``.
+
+    If a test tool such as vcrpy has put a stub into ``pool_class``, the value is the stub.
+    """
 
     def connection_class(_pool: object) -> Any:
         current = pool_class.ConnectionCls
@@ -152,11 +171,11 @@ def _unless_replaced(own: type, pool_class: Any) -> Any:
 
 
 class HTTPConnectionPool(RedirectedPool):
-    ConnectionCls: Any = _unless_replaced(HTTPConnection, urllib3.HTTPConnectionPool)
+    ConnectionCls: Any = _connection_class_property(HTTPConnection, urllib3.HTTPConnectionPool)
 
 
 class HTTPSConnectionPool(RedirectedPool, urllib3.HTTPSConnectionPool):
-    ConnectionCls: Any = _unless_replaced(HTTPSConnection, urllib3.HTTPSConnectionPool)
+    ConnectionCls: Any = _connection_class_property(HTTPSConnection, urllib3.HTTPSConnectionPool)
 
 
 class InstanceManager(urllib3.PoolManager):
@@ -173,18 +192,18 @@ class InstanceManager(urllib3.PoolManager):
         self.connection_pool_kw = defaults
 
         address = destination.host, destination.port
-        self._keeps_host = use_pools(
+        self._redirects_sockets = use_pools(
             self,
             http=partial(HTTPConnectionPool, address),
             https=partial(HTTPSConnectionPool, address),
         )
 
-        # ``_keeps_host`` is False if the pools could not be replaced. They then get the instance's
-        # address as their host, from which urllib3 would derive the wrong header.
-        is_derived = self._keeps_host and not destination.is_renamed
-        self.host_header = "" if is_derived else destination.authority
+        # If the pool classes could not be replaced, the pools get the instance's address as their
+        # host instead. urllib3 would derive the wrong ``Host`` header from that address.
+        derives_right_host = self._redirects_sockets and not destination.is_renamed
+        self.host_header = "" if derives_right_host else destination.authority
         self._latest: tuple[object, Any] = None, None
-        """The latest lookup and its pool. urllib3's lookup takes 3% of a call's CPU time."""
+        """The latest lookup and its pool, cached because a lookup takes 3% of a call's CPU time."""
 
     def connection_from_host(
         self,
@@ -198,23 +217,25 @@ class InstanceManager(urllib3.PoolManager):
         if lookup == latest_lookup:
             return pool
 
-        to = self.destination
+        destination = self.destination
         options = dict(pool_kwargs or {})
-        if to.uses_tls:
-            name = self.connection_pool_kw.get("server_hostname") or to.name
+        if destination.uses_tls:
+            name = self.connection_pool_kw.get("server_hostname") or destination.name
             options.setdefault("server_hostname", name)
-            if to.mutual_tls:
+            if destination.mutual_tls:
                 options.update(
-                    ssl_context=to.mutual_tls, assert_hostname=None, assert_fingerprint=None
+                    ssl_context=destination.mutual_tls,
+                    assert_hostname=None,
+                    assert_fingerprint=None,
                 )
             # The default port of the URL's scheme must not appear in ``Host``.
             if scheme == "http" and port == 80:
                 port = None
             scheme = "https"
 
-        if not self._keeps_host:
-            host = to.host
-            port = to.port
+        if not self._redirects_sockets:
+            host = destination.host
+            port = destination.port
 
         pool = super().connection_from_host(host, port, scheme, options)
         self._latest = lookup, pool

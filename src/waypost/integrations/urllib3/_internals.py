@@ -8,7 +8,7 @@ import urllib3
 
 from waypost.integrations._library_changes import warn_of_missing
 
-# During a cassette, vcrpy replaces the class in ``urllib3.connection``.
+# This is urllib3's real class. The test tool vcrpy may replace the one in ``urllib3.connection``.
 PlainConnection: Any = vars(urllib3.connectionpool)["HTTPConnection"]
 
 
@@ -31,6 +31,7 @@ class RedirectedPool(urllib3.HTTPConnectionPool):
 
 
 def _open_socket(connection: Any) -> Any:
+    """Open a socket to the instance, using a temporary connection object with its address."""
     return PlainConnection(
         *connection.address,
         timeout=connection.timeout,
@@ -41,14 +42,16 @@ def _open_socket(connection: Any) -> Any:
 
 def use_pools(manager: Any, **by_scheme: Any) -> bool:
     """Make a ``PoolManager`` create ``RedirectedPool`` objects. Return False if it cannot."""
-    for owner, name in (
+    required_attributes = (
         (manager, "PoolManager.pool_classes_by_scheme"),
         (urllib3.HTTPConnectionPool, "HTTPConnectionPool.ConnectionCls"),
         (urllib3.HTTPConnectionPool, "HTTPConnectionPool._new_conn"),
         (PlainConnection, "HTTPConnection._new_conn"),
         (PlainConnection, "HTTPConnection._send_output"),  # urllib3-future lacks ``http.client``.
-    ):
-        if not hasattr(owner, name.partition(".")[2]):
+    )
+    for owner, name in required_attributes:
+        _, _, attribute = name.partition(".")
+        if not hasattr(owner, attribute):
             warn_of_missing(
                 urllib3,
                 name,

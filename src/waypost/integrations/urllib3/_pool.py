@@ -36,6 +36,7 @@ class NamedPool(HTTPConnectionPool):
         host: str,
         port: int | None,
     ) -> None:
+        # urllib3's constructor is not called, because this pool has no connections of its own.
         self.router = router
         self.instance_pools = instance_pools
         self.defaults = defaults
@@ -54,12 +55,17 @@ class NamedPool(HTTPConnectionPool):
 
         new_call = partial(_PoolCall, self, method, url, timeout, options)
         response = run_with_retry(new_call, retries, method, url, options.get("body"))
-        if self.scheme == "https" and (location := response.get_redirect_location()):
-            response.headers["location"] = with_scheme(location, self.host, "https")
+
+        if self.scheme == "https":  # A redirect within the service must not downgrade the call.
+            location = response.get_redirect_location()
+            if location:
+                response.headers["location"] = with_scheme(location, self.host, "https")
         return response
 
 
 class _PoolCall(Urllib3Call[BaseHTTPResponse]):
+    """One balanced call. The base class runs the retry loop, and calls ``send`` per attempt."""
+
     status_field = "status"
 
     def __init__(
@@ -79,7 +85,7 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
         manager = named.instance_pools.of(
             service, endpoint, named.host, named.port, self.needs_tls, self.settings.server_name
         )
-        to = manager.destination
+        destination = manager.destination
         pool: HTTPConnectionPool = manager.connection_from_host(
             named.host, named.port, named.scheme
         )
@@ -94,10 +100,12 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
             self.method, self._target, retries=_NO_RETRY, timeout=timeout, **options
         )
 
-        if to.is_renamed and (location := response.headers.get("location")):
+        # If the instance was addressed by another name, put the called name back into a redirect.
+        location = response.headers.get("location") if destination.is_renamed else None
+        if location:
             scheme = named.scheme or "http"
             origin = f"{scheme}://{host_header(named.host, named.port, scheme)}"
-            response.headers["location"] = as_called(location, to, origin)
+            response.headers["location"] = as_called(location, destination, origin)
         return response
 
     def discard(self, response: BaseHTTPResponse) -> None:

@@ -23,6 +23,7 @@ def run_with_retry(
     position = None
     while True:
         if body is not None:
+            # The first call records the position of a file, and later calls rewind to it.
             position = set_file_position(body, position)
 
         call = new_call()
@@ -59,12 +60,16 @@ def _after_error(
     if outcome == "client_error" or not call.is_seen_by_retry(error):
         raise error
 
-    # urllib3 repeats any method after a TLS error, even if the request was sent.
+    # Check for safety here, because urllib3 repeats any method after a TLS error, even if the
+    # request was sent.
     is_allowed = not retries.allowed_methods or method.upper() in retries.allowed_methods
     is_safe = outcome == "failed_before_sending" or (is_allowed and _can_resend(body))
+    # ``Retry(False)`` never repeats. Keep it, because it raises the cause, not ``MaxRetryError``.
+    is_disabled = retries.total is False
     # The default repeats a failed request without a pause, which the balancer has done already.
-    if retries is Retry.DEFAULT or not (is_safe or retries.total is False):
-        retries = retries.new(total=0)
+    is_default = retries is Retry.DEFAULT
+    if is_default or not (is_safe or is_disabled):
+        retries = retries.new(total=0)  # ``increment`` then raises instead of allowing a retry.
 
     cause = call.cause(error)
     try:
@@ -75,12 +80,15 @@ def _after_error(
         for note in getattr(error, "__notes__", ()):
             final.add_note(note)
         raise final from cause
-    raise error
+    raise error  # The cause was suppressed above. Raise the library's own exception instead.
 
 
 def _can_resend(body: object) -> bool:
     """Return False for a body that would be empty the second time, such as a generator."""
-    return hasattr(body, "seek") or not (hasattr(body, "__next__") or hasattr(body, "read"))
+    if hasattr(body, "seek"):
+        return True
+    is_consumed = hasattr(body, "__next__") or hasattr(body, "read")
+    return not is_consumed
 
 
 def _pool_of(call: Urllib3Call[Any]) -> HTTPConnectionPool:

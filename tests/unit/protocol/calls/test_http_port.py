@@ -6,7 +6,7 @@ from waypost._client.provider.check import Check, complete_checks
 from waypost._protocol.calls.destinations import GrpcPort, WantedPort, destination_of
 from waypost._server.api.prometheus.targets import address_of
 from waypost.model import Instance
-from waypost.simple import url_of
+from waypost.simple._urls import url_of
 
 BOTH = {"http": 81, "https": 82}
 

@@ -1,0 +1,118 @@
+"""Carries out one RPC of an asyncio channel on the instances of a service.
+
+``run_rpc`` finds the service and prepares an ``AioGrpcCall``. A unary RPC then runs in that call's
+retry loop. A streaming RPC is handled by ``run_stream``, and is not retried once it is open.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from math import inf
+from time import monotonic
+from typing import Any
+
+import grpc
+from grpc.aio import AioRpcError, Metadata
+
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.retries import Wait
+from waypost._calls.loops import AsyncCall
+from waypost.integrations.grpc._call import GrpcCall
+from waypost.integrations.grpc._internals import CONNECTING
+from waypost.integrations.grpc._sub_channels import STATE_POLL_S, NamedMethod
+
+_LOCAL_CANCELLATIONS = ("Locally cancelled by application!", "Cancelled upon garbage collection!")
+"""The details that tell a caller's own cancellation from a server's, which has the same code."""
+
+
+class AioGrpcCall(GrpcCall, AsyncCall[Any]):
+    """One call on an asyncio channel, with all of its attempts."""
+
+    async def send(self, endpoint: TrackedEndpoint) -> Any:
+        """Make one attempt of a unary call. Return gRPC's call object and the response."""
+        if channel := self.channel_to_connect(endpoint):
+            await _connects(channel, min(self.connect_s, self.limit_s))
+            self.require_connected(channel)
+
+        timeout = None if self.limit_s == inf else self.limit_s
+        options = self.attempt_options() if self.options else self.options
+        invoke = self.rpc.at(self, endpoint)
+        call = invoke(self.request, timeout=timeout, **options)
+
+        try:
+            return call, await call
+        except AioRpcError as error:
+            self.note_error(error, endpoint)
+            raise
+
+    def no_instance(self, why: str) -> Exception:
+        return AioRpcError(self.no_instance_code, Metadata(), Metadata(), why)
+
+
+async def run_rpc(
+    method: NamedMethod,
+    request: Any,
+    deadline_s: float | None,
+    options: dict[str, Any],
+    perform: Callable[[AioGrpcCall], Awaitable[Any]],
+) -> Any:
+    """Find the service, prepare a call, and carry it out with ``perform``.
+
+    ``deadline_s`` is a time on the monotonic clock, or None if the caller has set no timeout.
+    """
+    router = method.channel.router
+    host = method.channel.host
+    route = router.routes.get(host) or await router.find_async(host)
+    assert route is not None
+
+    for sub_channel in method.channel.subs.take_unused():
+        await sub_channel.channel.close()
+
+    timeout_s = None if deadline_s is None else max(0, deadline_s - monotonic())
+    # The list of instances may be out of date. Wait for the registry only after computing the
+    # timeout, so that this wait does not shorten it.
+    if route.service.must_catch_up():
+        await route.catch_up()
+
+    call = AioGrpcCall(method, route, request, timeout_s, options)
+    while options and call.waits_for_instance:  # Only the option ``wait_for_ready`` waits here.
+        await asyncio.sleep(STATE_POLL_S)
+        call.limit_to_time_left()
+    return await perform(call)
+
+
+async def run_stream(opened: "asyncio.Future[Any]", call: AioGrpcCall) -> None:
+    """Open a stream, pass it to ``opened``, and wait until the stream ends."""
+    grpc_call = None
+    status: tuple[Any, ...] = ()  # The arguments of ``closed``. It has none if the caller gave up.
+    try:
+        # Choose an instance. Each step is a pause, or the channel of an instance to try.
+        for step in call.candidates():
+            if isinstance(step, Wait):
+                await call.route.pause(step)
+            elif await _connects(step, call.connect_wait_s):
+                break
+
+        grpc_call = call.open()
+        opened.set_result(grpc_call)
+
+        code = await grpc_call.code()
+        details = await grpc_call.details()
+        has_caller_given_up = code is grpc.StatusCode.CANCELLED and details in _LOCAL_CANCELLATIONS
+        if not has_caller_given_up:
+            status = code, details, await grpc_call.trailing_metadata()
+    finally:
+        if grpc_call is not None:
+            grpc_call.cancel()
+        call.closed(*status)
+
+
+async def _connects(channel: grpc.aio.Channel, timeout_s: float | None) -> bool:
+    """Connect a channel. Return False if that fails, and True if it succeeds or time runs out."""
+    state = channel.get_state(try_to_connect=True)
+    with suppress(TimeoutError):
+        while state in CONNECTING:
+            async with asyncio.timeout(timeout_s):
+                await channel.wait_for_state_change(state)
+            state = channel.get_state(try_to_connect=True)
+    return state is not grpc.ChannelConnectivity.TRANSIENT_FAILURE

@@ -1,0 +1,81 @@
+"""The URL and stream classes that Waypost adds to httpx and httpx2.
+
+Each library accepts only subclasses of its own types, so ``HttpxLibrary`` combines these classes
+with the base classes of one library.
+"""
+
+from collections.abc import AsyncIterator, Iterator
+from typing import Any, Self
+
+from waypost._calls.open_body import OpenBody
+from waypost.integrations.httpx._connections import as_stream_of
+
+
+class _InstanceUrl:
+    """A mixin for the library's ``URL`` that turns three read-only properties into attributes.
+
+    A copy of a URL can then be given another host, port or scheme. Parsing a new URL instead would
+    make each call about 20% slower.
+    """
+
+    raw_host = b""
+    port = 0
+    raw_scheme = b""
+
+
+class _FollowedStream:
+    """A response stream that reports its reads and its end to an ``OpenBody``.
+
+    Through the ``OpenBody``, a call that has returned its response learns how the body ends.
+    """
+
+    def __init__(self, stream: Any, body: OpenBody) -> None:
+        self._stream = stream
+        self._body = body
+
+    def __iter__(self) -> Iterator[bytes]:
+        return self._body.chunks(iter(self._stream))
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return self._body.async_chunks(aiter(self._stream))
+
+    def close(self) -> None:
+        self._body.close()
+        self._stream.close()
+
+    async def aclose(self) -> None:
+        self._body.close()
+        await self._stream.aclose()
+
+
+class _NoBody:
+    """The stream of a request without a body.
+
+    httpx's own stream has one empty chunk, whose encoding takes about 1% of a call's CPU time.
+    """
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(())
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> bytes:
+        raise StopAsyncIteration
+
+
+class HttpxLibrary:
+    """The ``httpx`` or ``httpx2`` module, together with subclasses of its URL and stream types.
+
+    Attributes:
+        module: The library.
+        url_class: A URL class whose host, port and scheme can be assigned.
+        body_class: A wrapper for a response's stream, which tells the call when the body ends.
+        no_body: The stream that all requests without a body share.
+    """
+
+    def __init__(self, module: Any) -> None:
+        self.module = module
+        self.url_class: Any = type("URL", (_InstanceUrl, module.URL), {})
+        self.body_class: Any = as_stream_of(module, _FollowedStream)
+        self.no_body: Any = as_stream_of(module, _NoBody)()

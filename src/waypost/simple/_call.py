@@ -1,0 +1,217 @@
+"""One request of a ``ServiceConsumer``, with its attempts on one or more providers."""
+
+from collections.abc import Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
+
+from waypost._balance.affinity import AffinityKey
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.outcome import Outcome
+from waypost._balance.retries import NO_OTHER_INSTANCE
+from waypost._calls.balancer import CallRouter, shared_route
+from waypost._calls.call import timeout_of_call
+from waypost._calls.failover import Step
+from waypost._calls.loops import SyncCall
+from waypost._calls.mutual_tls import context_for
+from waypost._calls.request import HeaderItems
+from waypost._client.consumer.service import LiveService
+from waypost._protocol.calls.call_target import TARGET_HEADER, target_of
+from waypost.errors import NoInstance
+from waypost.integrations.httpx._call import classify_httpx_error, timeouts_of_attempt
+from waypost.simple._http_clients import PROVIDER_EXTENSION, HttpClients
+from waypost.simple._registry import ServiceRegistry
+from waypost.simple._urls import origin_of, url_of
+
+if TYPE_CHECKING:
+    import httpx2
+
+
+class RequestOptions(TypedDict, total=False):
+    """The keyword arguments of ``httpx2.Client.request``, which validates their values.
+
+    Attributes:
+        content: The raw request body.
+        data: Form fields to send as the body.
+        files: Files to upload as a multipart body.
+        json: An object to send as a JSON body.
+        params: Query parameters to add to the URL.
+        headers: Request headers.
+        cookies: Cookies to send.
+        auth: Credentials or an authentication handler.
+        follow_redirects: Whether to follow redirects. Defaults to False.
+        timeout: The timeout for each attempt, in seconds or as an ``httpx2.Timeout``.
+        extensions: Low-level request extensions.
+    """
+
+    content: Any
+    data: Any
+    files: Any
+    json: Any
+    params: Any
+    headers: Any
+    cookies: Any
+    auth: Any
+    follow_redirects: bool
+    timeout: Any
+    extensions: Any
+
+
+class Choice(NamedTuple):
+    """The provider that ``get_service_url`` most recently picked for one scheme, host and port."""
+
+    registry: ServiceRegistry
+    service: LiveService
+    endpoint: TrackedEndpoint
+    """The provider's instance, with the statistics that the balancer keeps for it."""
+    is_ambiguous: bool
+    """Whether a provider of another service has the same scheme, host and port."""
+    key: AffinityKey | None
+    tls_name: str
+    """The name that the certificate must have.
+
+    The host in the URL cannot be that name, because the provider has chosen the host itself.
+    """
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the provider has left its service, or the service is no longer watched."""
+        if self.service.is_released:
+            return True
+        return self.service.pool.find(self.endpoint.id) is not self.endpoint
+
+
+class ProviderCall(SyncCall["httpx2.Response"]):
+    """An HTTP request that is sent to the chosen provider and may fail over to other providers.
+
+    The base class runs the retry loop, with the same rules as in the httpx and requests
+    integrations. It gets the provider for each attempt from ``first`` or ``next_step``, passes it
+    to ``send``, and asks ``classify`` what an exception means.
+    """
+
+    _has_sent = False
+    """Whether the current attempt has begun to send its request."""
+    status_field = "status_code"
+
+    def __init__(
+        self,
+        router: CallRouter,
+        http: HttpClients,
+        choice: Choice,
+        method: str,
+        url: str,
+        options: RequestOptions,
+    ) -> None:
+        import httpx2
+
+        self._library = httpx2
+        self._http = http
+        self._url = url
+        self._options = options
+        self.key = choice.key
+
+        base = url_of(choice.endpoint.instance).rstrip("/")
+        self._suffix = url.removeprefix(base)
+        """The path and query that the caller has appended to the provider's base URL."""
+        self.needs_tls = url.startswith("https:")
+        self._tls_name = choice.tls_name
+        # If two services share the address, an open connection may have been verified for the
+        # name of the other one.
+        self._may_reuse = not (self.needs_tls and choice.is_ambiguous)
+        # Fail over only if the URL definitely belongs to this service. If the base URL ends with
+        # "/api", then "/api/items" belongs to it, but "/api2" does not.
+        is_under_base = not self._suffix or self._suffix.startswith(("/", "?"))
+        self._may_fail_over = is_under_base and not choice.is_ambiguous
+        self._chosen = choice.endpoint
+
+        self._headers = httpx2.Headers(options.get("headers"))
+        timeouts = http.timeouts_of(options)
+        self._timeouts = timeouts
+        self.read_timeout_s = timeouts["read"]
+        timeout_s = timeout_of_call(timeouts["connect"], timeouts["read"])
+
+        route = shared_route(choice.service)
+        super().__init__(router, route, method, _is_replayable(options), timeout_s)
+
+    def target(self) -> str:
+        return self._library.URL(self._url).raw_path.decode()
+
+    def headers(self) -> HeaderItems:
+        return self._headers.raw
+
+    def first(self) -> Step:
+        return self._chosen
+
+    def send(self, endpoint: TrackedEndpoint) -> "httpx2.Response":
+        url = self._url
+        if endpoint is not self._chosen:  # Move the path and query to the other provider's URL.
+            base = url_of(endpoint.instance)
+            url = base.rstrip("/") + self._suffix if self._suffix else base
+
+        is_first_attempt = len(self.tried) == 1  # ``tried`` already includes this attempt.
+        keep_alive = self._may_reuse and self.is_idempotent and is_first_attempt
+        instance = endpoint.instance
+        if mutual_tls := context_for(instance, self.route.service):
+            client = self._http.secured_client(mutual_tls, keep_alive=keep_alive)
+        else:
+            client = self._http.client(keep_alive=keep_alive)
+        self._has_sent = False
+
+        # Add this attempt's headers, timeout and extensions to a copy of the caller's options.
+        options = self._options.copy()
+        headers = self._library.Headers(self._headers)
+        options["headers"] = headers
+        headers[TARGET_HEADER] = target_of(instance.service, instance.host, instance.port)
+        if server_name := self.settings.server_name:
+            headers.setdefault("host", server_name)
+
+        options["timeout"] = self._library.Timeout(**timeouts_of_attempt(self._timeouts, self))
+        callers_extensions: Mapping[str, Any] = options.get("extensions") or {}
+        extensions: dict[str, Any] = dict(callers_extensions)
+        extensions.setdefault("sni_hostname", server_name or self._tls_name)
+        extensions["trace"] = partial(self._trace, callers_extensions.get("trace"))
+        extensions[PROVIDER_EXTENSION] = origin_of(str(self._library.URL(url)))
+        options["extensions"] = extensions
+        return client.request(self.method, url, **options)
+
+    def _trace(self, callers_trace: Any, event: str, details: Any) -> None:
+        """Follow an attempt through httpcore's trace events, and pass them on to the caller."""
+        if event.endswith("receive_response_body.started"):
+            # The attempt's time limit ends with the headers. httpcore reads this value next.
+            details["request"].extensions["timeout"]["read"] = self.read_timeout_s
+        if event.endswith("send_request_headers.started"):
+            self._has_sent = True
+        if callers_trace is not None:
+            callers_trace(event, details)
+
+    def classify(self, error: Exception) -> Outcome:
+        outcome = classify_httpx_error(self._library, error)
+        # A connection error after sending has begun is not the provider's. It belongs to a redirect
+        # or to a call that the request body made, so the provider may have seen the request.
+        is_from_later_request = outcome == "failed_before_sending" and self._has_sent
+        return "failed_after_sending" if is_from_later_request else outcome
+
+    def is_pool_full(self, error: Exception) -> bool:
+        return isinstance(error, self._library.PoolTimeout)
+
+    def is_timeout(self, error: Exception) -> bool:
+        return isinstance(error, self._library.TimeoutException)
+
+    def no_instance(self, why: str) -> Exception:
+        return self._library.ConnectError(why) if self.tried else NoInstance(why)
+
+    def next_step(self) -> Step:
+        step = super().next_step()
+        if step is self._chosen or not isinstance(step, TrackedEndpoint):
+            return step  # This step does not move the request to another provider.
+
+        # A provider's own URL decides the scheme, so failing over could downgrade the request.
+        is_downgrade = self.needs_tls and not url_of(step.instance).startswith("https:")
+        return step if self._may_fail_over and not is_downgrade else NO_OTHER_INSTANCE
+
+
+def _is_replayable(options: RequestOptions) -> bool:
+    """Return True if the request body can be sent twice, unlike a file or a generator."""
+    if options.get("files"):
+        return False
+    bodies = options.get("content"), options.get("data")
+    return all(isinstance(body, bytes | str | Mapping | None) for body in bodies)
