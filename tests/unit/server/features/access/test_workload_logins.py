@@ -71,7 +71,7 @@ from waypost._server.features.access import (
 )
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.pki.cluster_secret import generate_cluster_secret
-from waypost._server.registry.auth.access_warnings import _exposure
+from waypost._server.registry.auth.access_warnings import _exposure_message
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.token_expiry import tokens_left_ms
 from waypost._server.tenants import account_at
@@ -168,7 +168,7 @@ async def test_advice_about_a_token_fits_a_workload(node: Server, rule: TrustRul
 
     with pytest.raises(Unauthenticated, match="needs a rule"):
         await read_status(connection_string_for(node, issued.token))
-    assert "'waypost revoke orders@prod'" in _exposure(issued.identity, "127.0.0.9")
+    assert "'waypost revoke orders@prod'" in _exposure_message(issued.identity, "127.0.0.9")
 
 
 async def test_spiffe_bundle_admits_only_svids_of_its_domain(node: Server, rule: TrustRule) -> None:
