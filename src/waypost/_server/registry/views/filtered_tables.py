@@ -5,7 +5,7 @@ Each class wraps an unfiltered table, ``_whole``, and implements the same protoc
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from msgspec import structs
 
@@ -34,8 +34,28 @@ from waypost._server.registry.reads.catalog_reader import (
 )
 from waypost.model import Change, InstanceId, InstanceKey, Revision, ServiceName
 
-if TYPE_CHECKING:
-    from waypost._server.registry.views.filtered_catalog import FilteredCatalog
+
+class Visibility(Protocol):
+    """Decides what one identity may see. ``FilteredCatalog`` implements this protocol."""
+
+    def allows(self, name: ServiceName) -> bool:
+        """Return True if the identity may see a service."""
+        ...
+
+    def require(self, name: ServiceName) -> None:
+        """Raise ``Denied`` if the identity may not see a service."""
+
+    def shows_node(self, name: NodeName) -> bool:
+        """Return True if the identity may see a node."""
+        ...
+
+    def shows_checks(self, name: ServiceName) -> bool:
+        """Return True if the identity sees all fields of a service's checks."""
+        ...
+
+    def shows_check_results(self) -> bool:
+        """Return True if the identity sees the target and output of every visible check."""
+        ...
 
 
 class FilteredServices:
@@ -52,17 +72,17 @@ class FilteredServices:
 class FilteredNodes:
     """A node table that contains only the nodes and instances that the identity may see."""
 
-    def __init__(self, whole: NodeReader, catalog: "FilteredCatalog") -> None:
+    def __init__(self, whole: NodeReader, visibility: Visibility) -> None:
         self._whole = whole
-        self._catalog = catalog
+        self._visibility = visibility
         self.revision = whole.revision
 
     @property
     def entries(self) -> Mapping[NodeName, NodeEntry]:
-        return _VisibleEntries(self._whole.entries, self._catalog.shows_node)
+        return _VisibleEntries(self._whole.entries, self._visibility.shows_node)
 
     def spellings(self, folded: NodeName) -> list[NodeName]:
-        return list(filter(self._catalog.shows_node, self._whole.spellings(folded)))
+        return list(filter(self._visibility.shows_node, self._whole.spellings(folded)))
 
     def rank(self, name: NodeName, service: ServiceName) -> int:
         return self._whole.rank(name, service)
@@ -73,12 +93,12 @@ class FilteredNodes:
     def each_on(self, name: NodeName) -> Iterator[InstanceKey]:
         for key in self._whole.each_on(name):
             service, _ = key
-            if self._catalog.allows(service):
+            if self._visibility.allows(service):
                 yield key
 
     def with_id(self, name: NodeName, instance_id: InstanceId) -> list[InstanceKey]:
         keys = self._whole.with_id(name, instance_id)
-        return [(service, own_id) for service, own_id in keys if self._catalog.allows(service)]
+        return [(service, own_id) for service, own_id in keys if self._visibility.allows(service)]
 
     def has_any(self, name: NodeName) -> bool:
         return next(self.each_on(name), None) is not None
@@ -112,19 +132,19 @@ class FilteredChecks:
     admin sees everything but the credentials. Other identities also lose the target and the output.
     """
 
-    def __init__(self, whole: CheckReader, catalog: "FilteredCatalog") -> None:
+    def __init__(self, whole: CheckReader, visibility: Visibility) -> None:
         self._whole = whole
-        self._catalog = catalog
+        self._visibility = visibility
         self.revision = whole.revision
 
     @property
     def nodes(self) -> dict[NodeName, States]:
-        shown = filter(self._catalog.shows_node, self._whole.nodes)
+        shown = filter(self._visibility.shows_node, self._whole.nodes)
         return {name: self.of_node(name) for name in shown}
 
     def own(self, key: InstanceKey) -> States:
         service, _ = key
-        self._catalog.require(service)
+        self._visibility.require(service)
         states = self._whole.own(key)
         return self.shown(states) if states else ()
 
@@ -132,12 +152,12 @@ class FilteredChecks:
         return self.shown(self._whole.of_node(node))
 
     def revision_of(self, service: ServiceName) -> Revision:
-        return self._whole.revision_of(service) if self._catalog.allows(service) else 0
+        return self._whole.revision_of(service) if self._visibility.allows(service) else 0
 
     def shown(self, states: Iterable[CheckState]) -> States:
         """Return the check states, hiding secrets in checks that the identity may not change."""
-        shows = self._catalog.shows_checks
-        hide = _without_credentials if self._catalog.shows_check_results() else _without_secrets
+        shows = self._visibility.shows_checks
+        hide = _without_credentials if self._visibility.shows_check_results() else _without_secrets
         return tuple(state if shows(state.service) else hide(state) for state in states)
 
 
@@ -212,14 +232,14 @@ class FilteredLockSessions:
 class FilteredHistory:
     """A history that contains only the changes of the services that an identity may see."""
 
-    def __init__(self, whole: HistoryReader, catalog: "FilteredCatalog") -> None:
+    def __init__(self, whole: HistoryReader, visibility: Visibility) -> None:
         self._whole = whole
-        self._catalog = catalog
+        self._visibility = visibility
         self.revision = whole.revision
 
     def at_or_after(self, at_ms: int) -> Iterator[Change] | None:
         changes = self._whole.at_or_after(at_ms)
-        shows = self._catalog.allows
+        shows = self._visibility.allows
         if changes is None:
             return None
         return (change for change in changes if shows(change.record.instance.service))
