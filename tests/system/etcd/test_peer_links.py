@@ -97,7 +97,7 @@ async def test_restarted_node_is_linked_at_its_new_address_with_its_new_key(
 
         # Neither the log nor the node keeps anything for each of the earlier processes.
         assert not a.node.catalog.trust.admitted
-        assert len(links_of(a)._last_contact_ns) <= 1
+        assert len(links_of(a)._inbound.last_contact_ns) <= 1
 
 
 async def test_unreachable_node_is_a_problem_until_it_has_left(settings: EtcdSettings) -> None:
