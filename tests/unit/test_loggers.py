@@ -29,6 +29,7 @@ LOGGERS = {
     "_compat/xds/": "waypost.api.xds",
     "_server/engine/etcd/": "waypost.consensus.etcd",
     "_server/engine/": "waypost.consensus",
+    "_server/cluster/catch_up.py": "waypost.server",
     "_server/cluster/site_link.py": "waypost.cluster.sites",
     "_server/cluster/site_updates.py": "waypost.cluster.sites",
     "_server/cluster/": "waypost.cluster",

@@ -136,6 +136,8 @@ def test_traefik_logs_are_understood(setup: Setup) -> None:
 def test_nginx_logs_are_understood(setup: Setup) -> None:
     first, second = setup.add("a", "1"), setup.add("b", "1")
     setup.start_direct_nginx(first, second)
+    # nginx logs a request after it has sent the response.
+    poll_until((setup.directory / "access.log").read_bytes, "the first request is logged")
 
     assert logged(setup, "/reset") == [("reset", True, True), ("reset", True, False)]
     assert logged(setup, "/hang", timeout_s=1) == [("canceled", True, False)]

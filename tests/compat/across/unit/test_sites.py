@@ -124,8 +124,8 @@ async def test_missing_site_does_not_hide_a_local_removal(network: SiteNetwork) 
 async def test_node_stops_waiting_for_a_site_that_stays_down(network: SiteNetwork) -> None:
     a = await network.site("a", b=(await network.relay()).address)
     assert (await dig(a, "orders.service.waypost")).rcode() == dns.rcode.SERVFAIL
-    assert a._links is not None
-    (site,) = a._links.sites
+    assert a._site_links is not None
+    (site,) = a._site_links.sites
 
     site.awaited_until_s = 0
 

@@ -297,7 +297,7 @@ async def test_checks_fail_without_results_but_the_session_stays(
     async with start() as agent:
         await agent.wait_for_sync()
         with monkeypatch.context() as patch:
-            patch.setattr(server.features.agents, operation, refuse)
+            patch.setattr(server.features.agents.machine_checks, operation, refuse)
             await add_checks(agent, "web", web, Status="passing")
             await wait_until(lambda: statuses(server, "web") == ["critical"], "the check fails")
             assert is_live_agent(server.node.catalog.checks.of_node("m1")[0])

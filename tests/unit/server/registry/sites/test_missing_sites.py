@@ -66,8 +66,8 @@ async def test_consumer_ignores_a_node_whose_copy_is_older_than_its_own(
 ) -> None:
     behind, b, link = await network.pair()
     await behind.registry.deregister("orders", "near")
-    assert behind._links is not None
-    (site,) = behind._links.sites
+    assert behind._site_links is not None
+    (site,) = behind._site_links.sites
     link.cut()
     await wait_until(lambda: site.unready_reason, "the link is down")
     site.current_at_s = time.monotonic() - 3_600

@@ -29,8 +29,8 @@ async def test_copy_is_not_replaced_from_a_node_without_a_quorum(
     network: SiteNetwork, other: Cluster
 ) -> None:
     near, far, link = await network.pair()
-    assert near._links is not None
-    (site,) = near._links.sites
+    assert near._site_links is not None
+    (site,) = near._site_links.sites
 
     link.switch(other.addresses["a"])
 
@@ -46,8 +46,8 @@ async def test_first_copy_is_not_taken_from_a_node_without_a_quorum(
 ) -> None:
     near = await network.site("near", far=other.addresses["a"])
 
-    assert near._links is not None
-    (link,) = near._links._links
+    assert near._site_links is not None
+    (link,) = near._site_links._links
     assert "lost quorum" in link.site.unready_reason
     assert (link._watch_id, link.site.cluster) == (0, "")
 
@@ -56,8 +56,8 @@ async def test_link_to_a_site_on_a_slow_etcd_stays_up(
     network: SiteNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     near, far, _ = await network.pair()
-    assert near._links is not None
-    (site,) = near._links.sites
+    assert near._site_links is not None
+    (site,) = near._site_links.sites
     reasons: list[str] = []
     monkeypatch.setattr(MemberEngine, "has_external_quorum", True)
     monkeypatch.setattr(far.node.freshness, "age_ms", lambda: 2 * CUT_OFF_MS)
