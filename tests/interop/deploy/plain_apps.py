@@ -83,7 +83,7 @@ def run_several() -> None:
     server.start()
     metrics = import_module("werkzeug.serving").make_server("127.0.0.1", int(sys.argv[3]), wsgi)
     threading.Thread(target=metrics.serve_forever, daemon=True).start()
-    import_module("uvicorn").run(asgi, port=PORT)
+    import_module("uvicorn").run(asgi, port=int(sys.argv[4]))
 
 
 if "plain_apps.NoLifespan" in sys.argv:

@@ -184,7 +184,7 @@ async def test_own_hook_takes_precedence(name: str, tmp_path: Path) -> None:
 
 async def test_first_of_several_servers_is_registered(tmp_path: Path) -> None:
     first = free_port()
-    line = f"{RUN} python -m plain_apps several {first} {free_port()}"
+    line = f"{RUN} python -m plain_apps several {first} {free_port()} {free_port()}"
     async with served(line, tmp_path) as server:
         await wait_until(lambda: "Choose one with --port" in server.process.err, "it warns")
 
@@ -194,7 +194,7 @@ async def test_first_of_several_servers_is_registered(tmp_path: Path) -> None:
 
 
 async def test_port_selects_a_server(tmp_path: Path) -> None:
-    line = f"{RUN}port PORT -- python -m plain_apps several {free_port()} {free_port()}"
+    line = f"{RUN}port PORT -- python -m plain_apps several {free_port()} {free_port()} PORT"
     async with served(line, tmp_path) as server:
         await wait_until(server.is_ready, "the server is ready")
 
