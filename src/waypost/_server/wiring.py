@@ -39,7 +39,7 @@ from waypost._server.features.keys import KeyOperations
 from waypost._server.features.lock_sessions import LockSessionOperations
 from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.standings import Standings
-from waypost._server.features.traffic.addresses import InstanceAddresses
+from waypost._server.features.traffic.addresses import AddressIndexes
 from waypost._server.features.traffic.attempts import AttemptReports
 from waypost._server.features.traffic.load_rounds import LoadRounds
 from waypost._server.features.traffic.reports import Traffic
@@ -85,9 +85,7 @@ def build_features(
     routing = RoutingOperations(registry)
     load_rounds = LoadRounds(peers, lambda: node.catalog)
     traffic = Traffic(lambda: node.catalog, node.clock, node.wall_ms, peers)
-    addresses = InstanceAddresses(
-        lambda: node.catalog, lambda: node.writes.cluster_ms(node.clock())
-    )
+    addresses = AddressIndexes(lambda: node.catalog, lambda: node.writes.cluster_ms(node.clock()))
     node.on_tick.extend((traffic.tick, addresses.tick))
     node.on_stop.extend((load_rounds.close, traffic.close))
     webhooks = Webhooks(probes, dialer)

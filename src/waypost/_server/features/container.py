@@ -17,7 +17,7 @@ from waypost._server.features.keys import KeyOperations
 from waypost._server.features.lock_sessions import LockSessionOperations
 from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.standings import Standings
-from waypost._server.features.traffic.addresses import InstanceAddresses
+from waypost._server.features.traffic.addresses import AddressIndexes
 from waypost._server.features.traffic.attempts import AttemptReports
 from waypost._server.features.traffic.load_rounds import LoadRounds
 from waypost._server.features.traffic.reports import Traffic
@@ -48,7 +48,7 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     routing: RoutingOperations
     rollouts: RolloutOperations
     traffic: Traffic
-    addresses: InstanceAddresses
+    addresses: AddressIndexes
     attempts: AttemptReports
     load_rounds: LoadRounds
 

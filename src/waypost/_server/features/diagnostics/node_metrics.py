@@ -23,7 +23,8 @@ from waypost._server.transport.fd_limits import Files
 SERVICES_MAX: Final = 500
 """The number of services above which healthy ones get no metrics, to bound label cardinality.
 
-Alerts depend on the metrics of the others, so one tenant's services must not displace them.
+Unhealthy services always get metrics. Alerts depend on them, so one tenant's services must not
+displace them.
 """
 
 

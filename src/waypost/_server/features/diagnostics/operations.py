@@ -20,6 +20,7 @@ from waypost._protocol.native.diagnostics import (
     Overview,
     PastChanges,
     PastService,
+    PastSplit,
     ServiceDetails,
     ServiceHealth,
     ServiceTraffic,
@@ -113,7 +114,7 @@ class Diagnostics:
 
     async def history(self, request: wire.Inspect) -> PastChanges:
         """Return the changes to the requested service, or else to a namespace."""
-        self._admit_query(request.service)
+        self._admit_history_query(request.service)
         catalog = self._node.catalog
         visible = self._registry.visible().catalog
         shows = visible.shows if request.service else self._shows_in(request.namespace)
@@ -123,30 +124,34 @@ class Diagnostics:
         )
 
     async def service_at(self, service: str, time_ms: int) -> PastService:
-        self._admit_query(service)
+        self._admit_history_query(service)
         return await past.service_at(self._node.catalog, service, time_ms)
 
     async def releases(self, service: str) -> Releases:
         """Return a service's deployments and splits during the hour that its traffic covers."""
-        self._admit_query(service)
+        self._admit_history_query(service)
         catalog = self._node.catalog
         since_ms = self._node.wall_ms() - SLOTS * SLOT_S * 1000
+        splits = await self._past_splits(service, since_ms)
+        return Releases(await deployments_of(catalog, service, since_ms), splits)
 
+    async def _past_splits(self, service: str, since_ms: int) -> list[PastSplit]:
+        """Return the changes to a service's split, from a history page without instance changes."""
         page = await past.with_rules(
             PastChanges([]),
-            catalog.rule_history,
+            self._node.catalog.rule_history,
             wire.Inspect("history", service, time_ms=since_ms, limit=RELEASES_MAX),
             self._registry.visible().catalog.shows,
             principal_may_inspect,
         )
-        return Releases(await deployments_of(catalog, service, since_ms), page.splits)
+        return page.splits
 
     def _shows_in(self, namespace: str) -> Callable[[str], bool]:
         """Return a test for the services of a namespace that the principal may see."""
         shows = self._registry.visible().catalog.shows
         return lambda name: is_in_namespace(namespace, name) and shows(name)
 
-    def _admit_query(self, service: str) -> None:
+    def _admit_history_query(self, service: str) -> None:
         """Raise unless the node accepts a listing and the principal may resolve ``service``.
 
         An empty name skips the second check.
@@ -223,7 +228,7 @@ class Diagnostics:
         self._node.admit("list")
         shows = self._shows_in(namespace)
         if not name:
-            return ProgramList(await self._programs.listed(shows))
+            return ProgramList(await self._programs.list_states(shows))
         health = self._programs.judge(name, with_all_runs=True) if shows(name) else None
         return ProgramList([health] if health else [])
 
@@ -231,7 +236,7 @@ class Diagnostics:
         """Return the programs of all deployed applications, by machine."""
         self._node.admit("list")
         require_request(wire.CLUSTER, "view the deployed applications")
-        return await in_slices(self._placements.listed())
+        return await in_slices(self._placements.list_applications())
 
     async def details(self, service: str) -> ServiceDetails:
         """Return the state of a service, with its declaration and its problems."""

@@ -67,6 +67,7 @@ class Comparison:
         self._now_ms = now_ms
 
         # A deploy rewrites the record regularly, so an old record means that it was interrupted.
+        # A deploy cannot write while it stops a program, which may take up to ``stop_ms``.
         is_recent = now_ms - stored.written_ms < DEPLOY_SILENCE_MS + stored.record.stop_ms
         self._is_deploying = stored.record.is_deploying and is_recent
 
@@ -91,7 +92,7 @@ class Comparison:
         """Judge a program on each machine where it should run or has a replica."""
         if not program.machines and not self._is_deploying:
             # A move to another machine was interrupted after it had stopped the program. Expect
-            # the program on the former machines that still have its data.
+            # the program on its former machines (``retired``) that still have its data (``data``).
             with_data = program.retired.keys() & program.data
             program = replace(program, machines={key: program.retired[key] for key in with_data})
 
@@ -110,7 +111,7 @@ class Comparison:
             latest_run = latest_runs.get(machine)
             version = program.machines.get(machine, _NOWHERE).version
             if latest_run and latest_run.version != version and not program.is_scheduled:
-                # Show a one-time job for its recorded version, and not for another one's run.
+                # A one-time job is judged only by a run of the version that was deployed here.
                 latest_run = None
 
             placements.append(self._judge(name, program, machine, replicas, latest_run))

@@ -20,7 +20,8 @@ from waypost._protocol.native.placements import ApplicationHealth, ApplicationLi
 from waypost._protocol.problems import NodeProblem
 from waypost._server.features.diagnostics.losses import Losses
 from waypost._server.features.diagnostics.placement_comparison import Comparison
-from waypost._server.features.diagnostics.programs import GRACE_NS, STEADY_MS
+from waypost._server.features.diagnostics.program_rules import STEADY_MS
+from waypost._server.features.diagnostics.programs import GRACE_NS
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps
 from waypost._server.runtime.problems import listed
@@ -65,7 +66,7 @@ class PlacementStates:
         """The problems at the latest update."""
         node.problems.add(self._problems, is_private=True)
 
-    def listed(self) -> Steps[ApplicationList]:
+    def list_applications(self) -> Steps[ApplicationList]:
         """Return the states of all applications, but of a removed one only while it still runs."""
         catalog = self._node.catalog
         applications = list[ApplicationHealth]()
@@ -83,7 +84,7 @@ class PlacementStates:
 
     def update(self) -> Steps[None]:
         """Find the problems of all applications."""
-        current = yield from self.listed()
+        current = yield from self.list_applications()
         faults = dict[str, dict[_Fault, _Duration]]()
         problems = list[NodeProblem]()
 

@@ -20,8 +20,16 @@ def _levels(service: ServiceHealth) -> set[Level | None]:
 def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
     """Return the sort key by health. False sorts first, so each ``not`` moves services up.
 
-    Failing calls come before unusable instances, which consumers avoid. Exact traffic figures have
-    no influence, because the lines would keep changing places.
+    The criteria are, from the most to the least important:
+
+    1. Services that are needed but have no usable instance come first.
+    2. A name that is known only from its callers follows the real services.
+    3. Services with a known fault come first, and then those with bad calls.
+    4. Absent services come last, and degraded ones first.
+    5. A lower share of usable instances comes first.
+    6. Services with warnings come first, and then those with traffic reports.
+
+    Exact traffic figures have no influence, because the lines would keep changing places.
     """
     is_absent = service.state == "absent"
     is_unusable = service.pickable == 0 and not is_absent

@@ -58,18 +58,20 @@ async def deployments_of(catalog: Catalog, service: ServiceName, since_ms: int) 
     async for time_ms, kind, row in cooperatively(reversed(changes)):
         instance = unpack(row).instance
         version = instance.version
+        is_running = kind != "down"
+
+        # Judge the change by the state before it.
+        is_first_instance = is_running and counts[version] == 0
         is_restart = not versions and version == last_stopped
+        if version and is_first_instance and not is_restart:
+            deployments.appendleft(Deployment(time_ms, version))
 
-        if kind != "down":
-            is_first_instance = counts[version] == 0
-            if version and is_first_instance and not is_restart:
-                deployments.appendleft(Deployment(time_ms, version))
-            counts[version] += 1
-
-        if instance.id in versions:  # The change ends or replaces the instance's earlier record.
+        # Then apply the change, which ends or replaces any earlier record of the instance.
+        if instance.id in versions:
             last_stopped = versions.pop(instance.id)
             counts[last_stopped] -= 1
-        if kind != "down":
+        if is_running:
             versions[instance.id] = version
+            counts[version] += 1
 
     return list(deployments)

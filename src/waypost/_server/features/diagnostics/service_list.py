@@ -54,6 +54,7 @@ class ServiceList:
         self._query: Query | None = None
         self._matches: dict[str, _Match] = {}
         """The result of ``_query`` by service. The web console repeats its query every second."""
+        # Drop a service's entry when its last instance is removed.
         registry.unfiltered.on_removal(self._matches, self._matches.pop)
 
     async def with_traffic(self, services: list[ServiceHealth]) -> list[ServiceHealth]:
@@ -135,6 +136,7 @@ class ServiceList:
                 matching.append(name)
 
         self._query = query
+        # Update the dict in place, because ``on_removal`` holds a reference to it.
         self._matches.clear()
         self._matches.update(known)
         return matching

@@ -1,11 +1,20 @@
-"""Turn the states of the services into problems, and list the root causes first."""
+"""Turn the states of the services into problems, and list the root causes first.
+
+A service is *unhealthy* if its state is down or degraded. Its *dependencies* are the unhealthy
+services that it calls, and that may be the cause of its own state. For example, if "shop" calls
+"orders", and "orders" calls "db", and all three are unhealthy, the problem of "db" is listed first.
+
+``shows`` tests whether the reader of the problems may see a service. ``with_private`` says whether
+the reader may also see the names of callers, machines and dependencies.
+"""
 
 from collections import defaultdict
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from waypost._protocol.native.diagnostics import ServiceHealth
 from waypost._protocol.problems import NodeProblem, Severity
 from waypost._protocol.reports.statuses import CONNECT, NO_INSTANCE
 from waypost._server.features.diagnostics.failures import explain_dependencies
@@ -16,89 +25,110 @@ from waypost._server.runtime.chunking import Steps
 from waypost._server.runtime.problems import Shows, per_service
 from waypost.model import ServiceName
 
-_MESSAGES: Final[dict[Reason, str]] = {
-    "crashed": (
+
+class _ProblemTemplate(NamedTuple):
+    kind: str
+    severity: Severity
+    message: str
+    """The text, in which ``{0}`` is the service, and ``{1}`` its name in a command."""
+
+
+_PROBLEMS: Final[dict[Reason, _ProblemTemplate]] = {
+    "crashed": _ProblemTemplate(
+        "ServiceDown",
+        "error",
         "There is no instance of {0}, because the last one has crashed or expired. Start one, or "
-        "run 'waypost deregister {1}' if the service is retired."
+        "run 'waypost deregister {1}' if the service is retired.",
     ),
-    "declared": (
+    "declared": _ProblemTemplate(
+        "ServiceDown",
+        "error",
         "There is no instance of {0}, which the configuration declares. Start an instance, or "
-        "remove the declaration."
+        "remove the declaration.",
     ),
-    "called": (
-        "There is no instance of {0}, which clients are calling. Start an instance, or correct the "
-        "name in the callers."
+    "called": _ProblemTemplate(
+        "ServiceDown",
+        "warning",  # This is no error, because any client can invent a name.
+        "There is no instance of {0}, which clients are calling. Start an instance, or correct "
+        "the name in the callers.",
     ),
-    "lost": (
-        "There is no usable instance of {0}, because the instances have expired or are critical."
+    "lost": _ProblemTemplate(
+        "ServiceDown",
+        "error",
+        "There is no usable instance of {0}, because the instances have expired or are critical.",
     ),
-    "suspect": "Only suspect instances of {0} are left, which consumers still call.",
-    "out of use": (
+    "suspect": _ProblemTemplate(
+        "ServiceDown",
+        "error",
+        "Only suspect instances of {0} are left, which consumers still call.",
+    ),
+    "out of use": _ProblemTemplate(
+        "ServiceDown",
+        "warning",
         "There is no usable instance of {0}, because the instances are starting or were taken out "
-        "of use."
+        "of use.",
     ),
-    "required": (
+    "required": _ProblemTemplate(
+        "ServiceDown",
+        "error",
         "There is no usable instance of {0}, which the configuration declares. Its instances are "
-        "starting or were taken out of use."
+        "starting or were taken out of use.",
     ),
-    "bad calls": "Not all instances of {0} serve their calls.",
-    "common errors": "Calls to {0} fail.",
-    "too few": "There are fewer usable instances of {0} than the configuration declares.",
-    "partly silent": "Most instances of {0}, or of its main version, are suspect.",
-    "impaired": "The state of {0} is degraded.",
+    "bad calls": _ProblemTemplate(
+        "ServiceDegraded", "error", "Not all instances of {0} serve their calls."
+    ),
+    "common errors": _ProblemTemplate("ServiceDegraded", "error", "Calls to {0} fail."),
+    "too few": _ProblemTemplate(
+        "ServiceDegraded",
+        "warning",
+        "There are fewer usable instances of {0} than the configuration declares.",
+    ),
+    "partly silent": _ProblemTemplate(
+        "ServiceDegraded", "warning", "Most instances of {0}, or of its main version, are suspect."
+    ),
+    "impaired": _ProblemTemplate("ServiceDegraded", "warning", "The state of {0} is degraded."),
 }
-"""The message for each reason. ``{0}`` is the service, and ``{1}`` its name in a command."""
-_CRASHED_AND_DEPLOYED: Final = (
+"""The problem for each reason why a service is unhealthy."""
+_CRASHED_AND_DEPLOYED: Final = _ProblemTemplate(
+    "ServiceDown",
+    "error",
     "There is no instance of {0}, because the last one has crashed or expired. Run "
-    "'waypost logs {1}' to see why."
+    "'waypost logs {1}' to see why.",
 )
-"""The message for a deployed service, which systemd restarts, and which only a deploy retires."""
+"""The problem for a deployed service, which systemd restarts, and which only a deploy retires."""
 _CALL_ERRORS: Final = {
     "": "",
     CONNECT: " The callers cannot connect.",
     NO_INSTANCE: " The callers find no instance.",
 }
 """The sentence about a service's most frequent error, for the errors that have their own text."""
-_DEGRADED: Final = ("bad calls", "common errors", "too few", "partly silent", "impaired")
-"""The reasons for which a service is degraded. For the others, it is down."""
-_ERRORS: Final = (
-    "crashed",
-    "declared",
-    "lost",
-    "suspect",
-    "required",
-    "bad calls",
-    "common errors",
-)
-"""The reasons that are errors. A called service is not, because any client can invent a name."""
 _DEPTH_MAX: Final = 8
-"""The longest chain of failing services that is ordered. The limit also ends a cycle."""
+"""The longest chain of dependencies that is ordered. The limit also ends a cycle."""
 
 
 class ServiceProblems:
-    """The services that are down or degraded, and the dependencies among them."""
+    """The unhealthy services, and the dependencies among them."""
 
     def __init__(self, node: Node, traffic: Traffic) -> None:
         self._node = node
         self._traffic = traffic
         self.judgments: dict[ServiceName, Judgment] = {}
-        """The judgment of each service that is down or degraded. ``Monitor`` maintains it."""
+        """The judgment of each unhealthy service. ``Monitor`` maintains it."""
         self.dependencies: dict[ServiceName, list[ServiceName]] = {}
-        """The failing services that each of these services has recently called."""
+        """The dependencies of each unhealthy service that has any."""
         self._depths: dict[ServiceName, int] = {}
         node.problems.add_filtered(self._problems)
 
     def depth_of(self, name: ServiceName) -> int:
-        """Return the length of the longest chain of failing services on which a service depends."""
+        """Return the length of a service's longest chain of dependencies, or 0 if it has none."""
         return self._depths.get(name, 0)
 
     def update_dependencies(self) -> Steps[None]:
-        """Find the failing dependencies, from the names under which consumers report."""
+        """Find the dependencies and their depths, from the calls that consumers have reported."""
         dependencies = defaultdict[ServiceName, set[ServiceName]](set)
         for name, judgment in list(self.judgments.items()):
-            # Callers avoid an unusable instance, so it does not explain their failures.
-            if judgment.health.cause or not judgment.health.pickable:
-                for caller in self._failing_callers(name):
+            if _affects_callers(judgment.health):
+                for caller in self._unhealthy_callers(name):
                     dependencies[caller].add(name)
             yield
 
@@ -114,44 +144,57 @@ class ServiceProblems:
         self.dependencies = {caller: sorted(names) for caller, names in dependencies.items()}
         self._depths = depths
 
-    def _failing_callers(self, name: ServiceName) -> Iterator[ServiceName]:
-        """Yield the other services that call a service, and are down or degraded themselves."""
+    def _unhealthy_callers(self, name: ServiceName) -> Iterator[ServiceName]:
+        """Yield the other unhealthy services that have recently called a service."""
         for consumer, identity in self._traffic.instance_calls.callers(name):
-            # A separate proxy has a name of its own, but shares the service's identity.
-            is_known = consumer in self.judgments or self._node.catalog.service(consumer)
-            caller = consumer if is_known else identity
+            caller = self._calling_service(consumer, identity)
             if caller != name and caller in self.judgments:
                 yield caller
 
-    def _problems(self, shows: Shows, with_private: bool) -> list[NodeProblem]:
-        """Return the visible problems. The first problem of each service gets the details.
+    def _calling_service(self, consumer: str, identity: str) -> ServiceName:
+        """Return the service behind a report, given the sender's own name and its identity.
 
-        ``shows`` tests whether the reader may see a service. ``with_private`` adds the names of
-        callers, machines and dependencies.
+        A service usually reports under its own name. If the name is not that of a service, the
+        sender may be a service's proxy, which uses that service's identity.
         """
-        failing = self._traffic.call_health.failing
-        root_causes = {
-            dependency for name in failing for dependency in self.dependencies.get(name, ())
-        }
+        is_service = consumer in self.judgments or self._node.catalog.service(consumer)
+        return consumer if is_service else identity
+
+    def _problems(self, shows: Shows, with_private: bool) -> list[NodeProblem]:
+        """Return the problems that the reader may see."""
         problems = [*self._state_problems(shows), *self._call_problems(shows, with_private)]
-
-        explained = set[ServiceName]()
-        for index, problem in enumerate(problems):
-            name = problem.service
-            if name in explained or name not in self.judgments or self._node.is_cut_off:
-                continue
-            explained.add(name)
-
-            message = self._with_details(problem, shows, with_private=with_private)
-
-            # As a warning, a root cause would be listed after the errors of its callers.
-            severity = "error" if name in root_causes else problem.severity
-            problems[index] = replace(problem, message=message, severity=severity)
+        if not self._node.is_cut_off:  # Without a quorum, the judgments may be outdated.
+            problems = list(self._explained(problems, shows, with_private=with_private))
 
         # List each service after its dependencies, and the summaries of several services last.
         return sorted(
             problems, key=lambda problem: (not problem.service, self.depth_of(problem.service))
         )
+
+    def _explained(
+        self, problems: list[NodeProblem], shows: Shows, *, with_private: bool
+    ) -> Iterator[NodeProblem]:
+        """Yield the problems, with details added to the first one of each unhealthy service."""
+        root_causes = self._root_causes()
+        explained = set[ServiceName]()
+        for problem in problems:
+            name = problem.service
+            if name in explained or name not in self.judgments:
+                yield problem
+                continue
+
+            explained.add(name)
+            message = self._with_details(problem, shows, with_private=with_private)
+            # As a warning, a root cause would be listed after the errors of its callers.
+            severity = "error" if name in root_causes else problem.severity
+            yield replace(problem, message=message, severity=severity)
+
+    def _root_causes(self) -> set[ServiceName]:
+        """Return the dependencies of the services whose calls fail."""
+        root_causes = set[ServiceName]()
+        for name in self._traffic.call_health.failing:
+            root_causes.update(self.dependencies.get(name, ()))
+        return root_causes
 
     def _with_details(self, problem: NodeProblem, shows: Shows, *, with_private: bool) -> str:
         """Return a problem's message, followed by the details of its service's judgment."""
@@ -165,31 +208,39 @@ class ServiceProblems:
         return " ".join(part for part in parts if part)
 
     def _state_problems(self, shows: Shows) -> Iterator[NodeProblem]:
+        """Yield the problems of the unhealthy services, grouped by their reasons."""
         if self._node.is_cut_off:
             return
 
-        # ``per_service`` takes the services as a dict, with a note for each. These have no notes.
-        by_reason = defaultdict[Reason | None, dict[ServiceName, str]](dict)
+        deployed = self._deployed_services()
+        crashed_and_deployed = list[ServiceName]()
+        by_reason = defaultdict[Reason | None, list[ServiceName]](list)
         for name, judgment in self.judgments.items():
             # ``_call_problems`` already reports a usable service whose calls fail.
             is_covered = judgment.health.pickable and name in self._traffic.call_health.failing
-            if shows(name) and not is_covered:
-                by_reason[judgment.reason][name] = ""
+            if not shows(name) or is_covered:
+                continue
+            if judgment.reason == "crashed" and name in deployed:
+                crashed_and_deployed.append(name)
+            else:
+                by_reason[judgment.reason].append(name)
 
-        # A crashed service gets other advice if it was deployed.
-        deployed = dict[ServiceName, str]()
-        for name in self._deployed_services().intersection(by_reason["crashed"]):
-            deployed[name] = by_reason["crashed"].pop(name)
-        yield from per_service(
-            "ServiceDown", "error", "crashed", _CRASHED_AND_DEPLOYED, deployed, self.depth_of
+        yield from self._problems_of(_CRASHED_AND_DEPLOYED, "crashed", crashed_and_deployed)
+        for reason, template in _PROBLEMS.items():
+            yield from self._problems_of(template, reason, by_reason[reason])
+
+    def _problems_of(
+        self, template: _ProblemTemplate, reason: Reason, names: list[ServiceName]
+    ) -> Iterable[NodeProblem]:
+        """Return a problem for each of the first few services, and one for all the others."""
+        return per_service(
+            template.kind,
+            template.severity,
+            subject=reason,
+            message=template.message,
+            notes=dict.fromkeys(names, ""),
+            rank=self.depth_of,  # Root causes are the first to get problems of their own.
         )
-
-        for reason, message in _MESSAGES.items():
-            kind = "ServiceDegraded" if reason in _DEGRADED else "ServiceDown"
-            severity: Severity = "error" if reason in _ERRORS else "warning"
-            yield from per_service(
-                kind, severity, reason, message, by_reason[reason], self.depth_of
-            )
 
     def _deployed_services(self) -> set[ServiceName]:
         services = set[ServiceName]()
@@ -198,14 +249,27 @@ class ServiceProblems:
         return services
 
     def _call_problems(self, shows: Shows, with_private: bool) -> Iterator[NodeProblem]:
+        """Yield the problems of the services whose calls fail."""
         notes = dict[ServiceName, str]()
         for service, identity in self._traffic.call_health.failing.items():
             if shows(service):
                 notes[service] = f"(reported by {identity})" if with_private and identity else ""
 
         message = "The calls to {0} fail."
-        for problem in per_service("CallsFailing", "error", "", message, notes, self.depth_of):
+        problems = per_service(
+            "CallsFailing", "error", subject="", message=message, notes=notes, rank=self.depth_of
+        )
+        for problem in problems:
             calls = self._traffic.store.summary(problem.service)
             status = calls.main_error if calls else ""
             cause = _CALL_ERRORS.get(status, f" The most frequent error is {status}.")
             yield replace(problem, message=problem.message + cause)
+
+
+def _affects_callers(health: ServiceHealth) -> bool:
+    """Return True if an unhealthy service has no usable instance, or serves its calls badly.
+
+    A service that has merely lost some instances affects no caller, because callers use the rest.
+    """
+    serves_badly = bool(health.cause)
+    return serves_badly or not health.pickable

@@ -4,8 +4,19 @@
 metrics and the alerts. The state is only displayed, and never decides who gets calls.
 
 An instance is *suspect*, or *silent*, if the registry has lost contact with it, and is otherwise
-*heard*. A *usable* instance is one for which ``is_pickable`` is true. A version is *rejected* if
-the service's routing rule has that verdict on it.
+*heard*. It is *usable*, or *pickable*, if consumers may pick it for calls. A version is *rejected*
+if the service's routing rule has that verdict on it.
+
+Two labels say what is wrong with a service:
+
+- The ``Reason`` is internal, and selects the message of the service's problem. Every service that
+  is down or degraded has one.
+- The ``Cause`` is shown by the APIs, and exists in only two cases. For a service without instances,
+  it equals the reason: "crashed", "declared" or "called". For one with usable instances, it says
+  how calls go wrong: "unreachable", "rejecting", "failing", "instance" or "impaired".
+
+The explanation is built from *notes*, each about one instance, and *advice* about the whole
+service. Together they are the *details*. ``ServiceHealth.why`` is a summary plus the details.
 """
 
 from typing import Literal, NamedTuple
@@ -17,12 +28,8 @@ from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.diagnostics.call_faults import CallFaults
-from waypost._server.features.diagnostics.failures import (
-    explain,
-    explain_common_fault,
-    explain_fault,
-    explain_rejected,
-)
+from waypost._server.features.diagnostics.failures import explain, explain_rejected
+from waypost._server.features.diagnostics.faulty_instances import FaultyInstances
 from waypost._server.features.diagnostics.instance_summaries import (
     NAMED_MAX,
     InstanceSummaries,
@@ -73,7 +80,6 @@ class _Verdict(NamedTuple):
     state: ServiceState
     reason: Reason | None
     cause: Cause | None
-    """The kind of fault that the APIs show in ``ServiceHealth.cause``."""
     notes: dict[InstanceId, str]
     """A sentence for each faulty instance."""
     advice: str = ""
@@ -107,9 +113,11 @@ class ServiceStates:
         for record, _incarnation in applied.superseded:
             calls.forget(*key_of(record))
 
+        # Only the services with recent bad or slow calls (``unusual``) can have faults to forget.
         if calls.unusual:
-            for name, kind, _author, row in applied.entry.changes:
-                if kind == "down" and name in calls.unusual:
+            for name, change, _author, row in applied.entry.changes:
+                # The change "down" is the removal of an instance.
+                if change == "down" and name in calls.unusual:
                     calls.forget(name, unpack(row).instance.id)
 
     def candidates(self) -> set[ServiceName]:
@@ -127,6 +135,11 @@ class ServiceStates:
         else:
             verdict = self._judge_unusable(health, instances, notes)
 
+        return self._explained(health, verdict)
+
+    def _explained(self, health: ServiceHealth, verdict: _Verdict) -> Judgment:
+        """Add a verdict to a service's health, and put it into sentences."""
+        # The details name the first few faulty instances, if the service is down or degraded.
         named = list(verdict.notes)[:NAMED_MAX] if verdict.reason else []
         sentences = [verdict.notes[instance_id] for instance_id in named]
         if named and len(verdict.notes) > len(named):
@@ -134,9 +147,12 @@ class ServiceStates:
         details = _joined(*sentences, verdict.advice, explain_rejected(health))
 
         health = replace(health, state=verdict.state, cause=verdict.cause, faulty=tuple(named))
-        crash = self._missing.crash_of(name)
-        details_repeat_crash = crash is not None and named == [crash.id]
-        why = _joined(explain(health, crash), "" if details_repeat_crash else details)
+        crash = self._missing.crash_of(health.service)
+        summary = explain(health, crash)
+
+        # The summary already describes a crash, so omit details that name only that instance.
+        names_only_crash = crash is not None and named == [crash.id]
+        why = summary if names_only_crash else _joined(summary, details)
         return Judgment(replace(health, why=why), verdict.reason, details, verdict.blocked)
 
     def _with_settings(self, name: ServiceName, health: ServiceHealth) -> ServiceHealth:
@@ -156,9 +172,11 @@ class ServiceStates:
     ) -> _Verdict:
         """Judge a service that has no usable instance."""
         cause = self._missing.cause_of(health.service)
-        reason: Reason | None = cause
+        reason: Reason | None
         if health.instances:
             reason = self._why_unusable(health.service, instances)
+        else:
+            reason = cause  # This is None if nothing needs the service.
         if reason == "out of use" and health.min_instances:
             reason = "required"
 
@@ -168,54 +186,52 @@ class ServiceStates:
         self, health: ServiceHealth, instances: InstanceSummary, notes: dict[InstanceId, str]
     ) -> Steps[_Verdict]:
         """Judge a service that has usable instances, mainly by its reported calls."""
-        name = health.service
-        faulty = yield from self._instance_faults(name)
-        faults = [fault for _, fault in faulty]
-        failing = [fault for fault in faults if fault.kind == "failing"]
-        blocked = [fault for fault in faults if fault.kind == "blocked"]
+        faulty = yield from self._faulty_instances(health.service)
+        notes = faulty.notes() | notes
+        cause, advice = self._cause_and_advice(health, faulty)
 
-        # One note more than can be named shows that further instances are affected.
-        outliers = [(instance, fault) for instance, fault in faulty if fault.stands_out]
-        outliers = outliers[: NAMED_MAX + 1]
-        outlier_notes = {
-            instance.id: explain_fault(instance, fault) for instance, fault in outliers
-        }
-        notes = outlier_notes | notes
-
-        # Start with the fault that the service's calls show as a whole. The faults of single
-        # instances take its place if there is none, or if they explain the failing calls.
-        cause: Cause | None
-        cause, advice = self._faults.fault_of(name, health.pickable) or (None, "")
-        if (cause is None and faults) or (cause == "failing" and failing):
-            cause = _cause_of(len(failing), len(blocked), health.pickable)
-            advice = ""
-
-        # If no faulty instance stands out from the others, the fault is the whole service's.
-        is_common = bool(faults) and not outliers
-        if is_common:
-            worst = failing[0] if failing else faults[0]
-            advice = _joined(explain_common_fault(worst), advice)
-            if cause == "instance":
-                cause = "failing"
-
-        reason: Reason | None = None
-        if failing or blocked or name in self._traffic.call_health.failing:
-            reason = "common errors" if is_common else "bad calls"
-        elif health.is_below_minimum:
-            reason = "too few"
-        elif instances.needs_suspects:
-            reason = "partly silent"
-        elif cause or notes:
+        reason = self._why_degraded(health, instances, faulty)
+        if reason is None and (cause or notes):
             reason = "impaired"
 
-        state: ServiceState = "registered"
+        state: ServiceState
         if reason:
             state = "degraded"
-        elif instances.is_checked or self._traffic.instance_calls.has_answered(name):
+        elif instances.is_checked or self._traffic.instance_calls.has_succeeded(health.service):
             state = "healthy"
+        else:
+            state = "registered"  # Nothing shows whether the service works.
+        return _Verdict(state, reason, cause, notes, advice, faulty.blocked_machines)
 
-        blocked_machines = blocked[0].detail if blocked else ""
-        return _Verdict(state, reason, cause, notes, advice, blocked_machines)
+    def _cause_and_advice(
+        self, health: ServiceHealth, faulty: FaultyInstances
+    ) -> tuple[Cause | None, str]:
+        """Return how the calls to a service with usable instances go wrong, and the advice.
+
+        The fault that the calls show as a whole takes precedence. The faults of single instances
+        are used if there is no such fault, or if they explain why the calls fail.
+        """
+        service_fault = self._faults.fault_of(health.service, health.pickable)
+        if service_fault is None:
+            cause = faulty.cause(health.pickable) if faulty.faults else None
+            return cause, faulty.common_advice()
+
+        cause, advice = service_fault
+        if cause == "failing" and faulty.failing:
+            return faulty.cause(health.pickable), faulty.common_advice()
+        return cause, _joined(faulty.common_advice(), advice)
+
+    def _why_degraded(
+        self, health: ServiceHealth, instances: InstanceSummary, faulty: FaultyInstances
+    ) -> Reason | None:
+        """Return the most serious reason other than "impaired", or None if none applies."""
+        if faulty.is_any_broken or health.service in self._traffic.call_health.failing:
+            return "common errors" if faulty.is_common else "bad calls"
+        if health.is_below_minimum:
+            return "too few"
+        if instances.needs_suspects:
+            return "partly silent"
+        return None
 
     def _why_unusable(self, name: ServiceName, instances: InstanceSummary) -> Reason:
         if instances.has_suspects:
@@ -225,7 +241,7 @@ class ServiceStates:
         )
         return "lost" if has_expired or instances.has_failures else "out of use"
 
-    def _instance_faults(self, name: ServiceName) -> Steps[list[tuple[Instance, InstanceFault]]]:
+    def _faulty_instances(self, name: ServiceName) -> Steps[FaultyInstances]:
         """Return the faults of the instances that should get calls."""
         usable_faults: list[tuple[Instance, InstanceFault]] = []
         faults = yield from self._traffic.instance_calls.faults(name)
@@ -234,14 +250,7 @@ class ServiceStates:
             if record and is_pickable(record) and not self._summaries.is_rejected(record):
                 usable_faults.append((record.instance, faults[instance_id]))
             yield
-        return usable_faults
-
-
-def _cause_of(failing: int, blocked: int, usable: int) -> Cause:
-    """Return the cause, given the numbers of failing, blocked and usable instances."""
-    if failing >= usable:
-        return "failing"
-    return "instance" if failing or blocked else "impaired"
+        return FaultyInstances(usable_faults)
 
 
 def _joined(*sentences: str) -> str:

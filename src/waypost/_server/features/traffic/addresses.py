@@ -1,5 +1,7 @@
 """Find the instance and version behind an address, for the sources that only know addresses.
 
+A *source* is a sender of traffic reports, such as a gateway.
+
 A lookup always names the service, because any tenant can register any address in a service of its
 own. The index of a service is built on first use, from the catalog and its history, so writes cost
 nothing extra. The history also has the instances that have just left, whose last failures are
@@ -111,7 +113,7 @@ class ServiceAddresses:
                 del holders[next(iter(holders))]
 
 
-class InstanceAddresses:
+class AddressIndexes:
     """The indexes of the services on which sources have recently reported by address."""
 
     def __init__(self, catalog: Callable[[], Catalog], cluster_ms: Callable[[], int]) -> None:

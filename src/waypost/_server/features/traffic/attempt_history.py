@@ -1,9 +1,11 @@
 """The latest attempts on one instance, and the patterns of failure that they show.
 
+An *attempt* is one request to one instance. It *succeeds* if it ends without an error. A failed
+attempt is *unanswered* if it got no response at all, not even an error response.
+
 Clients report their attempts every few seconds. The reports that arrive at about the same time are
-summed into one *period*. An attempt is *answered* if it has ended without an error. Latencies are
-histogram *buckets*, in which a higher number is slower. Times are in seconds, on a clock that never
-jumps.
+summed into one *period*. Latencies are histogram *buckets*, in which a higher number is slower.
+Times are in seconds, on a clock that never jumps.
 """
 
 from math import inf
@@ -29,7 +31,7 @@ _PATTERN_PERIODS: Final = 3
 """The number of periods that show a pattern of failures."""
 _PERIODS_MAX: Final = 10
 """The number of periods that are retained for an instance."""
-_SILENT_S: Final = 1.5 * REPORT_S
+_REPORT_GAP_S: Final = 1.5 * REPORT_S
 """The time within which every process that still calls an instance reports on it."""
 _MACHINES_MAX: Final = 5
 """The number of callers' machines without a response that are retained for an instance."""
@@ -54,7 +56,7 @@ class _Period(msgspec.Struct, gc=False):
     """The attempts on one instance in the reports that arrive within half a report interval."""
 
     began_s: float
-    answered: int = 0
+    succeeded: int = 0
     failed: int = 0
     quickest: int = BUCKETS
     """The lowest latency bucket. The initial value is above all buckets."""
@@ -70,33 +72,37 @@ class AttemptHistory(msgspec.Struct, gc=False):
     periods: list[_Period] = []
     status: str = UNKNOWN
     """The most frequent status of the failures in the latest report that had any."""
-    answered_s: float = -inf
+    succeeded_s: float = -inf
     """The time of the latest report with a success."""
-    total_at_answer: int = 0
-    """The service's total of attempts at the time of this instance's latest success."""
+    total_at_success: int = 0
+    """The service's total of attempts at this instance's latest success.
+
+    ``InstanceCalls`` sets it, because a history does not see the attempts on other instances.
+    """
     unanswered: dict[str, _Unanswered] = {}
     """The attempts without a response by the caller's machine, with the latest machine last."""
 
     def add(self, counts: Counts, failed: int, machine: str, now_s: float) -> None:
-        """Add a report's attempts. ``failed`` may exceed its errors if attempts hang.
+        """Add the attempts of one report.
 
+        ``failed`` is the number of errors, or the number of hanging attempts if that is higher.
         ``machine`` is the caller's address, or "" if it is unknown or the provider reports.
         """
         periods = self.periods
-        answered = counts.requests - counts.errors
+        succeeded = counts.requests - counts.errors
         if not periods or now_s - periods[-1].began_s >= REPORT_S / 2:
             periods.append(_Period(now_s))
             del periods[:-_PERIODS_MAX]
 
         period = periods[-1]
-        period.answered += answered
+        period.succeeded += succeeded
         period.failed += failed
         if counts.latency:
             period.quickest = min(period.quickest, *counts.latency)
             period.median = max(period.median or 0, counts.quantile_bucket(0.5) or 0)
 
-        if answered:
-            self.answered_s = now_s
+        if succeeded:
+            self.succeeded_s = now_s
             self.unanswered.pop(machine, None)
         if failed:
             statuses = sorted(FAILURES.intersection(counts.statuses))
@@ -104,41 +110,45 @@ class AttemptHistory(msgspec.Struct, gc=False):
             unlabeled = UNKNOWN if counts.errors else TIMEOUT
             self.status = max(statuses, key=counts.statuses.__getitem__, default=unlabeled)
             if machine and self.status in UNANSWERED_STATUSES:
-                self._note_unanswered(machine, answered, failed, now_s)
+                # Timeouts among successes are normal. They count as one, too few for a fault.
+                is_occasional = succeeded and self.status != CONNECT
+                self._add_unanswered(machine, 1 if is_occasional else failed, now_s)
 
-    def _note_unanswered(self, machine: str, answered: int, failed: int, now_s: float) -> None:
-        before = self.unanswered.pop(machine, _Unanswered(0, now_s, now_s))
-        # Timeouts among successes are normal, so they count as one, which is too few for a fault.
-        count = 1 if answered and self.status != CONNECT else before.attempts + failed
-        self.unanswered[machine] = _Unanswered(count, before.first_s, now_s)
+    def _add_unanswered(self, machine: str, count: int, now_s: float) -> None:
+        """Add to a machine's unanswered attempts, and retain only the latest machines."""
+        before = self.unanswered.pop(machine, _Unanswered(attempts=0, first_s=now_s, last_s=now_s))
+        self.unanswered[machine] = _Unanswered(before.attempts + count, before.first_s, now_s)
         if len(self.unanswered) > _MACHINES_MAX:
             del self.unanswered[next(iter(self.unanswered))]
 
     def is_failing(self) -> bool:
         """Return True if a large share of the latest attempts has failed.
 
-        Older periods are included only until there are enough attempts for a judgment. If the
-        latest attempts have all succeeded, the instance is repaired and earlier ones do not count.
+        The sample is built from the newest period backwards. For example, ten failures followed by
+        a period with three successes are a repair. If they are followed by only one success, the
+        sample includes the ten failures, and the instance is still failing.
         """
-        answered = 0
+        succeeded = 0
         failed = 0
         for period in reversed(self.periods):
-            is_old = self.periods[-1].began_s - period.began_s > _SILENT_S
-            has_enough = is_old and answered + failed >= SAMPLE_MIN
-            is_repaired = answered >= _SUCCESSES_MIN and not failed
-            if has_enough or is_repaired:
-                break
-            answered += period.answered
+            if succeeded >= _SUCCESSES_MIN and not failed:
+                break  # The newer periods show a repair, so earlier failures do not count.
+
+            is_old = self.periods[-1].began_s - period.began_s > _REPORT_GAP_S
+            if is_old and succeeded + failed >= SAMPLE_MIN:
+                break  # An old period is only needed to fill up a small sample.
+
+            succeeded += period.succeeded
             failed += period.failed
 
-        return level_of(failed, answered + failed) == "failing"
+        return level_of(failed, succeeded + failed) == "failing"
 
     def is_flaky(self) -> bool:
         """Return True if failures keep occurring among successes, at an abnormal rate."""
         # An outage that has ended leaves at most two periods with both successes and failures.
-        mixed = [bool(period.failed and period.answered) for period in self.periods]
+        mixed = [bool(period.failed and period.succeeded) for period in self.periods]
         failed = sum(period.failed for period in self.periods)
-        total = failed + sum(period.answered for period in self.periods)
+        total = failed + sum(period.succeeded for period in self.periods)
         is_ongoing = sum(mixed) >= _PATTERN_PERIODS and any(mixed[-_PATTERN_PERIODS:])
         return is_ongoing and level_of(failed, total) != "normal"
 
@@ -146,34 +156,41 @@ class AttemptHistory(msgspec.Struct, gc=False):
         """Return the numbers of the latest failures and attempts, for a comparison."""
         periods = self.periods[-_PATTERN_PERIODS:]
         failed = sum(period.failed for period in periods)
-        answered = sum(period.answered for period in periods)
-        return FailureCount(failed, attempts=failed + answered)
+        succeeded = sum(period.succeeded for period in periods)
+        return FailureCount(failed, attempts=failed + succeeded)
 
-    def failures_since_success(self, total: int, reported_s: float) -> int:
-        """Count the failures since the instance last served a call, or return 0 if it still may.
+    def has_stopped_serving(self, service_total: int, reported_s: float) -> bool:
+        """Return True if the instance has no recent success, because it fails or is avoided.
 
-        The failures in the period of the last success are included, because that success may have
-        come before them. ``total`` is the number of attempts on all instances of the service so
-        far, and ``reported_s`` is the time of the latest report on any of them.
+        ``service_total`` is the number of attempts on all instances of the service so far, and
+        ``reported_s`` is the time of the latest report on any of them.
+        """
+        has_recent_success = reported_s - self.succeeded_s <= _REPORT_GAP_S
+        if has_recent_success:
+            return False
+
+        # Callers avoid the instance if the service has had many attempts since its last success.
+        is_avoided = service_total - self.total_at_success >= OTHERS_MIN
+        has_only_failed_lately = not self.periods[-1].succeeded
+        return is_avoided or has_only_failed_lately
+
+    def failures_since_success(self) -> int:
+        """Count the failures since the last success.
+
+        The failures in the period of that success are included, because it may have come first.
         """
         failed = 0
         for period in reversed(self.periods):
             failed += period.failed
-            if period.answered:
+            if period.succeeded:
                 break
-
-        # Callers avoid the instance if the service has had many attempts since its last success.
-        is_avoided = total - self.total_at_answer >= OTHERS_MIN
-        is_silent = reported_s - self.answered_s > _SILENT_S
-        has_only_failed_lately = not self.periods[-1].answered
-        has_stopped_serving = is_silent and (is_avoided or has_only_failed_lately)
-        return failed if has_stopped_serving else 0
+        return failed
 
     def blocked_machines(self, reported_s: float) -> list[str]:
         """Return the callers' machines that have had no response for longer than one report."""
         machines = list[str]()
         for machine, (count, first_s, last_s) in self.unanswered.items():
-            has_lasted = reported_s > first_s + _SILENT_S
+            has_lasted = reported_s > first_s + _REPORT_GAP_S
             is_retained = reported_s < last_s + RETAINED_S
             if count >= UNANSWERED_MIN and has_lasted and is_retained:
                 machines.append(machine)
@@ -185,7 +202,7 @@ class AttemptHistory(msgspec.Struct, gc=False):
         bucket = BUCKETS
         for period in reversed(self.periods):
             if period.median is not None:
-                count += period.answered
+                count += period.succeeded
                 bucket = min(bucket, period.quickest)
             if count >= _SUCCESSES_MIN:
                 return bucket

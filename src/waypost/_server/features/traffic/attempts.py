@@ -1,4 +1,8 @@
-"""Turn the attempts that a gateway reports by address into traffic reports."""
+"""Turn the attempts that a gateway reports by address into traffic reports.
+
+An *attempt* is one request to one instance. A *call* is a client's request as a whole, which has
+several attempts if it is retried. Its last attempt decides whether the call has failed.
+"""
 
 from typing import Final
 
@@ -6,7 +10,7 @@ from waypost._protocol.reports.attempts import Attempt, AttemptReport, ReportRec
 from waypost._protocol.reports.statuses import CANCELED, FAILURES, STATUSES, status_of_http
 from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import PATIENCE_S
-from waypost._server.features.traffic.addresses import InstanceAddresses, ServiceAddresses
+from waypost._server.features.traffic.addresses import AddressIndexes, ServiceAddresses
 from waypost._server.features.traffic.reports import Traffic, require_report
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_name
 from waypost._server.registry.namespaces import service_in
@@ -21,7 +25,7 @@ _CLIENT_LEFT: Final = 499
 class AttemptReports:
     """Receives the reports of the HTTP API and of ``waypost report``."""
 
-    def __init__(self, traffic: Traffic, addresses: InstanceAddresses) -> None:
+    def __init__(self, traffic: Traffic, addresses: AddressIndexes) -> None:
         self._traffic = traffic
         self._addresses = addresses
 
@@ -45,7 +49,8 @@ class AttemptReports:
         unknown = dict[ServiceName, list[str]]()
         denial = None
         async for service, attempts in cooperatively(by_service.items()):
-            try:  # The response would reveal whether an address belongs to the service.
+            # Check the permission first, because the receipt reveals the service's addresses.
+            try:
                 require_report(principal, report.source, service)
             except Denied as error:
                 denial = error

@@ -1,15 +1,22 @@
 """Finds the services whose calls fail, from the calls that consumers and providers report.
 
-The unit is the call and not the attempt, so a retry that succeeds is no failure. Each identity is
-judged alone, so that the successes of one never hide the failures of another. A service is
-*failing* if the calls of any identity fail. Only a service that has existed can be failing,
-because any client can invent a name. ``diagnostics/missing.py`` warns about the other names.
+A *call* may consist of several attempts, so a retry that succeeds is no failure. Each calling
+*identity* (an authenticated client) is judged alone, so that the successes of one never hide the
+failures of another. A service is *failing* if the calls of any identity fail. Only a service that
+has existed can be failing, because any client can invent a name.
 
-An identity's state rests on its latest calls, however old they are, and lasts until its next report
-is overdue. A quiet service is therefore judged like a busy one, only later.
+Each report leads to a new verdict on its identity:
 
-A provider sees attempts, and cannot know whether a retry has succeeded. Its errors therefore count
-only as far as no consumer reports them, which covers the callers that send no reports.
+- The evidence is the latest calls. If there are few, older ones are added.
+- The verdict is valid until the identity's next report is overdue.
+- The calls are retained until the identity has been idle for ``FORGET_S``.
+
+For example, a client whose only call in each minute fails is failing from its third call on. If it
+then stops calling, the verdict lapses after two minutes, and the calls are forgotten after ten.
+
+Some callers send no reports. To cover them, the errors that a service's providers report beyond
+those that its consumers report can also make it failing. The other errors of a provider are
+ignored, because it cannot know whether a retry has succeeded.
 """
 
 from collections.abc import Callable, Mapping
@@ -26,15 +33,18 @@ from waypost._server.tenants import SharedLimit
 from waypost.model import ServiceName
 
 _LATEST_S: Final = 2 * REPORT_S
-"""The period whose calls always count. It covers two reports of each of an identity's processes."""
+"""The age below which calls always count. It covers two reports of each calling process."""
 _PERIODS_MAX: Final = 8
-"""The number of periods that are retained, which suffices if each has a single call."""
+"""The number of periods that are retained. Even at one call in each, they can show a fault."""
 _CALLS_MIN: Final = SAMPLE_MIN / FAILING_SHARE
-"""The number of calls in which the lowest failing share amounts to enough failures for a fault."""
+"""The number of calls (20) that is a large enough sample.
+
+``level_of`` says "failing" if a quarter of the calls fail, and these are at least five.
+"""
 VALID_MIN_S: Final = 20.0
-"""How long a state lasts at least, which is more than the longest interval between reports."""
+"""How long a verdict lasts at least, which is more than the longest interval between reports."""
 VALID_MAX_S: Final = 120.0
-"""How long a state lasts at most, so that a consumer that has stopped is soon ignored."""
+"""How long a verdict lasts at most, so that a consumer that has stopped is soon ignored."""
 FORGET_S: Final = 600.0
 """How long the calls of an idle identity are retained, so that rare failures can add up."""
 PROVIDERS: Final = "its providers"
@@ -45,7 +55,7 @@ class _Period(NamedTuple):
     """The calls from the reports of one identity that arrived at about the same time."""
 
     began_s: float
-    answered: int
+    succeeded: int
     failed: int
 
 
@@ -65,10 +75,10 @@ class _Caller:
     def add(self, counts: CallCounts, now_s: float) -> None:
         periods = self.periods
         period = _Period(now_s, counts.answered, counts.failed)
-        # Reports come slightly early or late, so a period is shorter than their interval.
+        # Merge the reports that arrive within half a report interval into one period.
         if periods and now_s - periods[-1].began_s < REPORT_S / 2:
-            began_s, answered, failed = periods.pop()
-            period = _Period(began_s, answered + counts.answered, failed + counts.failed)
+            began_s, succeeded, failed = periods.pop()
+            period = _Period(began_s, succeeded + counts.answered, failed + counts.failed)
         periods.append(period)
 
         if counts.no_instance:
@@ -86,16 +96,17 @@ class _Caller:
 
         If those have a failure but too few calls for a judgment, older periods count as well.
         """
-        answered = 0
+        succeeded = 0
         failed = 0
         for period in reversed(self.periods):
-            is_enough = not failed or answered + failed >= _CALLS_MIN
-            if is_enough and now_s - period.began_s >= _LATEST_S:
+            is_old = now_s - period.began_s >= _LATEST_S
+            needs_older_periods = failed > 0 and succeeded + failed < _CALLS_MIN
+            if is_old and not needs_older_periods:
                 break
-            answered += period.answered
+            succeeded += period.succeeded
             failed += period.failed
 
-        self.is_failing = level_of(failed, answered + failed) == "failing"
+        self.is_failing = level_of(failed, succeeded + failed) == "failing"
 
 
 class CallHealth:

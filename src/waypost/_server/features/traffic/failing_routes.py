@@ -4,9 +4,9 @@ A *route* is the method and path of a request, such as "GET /orders/*", or a gRP
 keeps ``ROUTES_MAX`` of them. Beyond that, the rarest route is merged into a pattern that covers its
 *siblings*, which differ from it in one segment, or else into one entry for all other failures.
 
-Routes are untrusted text that may contain a name. Only ``Diagnostics`` reads them, when a permitted
-principal requests a display. They must not enter a problem, a verdict or a metric, which are
-logged, replicated or sent elsewhere.
+Routes are untrusted text, and a path may contain private data. Only ``Diagnostics`` reads them, to
+display them to a client that has the permission. They must not enter a problem, a verdict or a
+metric, which are logged, replicated or sent elsewhere.
 
 The callers and the provider may both report an attempt, so a route shows the side that has counted
 more. Times are in seconds, on a clock that never jumps.
@@ -28,17 +28,20 @@ from waypost._server.tenants import SharedLimit
 from waypost.model import InstanceId, ServiceName
 
 ROUTES_MAX: Final = 10
-"""The number of routes of a service, counted once for each version. More would not be read."""
+"""The number of entries per service, which is about as many as an operator reads.
+
+A route that fails in two versions of the service takes two entries.
+"""
 RETAINED_S: Final = 900.0
-"""How long a route is listed after its last failure, which is as long as a rollback is."""
+"""How long a route is listed after its last failure. A rollback is shown equally long."""
 _HALF_LIFE_S: Final = 30.0
 """How quickly old failures lose their rank, so that a new fault comes before an old one."""
 _INSTANCES_MAX: Final = 3
 """The number of instances that a route names. With more, the fault is not that of an instance."""
 _STATUSES_MAX: Final = 4
-"""The number of statuses of a route from which further ones count as "unknown"."""
+"""The number of different statuses that a route counts. Any others are counted as "unknown"."""
 _SIBLINGS_MIN: Final = 3
-"""The number of similar routes from which the segment that differs is probably a name."""
+"""The number of siblings which shows that a segment is a path parameter, such as an id."""
 
 
 class _Key(NamedTuple):
@@ -57,9 +60,9 @@ class _Failures(msgspec.Struct, gc=False):
     """The identity whose share of the memory includes this entry."""
     first_s: float
     last_s: float
-    called: dict[str, int] = {}
+    by_callers: dict[str, int] = {}
     """The failures that callers have reported, by status."""
-    served: dict[str, int] = {}
+    by_providers: dict[str, int] = {}
     """The failures that providers have reported, by status."""
     instances: list[InstanceId] = []
     """The instances that have failed, with the latest one last.
@@ -74,7 +77,7 @@ class _Failures(msgspec.Struct, gc=False):
         return self.weight * exp2(min(0, self.last_s - now_s) / _HALF_LIFE_S)
 
     def add(self, status: str, count: int, now_s: float, *, is_provider: bool) -> None:
-        _count(self.served if is_provider else self.called, status, count)
+        _count(self.by_providers if is_provider else self.by_callers, status, count)
         self.weight = self.rank(now_s) + count
         self.last_s = max(self.last_s, now_s)
 
@@ -84,10 +87,10 @@ class _Failures(msgspec.Struct, gc=False):
             self.instances = [*earlier[-_INSTANCES_MAX:], instance_id]
 
     def merge(self, other: "_Failures") -> None:
-        for status, count in other.called.items():
-            _count(self.called, status, count)
-        for status, count in other.served.items():
-            _count(self.served, status, count)
+        for status, count in other.by_callers.items():
+            _count(self.by_callers, status, count)
+        for status, count in other.by_providers.items():
+            _count(self.by_providers, status, count)
         for instance_id in other.instances:
             self.note_instance(instance_id)
 
@@ -99,7 +102,7 @@ class _Failures(msgspec.Struct, gc=False):
     @property
     def statuses(self) -> dict[str, int]:
         """The counts of the side that has seen more failures, the most frequent status first."""
-        larger = max(self.called, self.served, key=lambda side: sum(side.values()))
+        larger = max(self.by_callers, self.by_providers, key=lambda side: sum(side.values()))
         return {status: larger[status] for status in sorted(larger, key=lambda name: -larger[name])}
 
 
@@ -111,6 +114,20 @@ def _count(statuses: dict[str, int], status: str, count: int) -> None:
     if status not in statuses and len(statuses) >= _STATUSES_MAX:
         status = UNKNOWN
     statuses[status] = statuses.get(status, 0) + count
+
+
+def _rarest(routes: _Routes, rejected: str | None, now_s: float) -> _Key:
+    """Return the route with the fewest recent failures.
+
+    The worst route of the ``rejected`` version is never chosen. That version gets no more calls, so
+    its failures are old, but the route explains why a rollout has rejected it.
+    """
+    ranks = {key: failures.rank(now_s) for key, failures in routes.items()}
+    of_rejected = [key for key in ranks if key.version == rejected]
+    if of_rejected:
+        worst_of_rejected = max(of_rejected, key=ranks.__getitem__)
+        del ranks[worst_of_rejected]
+    return min(ranks, key=ranks.__getitem__)
 
 
 def _pattern_for(key: _Key, routes: _Routes, *, may_add: bool) -> _Key:
@@ -182,31 +199,35 @@ class FailingRoutes:
                 failures.add(UNKNOWN, unrouted, now_s, is_provider=is_provider)
 
     def _trim(self, routes: _Routes, rejected: str | None, now_s: float) -> None:
-        """Move the rarest routes to a pattern for their siblings, or else to the other routes."""
+        """Merge the rarest routes into a pattern or ``_OTHERS``, until ``ROUTES_MAX`` are left."""
         # The entries that have received another route's failures are not removed themselves.
-        exempt: set[_Key] = {_OTHERS}
-        while len(routes.keys() - {_OTHERS}) > ROUTES_MAX:
-            ranks = {key: entry.rank(now_s) for key, entry in routes.items() if key not in exempt}
-            # A rejected version gets no more calls, but keep its worst route to explain why.
-            of_rejected = [key for key in ranks if key.version == rejected]
-            if of_rejected:
-                del ranks[max(of_rejected, key=ranks.__getitem__)]
+        receivers: set[_Key] = {_OTHERS}
+        # A new pattern takes the place of the removed route, so the list gets no shorter. Allow
+        # that only once, or the loop might not end.
+        may_add_pattern = True
 
-            rarest_key = min(ranks, key=ranks.__getitem__)
+        while len(routes.keys() - {_OTHERS}) > ROUTES_MAX:
+            removable = {key: entry for key, entry in routes.items() if key not in receivers}
+            rarest_key = _rarest(removable, rejected, now_s)
             rarest = routes.pop(rarest_key)
             self._limit.add(rarest.owner, -1)
 
-            # A new pattern takes the place of the removed route. Allow only one, so the loop ends.
-            has_used_pattern = len(exempt) > 1
-            into = _pattern_for(rarest_key, routes, may_add=not has_used_pattern)
-            exempt.add(into)
-            if failures := self._entry(routes, into, rarest.owner, rarest.first_s):
+            receiver = _pattern_for(rarest_key, routes, may_add=may_add_pattern)
+            receivers.add(receiver)
+            if receiver != _OTHERS:
+                may_add_pattern = False
+
+            failures = self._entry(routes, receiver, rarest.owner, first_s=rarest.first_s)
+            if failures is not None:
                 failures.merge(rarest)
 
-    def _entry(self, routes: _Routes, key: _Key, identity: str, now_s: float) -> _Failures | None:
-        """Find or create a route's entry. Return None if the identity has no room for another."""
+    def _entry(self, routes: _Routes, key: _Key, identity: str, first_s: float) -> _Failures | None:
+        """Find or create a route's entry. Return None if the identity has no room for another.
+
+        ``first_s`` is the time of the first failure that a new entry will count.
+        """
         if key not in routes and self._limit.take(identity):
-            routes[key] = _Failures(owner=identity, first_s=now_s, last_s=now_s)
+            routes[key] = _Failures(owner=identity, first_s=first_s, last_s=first_s)
         return routes.get(key)
 
     def of(
@@ -221,13 +242,14 @@ class FailingRoutes:
         ranked = sorted(routes, key=lambda key: (key == _OTHERS, -routes[key].rank(now_s)))
         for route, version in ranked:
             failures = routes[_Key(route, version)]
+            is_others = route == _OTHERS.route
             listed.append(
                 FailingRoute(
                     service=name,
                     route=route,
                     version=version,
                     failures=sum(failures.statuses.values()),
-                    statuses=failures.statuses if route else {},
+                    statuses={} if is_others else failures.statuses,
                     instances=sorted(failures.instances[-_INSTANCES_MAX:]),
                     has_more_instances=len(failures.instances) > _INSTANCES_MAX,
                     first_ms=unix_ms(failures.first_s),

@@ -32,6 +32,10 @@ from waypost.model import InstanceId, ServiceName
 
 _OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 1_000_000_000)
 """The latency from which an attempt was reported as overdue before it ended."""
+_HISTORIES_MAX: Final = 2 * ROWS_MAX
+"""The number of instance histories in total. An instance has one for each of the two sides."""
+_EXPIRY_INTERVAL_S: Final = 2 * REPORT_S
+"""The minimum time between two searches for old reports, which saves CPU time."""
 _CALLERS_MAX: Final = 100
 """The number of callers that are retained for a service. Any client can invent their names."""
 
@@ -46,23 +50,43 @@ def _without_resets(counts: Counts) -> Counts:
     return replace(counts, errors=max(0, counts.errors - resets), statuses=statuses)
 
 
+def _combined(by_providers: InstanceFault, by_callers: InstanceFault) -> InstanceFault:
+    """Return the fault of an instance on which both sides have found one.
+
+    The callers' finding takes precedence, unless the provider itself reports that it is failing.
+    """
+    fault = by_providers if by_providers.kind == "failing" else by_callers
+    # A fault *stands out* if the other instances are known to fail less. One side is enough to show
+    # that, because the other side may have no reports on those instances.
+    return fault._replace(stands_out=by_providers.stands_out or by_callers.stands_out)
+
+
 class _Service(msgspec.Struct, gc=False):
     """The recent reports on one service."""
 
-    served: ServiceAttempts
+    by_providers: ServiceAttempts
     """The attempts that the providers report."""
-    called: ServiceAttempts
+    by_callers: ServiceAttempts
     """The attempts that the callers report."""
     callers: dict[tuple[str, str], float] = {}
     """The time of the latest report of each consumer name and identity."""
-    answered_s: float = -inf
+    succeeded_s: float = -inf
     """The time of the latest report with a success."""
     long_call_s: float = -inf
-    """The time of the latest success that was overdue. Long calls are then no sign of a hang."""
+    """The time of the latest report with a response that took at least ``OVERDUE_S``."""
 
     @property
     def sides(self) -> tuple[ServiceAttempts, ServiceAttempts]:
-        return self.served, self.called
+        return self.by_providers, self.by_callers
+
+    def count_hung(self, counts: Counts, now_s: float) -> int:
+        """Return how many unfinished attempts of a report count as failures.
+
+        An attempt is *overdue* if it has had no response for ``OVERDUE_S``. That shows a hang,
+        unless the service has recently completed such long calls.
+        """
+        has_long_calls = now_s - self.long_call_s <= RETAINED_S
+        return 0 if has_long_calls else counts.overdue
 
 
 class InstanceCalls:
@@ -72,9 +96,9 @@ class InstanceCalls:
         self.unusual: dict[ServiceName, float] = {}
         """The services that may have a fault, with the time of their latest bad or slow attempt."""
         self._services: dict[ServiceName, _Service] = {}
-        self._limit = SharedLimit(2 * ROWS_MAX)
-        self._expired_s = -inf
-        """The time before which reports were discarded by the latest run of ``expire``."""
+        self._limit = SharedLimit(_HISTORIES_MAX)
+        self._last_expiry_s = -inf
+        """When ``expire`` last discarded old reports. The queries use it as the current time."""
 
     def add(
         self, reporter: Reporter, name: ServiceName, rows: list[InstanceCounts], now_s: float
@@ -82,7 +106,7 @@ class InstanceCalls:
         """Add the attempts of a validated report."""
         service = self._services.get(name)
         if service is None:
-            service = _Service(served=ServiceAttempts(), called=ServiceAttempts())
+            service = _Service(by_providers=ServiceAttempts(), by_callers=ServiceAttempts())
             self._services[name] = service
 
         is_caller = reporter.source != "provider"
@@ -90,30 +114,33 @@ class InstanceCalls:
         if is_caller and (len(service.callers) < _CALLERS_MAX or caller in service.callers):
             service.callers[caller] = now_s
 
-        side = service.called if is_caller else service.served
+        side = service.by_callers if is_caller else service.by_providers
         side.reported_s = now_s
         side.total += sum(row.counts.requests for row in rows)
         for row in rows:
-            counts = row.counts
-            if reporter.source == "tcp":
-                counts = _without_resets(counts)
+            counts = _without_resets(row.counts) if reporter.source == "tcp" else row.counts
+            self._add_to_service(name, reporter, counts, now_s)
 
-            slowest = max(counts.latency, default=0)
-            if counts.errors or counts.client_errors or counts.overdue or slowest >= SLOW_BUCKET:
-                self.unusual[name] = now_s
-            is_answered = counts.requests > counts.errors
-            # A TCP connection does not show a success, because its responses may all be errors.
-            if is_answered and reporter.source != "tcp":
-                service.answered_s = now_s
-            if slowest >= _OVERDUE_BUCKET:
-                service.long_call_s = now_s
-            # Overdue attempts count as failures, unless such long calls have recently succeeded.
-            hung = counts.overdue if now_s - service.long_call_s > RETAINED_S else 0
-
+            hung = service.count_hung(counts, now_s)
             if row.is_long_poll:  # The latency of a long poll says nothing about its instance.
                 counts = replace(counts, latency={})
             if row.id and (counts.requests or hung):
                 self._add_to_instance(side, reporter, row.id, counts, hung, now_s)
+
+    def _add_to_service(
+        self, name: ServiceName, reporter: Reporter, counts: Counts, now_s: float
+    ) -> None:
+        """Record what the attempts on one instance show about the service as a whole."""
+        service = self._services[name]
+        slowest = max(counts.latency, default=0)
+        if counts.errors or counts.client_errors or counts.overdue or slowest >= SLOW_BUCKET:
+            self.unusual[name] = now_s
+        if slowest >= _OVERDUE_BUCKET:
+            service.long_call_s = now_s
+
+        # A TCP connection does not show a success, because its responses may all be errors.
+        if counts.requests > counts.errors and reporter.source != "tcp":
+            service.succeeded_s = now_s
 
     def _add_to_instance(
         self,
@@ -138,10 +165,13 @@ class InstanceCalls:
             history.periods.clear()
 
         failed = max(counts.errors, hung)  # An overdue attempt may also be among the errors.
+        # The history finds the machines whose callers are blocked, and a provider is no caller.
         machine = "" if reporter.source == "provider" else reporter.machine
         history.add(counts, failed, machine, now_s)
+
         if counts.requests > counts.errors:
-            history.total_at_answer = side.total
+            # If the total grows much further without another success, callers avoid the instance.
+            history.total_at_success = side.total
 
     def faults(self, name: ServiceName) -> Steps[dict[InstanceId, InstanceFault]]:
         """Return the faults of a service's instances, as seen by the callers or the providers."""
@@ -149,21 +179,18 @@ class InstanceCalls:
             return {}
         service = self._services[name]
 
-        now_s = self._expired_s + RETAINED_S  # This is the time of the latest expiry.
-        served = yield from service.served.faults(now_s)
-        called = yield from service.called.faults(now_s)
-        failing = {key: fault for key, fault in served.items() if fault.kind == "failing"}
-        # The callers' finding overrides the providers', unless the providers see a failure.
-        faults = served | called | failing
-        for key in served.keys() & called.keys():  # Only one side may know the other instances.
-            stands_out = served[key].stands_out or called[key].stands_out
-            faults[key] = faults[key]._replace(stands_out=stands_out)
+        by_providers = yield from service.by_providers.faults(self._last_expiry_s)
+        by_callers = yield from service.by_callers.faults(self._last_expiry_s)
+
+        faults = by_providers | by_callers
+        for instance_id in by_providers.keys() & by_callers.keys():
+            faults[instance_id] = _combined(by_providers[instance_id], by_callers[instance_id])
         return faults
 
-    def has_answered(self, name: ServiceName) -> bool:
+    def has_succeeded(self, name: ServiceName) -> bool:
         """Return True if a recent attempt on a service has succeeded."""
         service = self._services.get(name)
-        return service is not None and service.answered_s > self._expired_s
+        return service is not None and service.succeeded_s > self._last_expiry_s - RETAINED_S
 
     def callers(self, name: ServiceName) -> Mapping[tuple[str, str], float]:
         """Return the consumer name and the identity of each recent caller of a service."""
@@ -179,12 +206,12 @@ class InstanceCalls:
                 self._limit.add(attempts.owner, -1)
 
     def expire(self, now_s: float) -> Steps[None]:
-        """Forget the reports that are too old. Most calls return at once, to save CPU time."""
-        if now_s - RETAINED_S < self._expired_s + 2 * REPORT_S:
+        """Forget the reports that are older than ``RETAINED_S``."""
+        if now_s - self._last_expiry_s < _EXPIRY_INTERVAL_S:
             return
+        self._last_expiry_s = now_s
 
         since_s = now_s - RETAINED_S
-        self._expired_s = since_s
         for name, service in list(self._services.items()):
             for side in service.sides:
                 for instance_id in list(side.instances):

@@ -1,6 +1,7 @@
 """Find the instances of a service that fail their attempts, or are much slower than the others.
 
-Each instance is first judged by its own ``AttemptHistory``, and then compared with the others.
+An *attempt* is one request to one instance. Each instance is first judged by its own
+``AttemptHistory``, which sums its attempts in short *periods*, and then compared with the others.
 Latencies are histogram *buckets*, in which a higher number is slower. Times are in seconds, on a
 clock that never jumps.
 """
@@ -29,7 +30,10 @@ SLOW_BUCKET: Final = bucket_of(100_000_000)
 _SLOWER_BUCKETS: Final = 7
 """How much slower than the others a slow instance is. Seven buckets are a factor of five."""
 _UNCONFIRMED_S: Final = 240.0
-"""How long a single attempt without a response counts, which is too short to raise an alert."""
+"""How long the weak faults, "silent" and "flaky", last if an instance gets no further attempts.
+
+The time is so short that a single attempt without a response cannot raise an alert.
+"""
 
 
 class InstanceFault(NamedTuple):
@@ -80,18 +84,23 @@ class ServiceAttempts(msgspec.Struct, gc=False):
 
     def _fault_of(self, attempts: AttemptHistory, now_s: float) -> InstanceFault | None:
         """Return the fault that an instance's failures show, without a comparison."""
-        failures = attempts.failures_since_success(self.total, self.reported_s)
+        # Callers avoid an instance after a few failures. These few are then the only evidence, and
+        # the attempts on the rest of the service show whether the instance is being avoided.
+        has_stopped_serving = attempts.has_stopped_serving(self.total, self.reported_s)
+        failures = attempts.failures_since_success() if has_stopped_serving else 0
         needed = UNANSWERED_MIN if attempts.status in UNANSWERED_STATUSES else FAILURES_MIN
         if failures >= needed or attempts.is_failing():
             return InstanceFault("failing", attempts.status)
         if machines := attempts.blocked_machines(self.reported_s):
             return InstanceFault("blocked", ", ".join(machines))
 
-        is_recent = now_s - attempts.periods[-1].began_s < _UNCONFIRMED_S
-        if failures and is_recent and attempts.status in (CONNECT, TIMEOUT):
+        idle_s = now_s - attempts.periods[-1].began_s
+        if idle_s >= _UNCONFIRMED_S:
+            return None
+        if failures and attempts.status in (CONNECT, TIMEOUT):
             # After one timeout, a quiet caller may avoid an instance for minutes.
             return InstanceFault("silent", attempts.status)
-        if is_recent and attempts.is_flaky():
+        if attempts.is_flaky():
             return InstanceFault("flaky", attempts.status)
         return None
 
@@ -102,17 +111,22 @@ class ServiceAttempts(msgspec.Struct, gc=False):
 
         ``quickest`` has the lowest latency bucket of each instance, or None if it is unknown.
         """
-        timed = {key: bucket for key, bucket in quickest.items() if bucket is not None}
-        best = min(timed.values(), default=BUCKETS)
-        limit = max(SLOW_BUCKET, best + _SLOWER_BUCKETS)
-        slow = {key: bucket for key, bucket in timed.items() if bucket >= limit}
-        if not slow:
+        # First, find the candidates, which are much slower than the quickest instance.
+        buckets = {key: bucket for key, bucket in quickest.items() if bucket is not None}
+        lowest_bucket = min(buckets.values(), default=BUCKETS)
+        candidate_bucket = max(SLOW_BUCKET, lowest_bucket + _SLOWER_BUCKETS)
+        candidates = {key: bucket for key, bucket in buckets.items() if bucket >= candidate_bucket}
+        if not candidates:
             return {}
 
-        usual = yield from self._usual_latency(quickest.keys() - slow.keys())
+        # Then confirm those that are also much slower than nearly all responses of the others.
+        usual_bucket = yield from self._usual_latency(quickest.keys() - candidates.keys())
+        if usual_bucket is None:
+            return {}
+
         faults = dict[InstanceId, InstanceFault]()
-        for instance_id, bucket in slow.items():
-            if usual is not None and bucket >= usual + _SLOWER_BUCKETS:
+        for instance_id, bucket in candidates.items():
+            if bucket >= usual_bucket + _SLOWER_BUCKETS:
                 latency = f"{upper_bound_s(bucket - 1) * 1000:.0f} ms"
                 faults[instance_id] = InstanceFault("slow", latency)
         return faults
@@ -126,7 +140,7 @@ class ServiceAttempts(msgspec.Struct, gc=False):
                 continue
             for period in attempts.periods:
                 if period.median is not None:
-                    responses[period.median] += period.answered
+                    responses[period.median] += period.succeeded
             yield
 
         if responses.total() < OTHERS_MIN:
@@ -138,7 +152,14 @@ class ServiceAttempts(msgspec.Struct, gc=False):
 def _compare_failures(
     faults: dict[InstanceId, InstanceFault], latest: dict[InstanceId, FailureCount]
 ) -> Steps[None]:
-    """Set ``stands_out`` of the faults by comparing their failures with the other instances'."""
+    """Set ``stands_out`` of the faults by comparing their failures with the other instances'.
+
+    An instance stands out if it fails much more than either of two groups:
+
+    - All other instances. This finds a dead instance among others that are all flaky.
+    - The instances without a fault. This finds several broken instances, whose failures would hide
+      each other in the first group.
+    """
     if not faults:
         return
 
@@ -165,6 +186,9 @@ def _sum_of(first: FailureCount, second: FailureCount) -> FailureCount:
 
 
 def _fails_more(own: FailureCount, group: FailureCount) -> bool:
-    """Return True if a group would have had over twice its failures at an instance's rate."""
-    # Both sides are multiplied by ``own.attempts``, which avoids a division by zero.
+    """Return True if an instance fails at over twice the rate of a group of instances.
+
+    The test is ``own.failed / own.attempts >= (2 * group.failed + 1) / group.attempts``, without
+    the divisions. The ``+ 1`` demands enough attempts from a group that has no failures.
+    """
     return own.failed * group.attempts >= (2 * group.failed + 1) * own.attempts

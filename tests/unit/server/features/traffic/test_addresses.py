@@ -1,7 +1,7 @@
 """The lookup from an upstream's address to its instance and version."""
 
 from tests.support.nodes import LocalServer, running_server
-from waypost._server.features.traffic.addresses import LEFT_MS, InstanceAddresses
+from waypost._server.features.traffic.addresses import LEFT_MS, AddressIndexes
 from waypost._server.runtime.chunking import at_once
 
 
@@ -34,7 +34,7 @@ async def test_instance_is_found_for_a_while_after_it_left() -> None:
         assert find(server, "127.1.0.2:8000") == ("b", "2")
 
         now_ms = server.node.catalog.now_ms
-        addresses = InstanceAddresses(lambda: server.node.catalog, lambda: now_ms)
+        addresses = AddressIndexes(lambda: server.node.catalog, lambda: now_ms)
         assert at_once(addresses.of("orders"))
         now_ms += LEFT_MS + 1
         addresses.tick()
