@@ -83,7 +83,7 @@ class KeyOperations:
 
     async def put(self, command: PutKey) -> tuple[Revision, bool]:
         """Set a key. Return the revision and whether the command's conditions were met."""
-        self._validate_put(command)
+        self._admit_put(command)
         return await self._write_one(command)
 
     async def drop(self, command: DropKey) -> tuple[Revision, bool]:
@@ -109,7 +109,7 @@ class KeyOperations:
         self._validate_transaction(operations)
         puts = [operation for operation in operations if isinstance(operation, PutKey)]
         for put in puts:
-            self._validate_put(put)
+            self._admit_put(put)
 
         if all(is_read(operation) for operation in operations):
             return self._node.catalog.revision, rehearse(self._node.catalog, operations)
@@ -168,7 +168,7 @@ class KeyOperations:
         done = await self._registry.write([command])
         return done.revision, unwrap(done.outcomes[0]) == 1
 
-    def _validate_put(self, command: PutKey) -> None:
+    def _admit_put(self, command: PutKey) -> None:
         """Check a write's size and permission, and charge a new lock to the principal."""
         _validate_key(command.key)
         if len(command.value) > VALUE_BYTES_MAX:
@@ -178,7 +178,7 @@ class KeyOperations:
                 field="value",
             )
 
-        # Check write access first, or the error would refer to the key lookup below.
+        # Check write access first. ``_require_room`` reads the key, and would be denied for that.
         require(command)
         self._require_room([command])
 

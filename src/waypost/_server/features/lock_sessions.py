@@ -60,7 +60,7 @@ class LockSessionOperations:
         lease_ms = LEASE_TTLS * request.ttl_ms
         node = self._node
         if lease_ms:  # A lock session without a TTL has no lease.
-            commands.append(Attach(session, node.name, lease_ms, lease_ms))
+            commands.append(Attach(session, node.name, ttl_ms=lease_ms, grace_ms=lease_ms))
 
         commands.append(
             OpenLockSession(
@@ -94,6 +94,8 @@ class LockSessionOperations:
         Raises:
             Invalid: The node has no such check that the principal may see.
         """
+        # If the node has an agent, ``ALIVE`` must mean the agent's check. That check belongs to the
+        # node and not to a service, which the empty service name expresses.
         has_agent = agent_session(self._node.catalog.checks.of_node(node)) is not None
         alive = bound_check("", ALIVE) if has_agent else ALIVE
         if self._node.catalog.mode == "open" or set(check_ids) <= {ALIVE}:
@@ -121,7 +123,7 @@ class LockSessionOperations:
     async def renew(self, lock_session_id: str) -> LockSession:
         """Renew the lease of a lock session, or raise ``UnknownLockSession``."""
         # The command is not written. It only serves to check the permission, so it has no lease.
-        require(Attach(session_of(lock_session_id), self._node.name, 0, 0))
+        require(Attach(session_of(lock_session_id), self._node.name, ttl_ms=0, grace_ms=0))
         await self._node.freshness.require_majority()
         lock_session = self._registry.visible().catalog.lock_sessions.find(lock_session_id)
 
@@ -160,7 +162,8 @@ class LockSessionOperations:
                 return
 
         lease_ms = LEASE_TTLS * lock_session.ttl_ms
-        done = await self._registry.write([Attach(session_id, node.name, lease_ms, lease_ms)])
+        attach = Attach(session_id, node.name, ttl_ms=lease_ms, grace_ms=lease_ms)
+        done = await self._registry.write([attach])
         if self._registry.visible().catalog.lock_sessions.find(lock_session.id) is None:
             # The lock session was closed during the write, so remove the lease that the write
             # created.

@@ -95,8 +95,9 @@ class OverrideOperations:
     def is_from_operator(self, key: InstanceKey, *, looks_like_provider: bool) -> bool:
         """Return True if the current request is from an operator, not the instance's provider.
 
-        The token decides if it can. ``looks_like_provider`` decides if there is no token, or if the
-        token both registered the instance and may operate it.
+        A sender that may not operate the service is the provider. One that may, and whose identity
+        did not register the instance, is an operator. In the remaining cases, which include a
+        request without a token, ``looks_like_provider`` decides.
         """
         catalog = self._node.catalog
         principal = PRINCIPAL.get()
@@ -107,8 +108,9 @@ class OverrideOperations:
         share = catalog.owners.owned.get(key)
         # The catalog records no owner for the instances that an operator token registers.
         registrant = OPERATOR if share is None else share.owner
-        is_other = principal is not None and principal.identity.name not in (registrant, ANYONE)
-        return is_other or not looks_like_provider
+        if principal is not None and principal.identity.name not in (registrant, ANYONE):
+            return True
+        return not looks_like_provider
 
     async def drain(self, key: InstanceKey, reason: str, deadline_ms: int) -> Drained:
         """Drain a registered instance as an operator, and wait for the watchers of its service."""
@@ -162,8 +164,8 @@ class OverrideOperations:
         overrides = list[InstanceOverride]()
         async for key in cooperatively(await sorted_cooperatively(keys)):
             values = table.values_of(key)
-            left_ms = self._left_ms(key)
-            has_expired = left_ms == 0
+            expires_in_ms = self._expires_in_ms(key)
+            has_expired = expires_in_ms == 0
             if values == NO_VALUES or has_expired:
                 continue
 
@@ -177,7 +179,7 @@ class OverrideOperations:
                 enabled=values.enabled,
                 why=values.why,
                 meta=dict(values.meta),
-                expires_in_ms=left_ms,
+                expires_in_ms=expires_in_ms,
                 is_host_drained=bool(table.drains_of(host, name)),
             )
 
@@ -203,14 +205,14 @@ class OverrideOperations:
             if may_resolve or may(identity, DrainHost(*key)):
                 yield HostDrain(*key, drain.why)
 
-    def _left_ms(self, key: InstanceKey) -> int | None:
+    def _expires_in_ms(self, key: InstanceKey) -> int | None:
         """Return the time until an override expires, or None while its instance is registered.
 
         The result can be 0, because only the next log entry frees an expired override.
         """
         if key not in self._node.catalog.overrides.gone:
             return None
-        # ``left_ms`` returns 1 for a deadline that has passed.
+        # ``left_ms`` never returns less than 1. Subtract that, so that a past deadline gives 0.
         return left_ms(self._node, expiry_ms(self._node.catalog, key)) - 1
 
 
