@@ -81,13 +81,15 @@ class Sites:
 
     def _changed_here(self, services: Collection[ServiceName]) -> None:
         self.changed(self.own_name, services)
-        # The local call settings also apply to a name that selects another site.
+
+        # The local call settings of "orders" also apply to "orders.b", which selects site b. The
+        # rule history records the changes of call settings along with those of routing rules.
         catalog = self._node.catalog
-        with_new_rules = catalog.rule_history.services_after(self._revision)
+        reconfigured = catalog.rule_history.services_after(self._revision)
         self._revision = catalog.revision
         for site in self.others.values():
             # None means that the history is too short, so any service may have changed.
-            names = site.catalog.service_names() if with_new_rules is None else with_new_rules
+            names = site.catalog.service_names() if reconfigured is None else reconfigured
             if names:
                 self.changed(site.name, names)
 

@@ -7,9 +7,8 @@ site b, unless a service has that exact name.
 
 Invariant: A cached ``Lookup`` equals the result of a fresh lookup.
 
-"Here" is the local site. A node keeps a copy of the catalog of each remote site. A site is
-*awaited* while the node still expects its first copy, and ``Site.cluster`` is empty until that copy
-arrives. While a site is disconnected, its instances are not *current*, and carry ``AS_OF_KEY`` in
+A node keeps a copy of the catalog of each remote site. A site is *awaited* while the node still
+expects its first copy. The instances of a disconnected site are *stale*, and carry ``AS_OF_KEY`` in
 their metadata. A *split* is the way in which a routing rule divides the calls among instances.
 """
 
@@ -70,7 +69,7 @@ class Lookups:
 
     def __init__(
         self,
-        here: Callable[[], Catalog],
+        local_catalog: Callable[[], Catalog],
         own_name: str,
         sites: dict[str, Site],
         always: Collection[str] = (),
@@ -80,13 +79,17 @@ class Lookups:
         The sites in ``always`` are included in results even if the local site has healthy
         instances.
         """
-        self._here = here
+        self._local_catalog = local_catalog
         self._own_name = own_name
         self.sites = sites
         self._always = always
         self._cache: dict[ServiceName, Lookup] = {}
         self._served: set[ServiceName] = set()
-        """The names that have resolved to a usable instance while a site was awaited."""
+        """The names that have resolved to a usable instance while a site was awaited.
+
+        Clients have cached those instances, and an error would hide their removal. These names
+        therefore do not fail because of an awaited site.
+        """
         self.version = 0
 
     def find(self, name: ServiceName) -> Lookup:
@@ -97,7 +100,7 @@ class Lookups:
             if lookup.instances:  # Don't cache unknown names, because their number is unbounded.
                 self._cache[name] = lookup
                 should_record = self._awaits_site() and len(self._served) < _SERVED_MAX
-                if should_record and any(map(is_resolvable, lookup.instances.values())):
+                if should_record and _has_usable_instance(lookup):
                     self._served.add(name)
         return lookup
 
@@ -105,31 +108,28 @@ class Lookups:
         """Return the disconnected sites without which a name cannot be resolved reliably.
 
         If the result is not empty, the lookup should fail, so that the client keeps its cache.
-        There are two such cases:
-
-        1. The lookup has no usable instance, and a site that might have one has not been copied
-           yet. This does not apply to a name in ``_served``. Clients have cached the instances that
-           this node returned for that name, and an error would hide their removal.
-        2. All usable instances come from disconnected sites, and the client has newer data from a
-           disconnected site than this node. ``ages_ms`` has the age of the client's data by site.
+        ``ages_ms`` has the age of the client's cached data by site.
         """
+        # These sites are disconnected, or have not been copied yet.
         down = [site for site in self.sites.values() if site.unready_reason or not site.cluster]
         if not down:
             return []
 
         lookup = self.find(name)
-        if lookup.service != name:  # The name selects one site.
+        selects_one_site = lookup.service != name
+        if selects_one_site:
             down = [site for site in down if site in lookup.sites]
-            is_incomplete = not all(site.cluster for site in down)
-        else:
-            is_incomplete = self._awaits_site() and name not in self._served
 
-        usable = filter(is_resolvable, lookup.instances.values() if lookup.instances else ())
-        if ages_ms and _has_newer_data(ages_ms, down):  # This is case 2.
-            is_missing = all(AS_OF_KEY in record.instance.meta for record in usable)
+        if ages_ms and _has_newer_data(ages_ms, down):
+            # Stale instances must not replace the client's newer ones.
+            return [] if _has_fresh_instance(lookup) else down
+
+        # An empty result is unreliable if a site that might have instances has not been copied.
+        if selects_one_site:
+            lacks_copy = not all(site.is_copied for site in down)
         else:
-            is_missing = is_incomplete and next(usable, None) is None
-        return down if is_missing else []
+            lacks_copy = self._awaits_site() and name not in self._served
+        return down if lacks_copy and not _has_usable_instance(lookup) else []
 
     def _awaits_site(self) -> bool:
         return any(site.is_awaited for site in self.sites.values())
@@ -143,22 +143,22 @@ class Lookups:
             self._cache.pop(name, None)
 
     def _find(self, name: ServiceName) -> Lookup:
-        local = self._here()
-        here = local.services.by_name.get(name)
-        sites = [site for site in self.sites.values() if site.catalog.service(name)]
+        local = self._local_catalog()
+        local_instances = local.services.by_name.get(name)
+        hosting = [site for site in self.sites.values() if site.catalog.service(name)]
 
-        if not here and not sites:
+        if not local_instances and not hosting:
             qualified = self._find_qualified(name)
             if qualified is not None:
                 return qualified
 
         # Choose the remote sites that are better than this one, and those that are always included.
-        best = _spills_to(name, local, sites) if sites else []
-        chosen = [site for site in sites if site in best or site.name in self._always]
+        better = _spills_to(name, local, hosting) if hosting else []
+        chosen = [site for site in hosting if site in better or site.name in self._always]
         if not chosen:
             return Lookup(
                 name,
-                here,
+                local_instances,
                 sites=[],
                 includes_here=True,
                 is_plain=True,
@@ -166,8 +166,8 @@ class Lookups:
                 rule=local.routing(name),
             )
 
-        rule, weights = _split_of(name, local, chosen, is_spilled=bool(best))
-        instances = _merged(name, here, sites, chosen, weights)
+        rule, weights = _split_of(name, local, chosen, is_spilled=bool(better))
+        instances = _merged(name, local_instances, hosting, chosen, weights)
         return Lookup(
             name,
             instances,
@@ -187,7 +187,7 @@ class Lookups:
             return None
 
         if site_name == self._own_name:
-            local = self._here()
+            local = self._local_catalog()
             own = local.services.by_name.get(service)
             return Lookup(
                 service,
@@ -206,7 +206,7 @@ class Lookups:
             return None
         return Lookup(
             service,
-            _merged(service, here=None, sites=[site], chosen=[site], weights={}),
+            _merged(service, local_instances=None, hosting=[site], chosen=[site], weights={}),
             sites=[site],
             includes_here=False,
             is_plain=False,
@@ -215,10 +215,29 @@ class Lookups:
         )
 
 
-def _has_newer_data(ages_ms: Mapping[str, int], sites: list[Site]) -> bool:
+def _has_usable_instance(lookup: Lookup) -> bool:
+    if not lookup.instances:
+        return False
+    return any(map(is_resolvable, lookup.instances.values()))
+
+
+def _has_fresh_instance(lookup: Lookup) -> bool:
+    """Return True if a lookup has a usable instance that is not from a disconnected site."""
+    if not lookup.instances:
+        return False
+    usable = filter(is_resolvable, lookup.instances.values())
+    return any(AS_OF_KEY not in record.instance.meta for record in usable)
+
+
+def _has_newer_data(client_ages_ms: Mapping[str, int], sites: list[Site]) -> bool:
     """Return True if a client's data from one of the sites is newer than this node's."""
-    # A client learns only after a delay that a link is down, so it underestimates the age.
-    return any(site.age_ms > ages_ms.get(site.name, site.age_ms) + CUT_OFF_MS for site in sites)
+    for site in sites:
+        if site.name in client_ages_ms:
+            # A client learns that a link is down only after a delay, so it underestimates the age.
+            client_age_ms = client_ages_ms[site.name] + CUT_OFF_MS
+            if client_age_ms < site.age_ms:
+                return True
+    return False
 
 
 def names_at(service: ServiceName, site: str) -> set[ServiceName]:
@@ -226,10 +245,10 @@ def names_at(service: ServiceName, site: str) -> set[ServiceName]:
     return {f"{service}.{site}", service + AT_SITE + site}
 
 
-def _spills_to(name: ServiceName, here: Catalog, sites: list[Site]) -> list[Site]:
+def _spills_to(name: ServiceName, local: Catalog, sites: list[Site]) -> list[Site]:
     """Return the best remote sites for a service, if they are better than the local site."""
-    own = rank_of(here.records(name), here.routing(name), is_current=True)
-    if own == BEST:
+    local_rank = rank_of(local.records(name), local.routing(name), is_current=True)
+    if local_rank == BEST:
         return []
 
     ranks = {
@@ -242,24 +261,26 @@ def _spills_to(name: ServiceName, here: Catalog, sites: list[Site]) -> list[Site
     }
 
     # A lower rank is better.
-    best = min(ranks.values())
-    if best >= own:
+    best_rank = min(ranks.values())
+    if best_rank >= local_rank:
         return []
-    return [site for site in sites if ranks[site] == best]
+    return [site for site in sites if ranks[site] == best_rank]
 
 
 def _split_of(
-    name: ServiceName, here: Catalog, chosen: list[Site], *, is_spilled: bool
+    name: ServiceName, local: Catalog, chosen: list[Site], *, is_spilled: bool
 ) -> tuple[RoutingRule | None, Weights]:
     """Return the rule and the weights with which each site's instances follow their own split.
 
-    If all serving sites have the same split, its rule applies. Otherwise there is no rule, and
-    weights express the splits. ``is_spilled`` means that the remote sites serve instead of the
-    local one.
+    If all serving sites have the same split, its rule applies. Otherwise, no single rule is right.
+    For example, site a may send 10% of its calls to version 2, and site b 50%. The result then has
+    no rule, and the weights give version 2 those shares of each site's calls.
+
+    ``is_spilled`` means that the remote sites serve instead of the local one.
     """
     serving = [site.catalog for site in chosen]
     if not is_spilled:
-        serving.insert(0, here)
+        serving.insert(0, local)
 
     rule = serving[0].routing(name)
     weights = dict[tuple[str, InstanceId], int]()
@@ -269,11 +290,12 @@ def _split_of(
         splits = [(list(catalog.records(name)), catalog.routing(name)) for catalog in serving]
         weights |= weights_across(splits)
 
-    if is_spilled and not is_same_split(rule, here.routing(name)):
+    if is_spilled and not is_same_split(rule, local.routing(name)):
         # The result still lists the local instances, but not the local rule. A version that this
         # rule excludes could then receive calls, so the local instances get the weight 0.
-        local_weights = weights_across([(list(here.records(name)), here.routing(name))])
-        weights |= dict.fromkeys(local_weights, 0)
+        local_split = list(local.records(name)), local.routing(name)
+        local_keys = weights_across([local_split]).keys()
+        weights |= dict.fromkeys(local_keys, 0)
     return rule, weights
 
 
@@ -286,8 +308,8 @@ def _reweighted(record: Record, weights: Weights) -> Record:
 
 def _merged(
     name: ServiceName,
-    here: ServiceEntry | None,
-    sites: list[Site],
+    local_instances: ServiceEntry | None,
+    hosting: list[Site],
     chosen: list[Site],
     weights: Weights,
 ) -> ServiceEntry | None:
@@ -297,15 +319,15 @@ def _merged(
     refers to the same instance. Otherwise, after a failover to another site, a retrying client
     could mistake a healthy instance for the instance that has just failed.
 
-    ``here`` has the local instances. ``sites`` are the remote sites whose ids count, and ``chosen``
-    are those among them whose instances are included.
+    ``hosting`` are the remote sites that have the service, and ``chosen`` are those among them
+    whose instances are included.
     """
-    merged = ServiceEntry(name) if here is None else here.copy()
+    merged = ServiceEntry(name) if local_instances is None else local_instances.copy()
     taken_ids = set(merged)
     if weights:
         merged.rows = {key: pack(_reweighted(record, weights)) for key, record in merged.items()}
 
-    for site in sites:
+    for site in hosting:
         remote = site.catalog.services.by_name.get(name)
         if not remote:
             continue

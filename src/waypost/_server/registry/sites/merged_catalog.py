@@ -39,7 +39,11 @@ class MergedCatalog:
         return self._here().revision + self._lookups.version
 
     def granted_as(self, name: ServiceName) -> tuple[ServiceName, ...]:
-        """Return the names of which a grant must cover at least one to resolve ``name``."""
+        """Return the names of which a grant must cover at least one to resolve ``name``.
+
+        The instances of "orders.b" need a grant for "orders". If there are none, the result reveals
+        nothing, so a grant for the name "orders.b" is also enough.
+        """
         lookup = self._lookups.find(name)
         return (lookup.service,) if lookup.instances else (lookup.service, name)
 
@@ -85,6 +89,17 @@ class MergedCatalog:
     def declared(self, record: Record) -> tuple[Health, str]:
         return (record.health, record.why) if record.site else self._here().declared(record)
 
+    # This view hides nothing. ``FilteredCatalog`` applies the grants.
+
+    def shows(self, name: ServiceName) -> bool:  # noqa: ARG002
+        return True
+
+    def shows_check_results(self) -> bool:
+        return True
+
+    def shows_checks(self, name: ServiceName) -> bool:  # noqa: ARG002
+        return True
+
     # Delegated to the local catalog
 
     @property
@@ -119,15 +134,6 @@ class MergedCatalog:
     def events(self) -> EventLog:
         return self._here().events
 
-    def shows(self, name: ServiceName) -> bool:  # noqa: ARG002
-        return True
-
-    def shows_check_results(self) -> bool:
-        return True
-
-    def shows_checks(self, name: ServiceName) -> bool:  # noqa: ARG002
-        return True
-
     def ttl_ms_of(self, record: Record) -> int:
         return self._here().ttl_ms_of(record)
 
@@ -160,6 +166,7 @@ class _MergedHistory:
             return None
 
         names = self._catalog.service_names()
-        spilled = [self._catalog.records(name) for name in names if self._lookups.find(name).sites]
-        remote = (Change(record.revision, "up", record, at_ms) for record in chain(*spilled))
+        with_remote_sites = [name for name in names if self._lookups.find(name).sites]
+        records = chain(*map(self._catalog.records, with_remote_sites))
+        remote = (Change(record.revision, "up", record, at_ms) for record in records)
         return chain(here, remote)

@@ -67,7 +67,9 @@ class MergedWatches:
         for name in names:
             self._by_name.setdefault(name, {})[merging] = None
 
-        if merging.is_resuming:
+        # ``begin_here`` has already sent a snapshot to a new client, but perhaps not to a client
+        # that resumes from a revision.
+        if merging.awaits_first_snapshot:
             self._outdated.add(merging)
             self._plan_round()
         return merging.watcher
@@ -111,7 +113,17 @@ class MergedWatches:
 
 
 class _MergingReader:
-    """Wraps the reader of a local watch to add the instances of other sites."""
+    """Wraps the reader of a local watch to add the instances of other sites.
+
+    A watched name is *local* if it is visible to the client and resolves to just the local
+    instances (``Lookup.is_plain``). The changes of such a name are passed on as they are. For every
+    other name, the reader remembers the version of its ``Lookup``, which changes whenever the
+    name's instances may have changed. It sends a snapshot if those versions differ from the ones in
+    the last snapshot.
+
+    A snapshot also advances ``watcher.sent``, the revision up to which the client has all changes,
+    so that the local watch does not send the changes in the snapshot again.
+    """
 
     def __init__(
         self,
@@ -128,16 +140,20 @@ class _MergingReader:
         self._shows = shows
         self.watcher: Watcher
         self.has_begun = False
-        """True once ``watcher`` is set. The first changes or snapshot may arrive before that."""
+        """True once ``watcher`` is set.
+
+        Before that, ``begin_here`` already sends a snapshot or the changes that a resuming client
+        has missed. If there are many of them, it sends the first batch, and the others follow.
+        """
         self.send_bookmark = reader.send_bookmark
-        self.is_resuming = True
+        self.awaits_first_snapshot = True
         """True until the first snapshot is sent.
 
         A resuming client needs a snapshot, because its revision reflects only changes at the local
         site.
         """
         self._sent_versions: dict[ServiceName, int] = {}
-        """The result of ``_versions`` when the last snapshot was sent."""
+        """The result of ``_non_local_versions`` when the last snapshot was sent."""
 
     @property
     def is_slow(self) -> bool:
@@ -145,8 +161,8 @@ class _MergingReader:
 
     def send_snapshot(self, revision: int, records: Records | None = None) -> None:  # noqa: ARG002
         """Send the instances that the names resolve to across sites, ignoring the local records."""
-        self._sent_versions = self._versions()
-        self.is_resuming = False
+        self._sent_versions = self._non_local_versions()
+        self.awaits_first_snapshot = False
 
         shown = filter(self._shows, self.names)
         services = {name: self._lookups.find(name).instances for name in shown}
@@ -155,12 +171,14 @@ class _MergingReader:
 
     def send_changes(self, batch: ChangeBatch) -> None:
         """Pass on a batch of local changes, or send a snapshot in its place."""
-        if self._versions() != self._sent_versions:
+        if self._non_local_versions() != self._sent_versions:
             self._send_snapshot_instead(batch)
-        # Pass the changes on, unless the watch is for a single service that has failed over to a
-        # remote site. In that case, the last snapshot is still current. If the watch covers several
-        # services, the wrapped reader filters the changes.
-        elif len(self.names) > 1 or not self._sent_versions:
+            return
+
+        # If the only watched name is not local, the last snapshot is still current. If the watch
+        # covers several names, the wrapped reader filters the changes.
+        is_only_name_non_local = self._sent_versions and len(self.names) <= 1
+        if not is_only_name_non_local:
             self._reader.send_changes(batch)
 
     def _send_snapshot_instead(self, batch: ChangeBatch) -> None:
@@ -168,29 +186,29 @@ class _MergingReader:
         revision = self._revision()
         is_batch_delayed = revision > batch.revision
         if is_batch_delayed and not self.has_begun:
-            return  # The rest of the missed changes follows, and causes the snapshot.
+            # There is no ``watcher`` to advance yet. A later batch of the missed changes will cause
+            # the snapshot.
+            return
 
         self.send_snapshot(revision)
         if is_batch_delayed:
-            self.watcher.sent = revision
+            self.watcher.sent = revision  # The local watch has only advanced it to the batch.
 
     def send_snapshot_if_needed(self, revision: int) -> bool:
         """Send a snapshot if one is needed. Return False if it must be retried later."""
-        if not self.is_resuming and self._versions() == self._sent_versions:
+        if not self.awaits_first_snapshot and self._non_local_versions() == self._sent_versions:
             return True
-        if self.is_slow or self.watcher.is_lagging or self.watcher.sent > revision:
+
+        is_client_ahead = self.watcher.sent > revision  # It comes from a node with newer data.
+        if self.is_slow or self.watcher.is_lagging or is_client_ahead:
             return False
 
         self.watcher.sent = revision
         self.send_snapshot(revision)
         return True
 
-    def _versions(self) -> dict[ServiceName, int]:
-        """Return the lookup version of each watched name that is hidden or not purely local.
-
-        The version changes whenever the name's instances may have changed. The result is empty if
-        all names are visible and resolve to just the local instances.
-        """
+    def _non_local_versions(self) -> dict[ServiceName, int]:
+        """Return the lookup version of each watched name that is not local."""
         versions: dict[ServiceName, int] = {}
         for name in self.names:
             lookup = self._lookups.find(name)

@@ -33,7 +33,9 @@ Rules = Mapping[ServiceName, RoutingRule | None]
 """New routing rules by service. None removes the rule."""
 _NOBODY: Final = Author()
 AWAIT_S: Final = 3_600
-"""How long after its start a node returns errors for plain names because a site is missing.
+"""How long after its start a node waits for the first copy of a remote site.
+
+Meanwhile, a name without a site suffix may fail to resolve (see ``Lookups.missing``).
 
 The value gives an operator time to repair the link. Without a limit, a site that is gone for good
 would make clients keep removed instances forever.
@@ -75,6 +77,11 @@ class Site:
         """Run the callbacks. The first snapshot is also a change, even if it has no services."""
         for callback in self.on_change:
             callback(changed)
+
+    @property
+    def is_copied(self) -> bool:
+        """Whether the site's first snapshot has arrived."""
+        return bool(self.cluster)
 
     @property
     def is_awaited(self) -> bool:
@@ -135,8 +142,11 @@ class Site:
                 rerouted.append(name)
 
         changed = {*entry.services(), *rerouted}
-        catalog.revision = entry.revision if changed else max(revision, catalog.revision, 1)
-        if changed:
+        if not changed:
+            # The revision is at least 1, because 0 means "no data yet" to a watcher.
+            catalog.revision = max(revision, catalog.revision, 1)
+        else:
+            catalog.revision = entry.revision
             # The replica keeps no history, so a watcher that missed this change needs a snapshot.
             catalog.history.begin_after(entry.revision, 0)
             self.responses.forget(changed)
@@ -189,7 +199,7 @@ class Site:
     def warning(self) -> str:
         """Return the warning that operators see while the remote site is disconnected."""
         known = "no data has been copied yet"
-        if self.cluster:
+        if self.is_copied:
             known = f"the local copy is {self.age_ms / 1000:.0f} s old"
         return f"The link to site {self.name} is down, and {known}. {self.unready_reason}"
 
@@ -199,7 +209,7 @@ class Site:
             address=self.address,
             up=not self.unready_reason,
             revision=self.revision,
-            age_ms=self.age_ms if self.cluster else None,
+            age_ms=self.age_ms if self.is_copied else None,
             services=len(self.catalog.services),
             instances=self.catalog.services.instance_count,
             unready_reason=self.unready_reason,
