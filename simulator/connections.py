@@ -73,7 +73,7 @@ class SimulatedConnections:
     def applied(self, applied: Applied) -> None:
         """Open a connection for each session that an entry has attached to this node."""
         sessions = self.liveness.sessions
-        self.liveness.applied(applied)
+        self.liveness.on_applied(applied)
         check_not_evicted(applied, self._replica.catalog)
         if any(report.session.startswith(SILENT) for report in applied.silenced):
             self._marks.hit("silent provider kept")
@@ -82,7 +82,7 @@ class SimulatedConnections:
             if session is not None and session.node == self._name:
                 connection = SimulatedConnection(self._clock, session_id, session.attachment)
                 self._open.append(connection)
-                sessions.attached(
+                sessions.track(
                     session_id,
                     session.attachment,
                     ttl_ms=session.ttl_ms,
@@ -111,4 +111,4 @@ class SimulatedConnections:
             self._marks.hit("connection broke")
             broken = breakable[int(self._random() * len(breakable))]
             still_open.remove(broken)
-            self.liveness.sessions.disconnected(broken, broken.session, now)
+            self.liveness.sessions.begin_grace_period(broken, broken.session, now)

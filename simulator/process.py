@@ -344,7 +344,7 @@ class Process:
     def changed(self, status: MemberStatus) -> None:  # noqa: ARG002
         """Forward the waiting writes to the new leader."""
         if self.writes.changed(self):
-            self._connections.liveness.leads(self.now)
+            self._connections.liveness.on_elected(self.now)
 
     def change_completed(self, done: Done) -> None:
         """Count the result of an epoch change. The operator retries if necessary."""

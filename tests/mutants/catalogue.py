@@ -640,13 +640,13 @@ MUTANTS: tuple[Mutant, ...] = (
         "L1",
         "attachment-is-compared-with-the-revision",
         "waypost._server.registry.sessions.liveness",
-        "        self.sessions.reconcile_changed(",
+        "        self._reconciler.reconcile_changed(",
         "        self.sessions._unchecked = [\n"
         "            each for each in self.sessions._unchecked\n"
         "            if each not in self.sessions._held\n"
         "            or self.sessions._held[each].attachment <= catalog.revision\n"
         "        ]\n"
-        "        self.sessions.reconcile_changed(",
+        "        self._reconciler.reconcile_changed(",
         ("tests/unit/server/api/native/test_sessions.py", "simulate"),
     ),
     # The driver, and writes forwarded by followers
@@ -794,7 +794,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "W3",
         "watch-catches-up-out-of-order",
-        "waypost._server.registry.reads.watches",
+        "waypost._server.registry.reads.replay",
         "latest.pop(key, None)",
         "pass",
         ("simulate",),

@@ -152,7 +152,7 @@ async def test_learner_renews_a_lease_that_another_learner_owns(cluster: Cluster
             await client.register("orders", id="o-1", host="127.1.0.1", port=1, ttl=60)
             (session,) = owner.node.catalog.sessions.of_node("d")
 
-            await cluster.up["e"].node.peers.call_owner("d", session.id)
+            await cluster.up["e"].node.peers.forward_renewal("d", session.id)
 
 
 async def test_learner_that_reaches_only_followers_gives_up_its_clients(

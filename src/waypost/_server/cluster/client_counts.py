@@ -69,7 +69,7 @@ class ClientCounts:
         """Handle a peer's client count, which is None if the peer has stopped."""
         self._update_learner(hello, clients)
         if clients is not None:
-            self._node.liveness.others_serve(self._clock())
+            self._node.liveness.on_peer_serving(self._clock())
             if hello.address in self._node.client_addresses:
                 self._rebalance.reported(hello.address, clients, self._clock())
 

@@ -70,7 +70,7 @@ class LogReplication:
         self._sender.begin(nid, index, self._engine.member_status.epoch)
 
     @property
-    def is_taking(self) -> bool:
+    def is_receiving_snapshot(self) -> bool:
         """Whether this node is receiving a snapshot from a peer."""
         return self._receiver.is_busy
 

@@ -179,7 +179,7 @@ class Cluster:
         known = self.peers.hello_of(nid) or self._engine.peers.get(nid)
         return f"{nid:08x}" if known is None else known.name
 
-    async def call_owner(self, name: str, session: str) -> None:
+    async def forward_renewal(self, name: str, session: str) -> None:
         """Forward a session renewal to the node that owns the session."""
         await self.call(name, RENEW, session.encode())
 
@@ -193,13 +193,13 @@ class Cluster:
         return await self.calls.call(nids[0], method, body, within_s)
 
     async def _handle_renew(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
-        """Renew a session of this node, for a peer's ``call_owner``."""
+        """Renew a session of this node, for a peer's ``forward_renewal``."""
         node = self._node
         await node.freshness.require_majority()
         session = node.owned(body.decode())
         if session is None:
             raise UnknownSession("This node does not own the session. Attach the session again.")
-        node.sessions.renewed(session, node.clock())
+        node.sessions.renew(session, node.clock())
         return b""
 
     async def all_seen(
@@ -289,9 +289,9 @@ class Cluster:
         self._node.catalog.trust.validate_peer(nid, key, self._engine.members)
 
     @property
-    def removal(self) -> str:
+    def removal_reason(self) -> str:
         """The reason why the peers permanently reject this node, or empty if they accept it."""
-        return self.peers.removal
+        return self.peers.removal_reason
 
     def handle_bootstrap(self, transport: asyncio.BaseTransport, body: bytes) -> bytes:
         """Describe this cluster to a node that is looking for one.

@@ -620,7 +620,7 @@ class MemberEngine:
             return
 
         peers = self._peers
-        is_receiving_snapshot = peers is not None and peers.is_taking
+        is_receiving_snapshot = peers is not None and peers.is_receiving_snapshot
         if not is_receiving_snapshot:
             self.snapshot()
 

@@ -117,7 +117,7 @@ class LockSessionOperations:
     async def close(self, lock_session_id: str) -> Revision:
         """Close a lock session if it is open."""
         done = await self._registry.write([CloseLockSession(lock_session_id)])
-        self._node.sessions.ended(session_of(lock_session_id))
+        self._node.sessions.untrack(session_of(lock_session_id))
         return done.revision
 
     async def renew(self, lock_session_id: str) -> LockSession:
@@ -144,7 +144,7 @@ class LockSessionOperations:
         session_id = session_of(lock_session.id)
         owned = node.owned(session_id)
         if owned is not None:
-            node.sessions.renewed(owned, node.clock())
+            node.sessions.renew(owned, node.clock())
             return
 
         session = node.catalog.sessions.find(session_id)
@@ -153,7 +153,7 @@ class LockSessionOperations:
 
         if session.node != node.name:
             try:
-                await node.peers.call_owner(session.node, session_id)
+                await node.peers.forward_renewal(session.node, session_id)
             except (Unavailable, UnknownSession):
                 # The owning node is unreachable or is expiring the session. This node takes over
                 # the session below.

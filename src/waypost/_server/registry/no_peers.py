@@ -36,7 +36,7 @@ class NoPeers:
 
     are_possible = False
     are_reachable = False
-    removal = ""
+    removal_reason = ""
 
     @property
     def security(self) -> PeerSecurity:
@@ -65,7 +65,7 @@ class NoPeers:
     ) -> Drained:
         return Drained(revision, watchers=0, unseen=0, unreached=())
 
-    async def call_owner(self, name: str, session: str) -> None:
+    async def forward_renewal(self, name: str, session: str) -> None:
         raise _not_connected(name)
 
     def send_frame(self, nid: int, kind: int, body: bytes) -> bool:

@@ -145,7 +145,7 @@ class Node:
         self.ticker = Ticker(
             tick=lambda: self.problems.guard(self.tick),
             check_leases=lambda: self.problems.guard(self._check_leases),
-            on_stall=lambda late_ns: self.liveness.stalled(late_ns, clock()),
+            on_stall=lambda late_ns: self.liveness.on_stall(late_ns, clock()),
         )
         self.sessions.schedule.on_due = self._check_leases_at
         self.commands_applied = 0
@@ -264,7 +264,7 @@ class Node:
 
         has_become_leader = self.writes.changed(engine)
         if has_become_leader:
-            self.problems.guard(self.liveness.leads, self.clock())
+            self.problems.guard(self.liveness.on_elected, self.clock())
 
     def committed(self, index: int, payload: bytes | memoryview, request_id: int) -> None:
         """Apply a committed entry, respond to its clients, and notify the watchers."""
@@ -275,7 +275,7 @@ class Node:
         self.commands_applied += sum(map(len, applied.outcomes))
         self.observers.applied(index, applied)
 
-        are_sessions_updated = self.problems.guard(self.liveness.applied, applied)
+        are_sessions_updated = self.problems.guard(self.liveness.on_applied, applied)
         if not are_sessions_updated:
             # The update has raised an exception, so compare all sessions with the catalog.
             self.problems.guard(self.liveness.reconcile, self.clock())
@@ -388,12 +388,12 @@ class Node:
         session: str,
         on_death: Callable[[], None] | None = None,
     ) -> None:
-        """Start the grace period of a session (see ``OwnedSessions.disconnected``)."""
+        """Start the grace period of a session (see ``OwnedSessions.begin_grace_period``)."""
         now_ns = self.clock()
         # The end of an outage gives every session a full lease. If the quorum has just returned,
         # do that first, or the next tick would replace the grace period that starts here.
         self.liveness.end_outage(now_ns)
-        self.sessions.disconnected(connection, session, now_ns, on_death)
+        self.sessions.begin_grace_period(connection, session, now_ns, on_death)
 
     def own_session(
         self,
@@ -405,7 +405,7 @@ class Node:
         origin: str = "",
     ) -> OwnedSession:
         """Start tracking the lease of a session that was attached to this node."""
-        owned = self.sessions.attached(
+        owned = self.sessions.track(
             session,
             attachment,
             ttl_ms=ttl_ms,
@@ -487,8 +487,8 @@ class Node:
             yield NodeProblem("ComponentDown", "critical", hung_reason, "disk")
 
     def _describe_cut_off(self) -> str:
-        if self.peers.removal:
-            return f"{self.peers.removal} Stop this node and erase its data directory."
+        if self.peers.removal_reason:
+            return f"{self.peers.removal_reason} Stop this node and erase its data directory."
 
         text = f"{self.freshness.describe_silence()} Writes fail, and reads may be out of date."
         if self.catalog.mode == "open":

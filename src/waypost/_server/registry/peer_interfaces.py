@@ -26,7 +26,7 @@ class LogPeers(Protocol):
         ...
 
     @property
-    def is_taking(self) -> bool:
+    def is_receiving_snapshot(self) -> bool:
         """Whether this node is receiving a snapshot from a peer."""
         ...
 
@@ -101,7 +101,7 @@ class PeerNodes(PeerChannels, Protocol):
     def security(self) -> PeerSecurity: ...
 
     @property
-    def removal(self) -> str:
+    def removal_reason(self) -> str:
         """The reason why the peers permanently reject this node, or empty if they accept it."""
         ...
 
@@ -131,7 +131,7 @@ class PeerNodes(PeerChannels, Protocol):
         """
         ...
 
-    async def call_owner(self, name: str, session: str) -> None:
+    async def forward_renewal(self, name: str, session: str) -> None:
         """Forward a session renewal to the node that owns the session."""
         ...
 

@@ -28,7 +28,7 @@ Python providers and agents return within this time. A longer one would lock out
 service whose providers renew rarely.
 """
 MARK_WAIT_S: Final = 5.0
-"""How long a node that needs no peer waits at startup until ``MarkRestored`` is committed."""
+"""How long ``Restore.recorded`` waits for ``MarkRestored``, which delays the start of a node."""
 PENDING: Final = "The registry was restored, and has not written its first entry yet."
 RECENT: Final = (
     "The registry was just restored, and is waiting for providers to return. Try again in a few "
@@ -88,7 +88,8 @@ class Restore:
         """Propose ``MarkRestored`` if the catalog has not recorded the restore yet."""
         if self.is_pending and not self._is_proposing:
             self._is_proposing = True
-            self._writes.offer(encode_part([MarkRestored(self._cluster)]), self, 0)
+            request_id = 0  # Unused, because there is only one proposal at a time.
+            self._writes.offer(encode_part([MarkRestored(self._cluster)]), self, request_id)
 
     # The write queue reports the result of the proposal to these methods.
 

@@ -31,8 +31,11 @@ class RollbackDetector:
     def problems(self) -> Iterator[NodeProblem]:
         """Yield a warning if the log was rolled back recently.
 
-        A client may be ahead only because this node lags. The node therefore first catches up with
-        the log as of the client's report. If it still lacks the revision, the log was rolled back.
+        A client may be ahead only because this node lags. The report therefore stays unconfirmed
+        until the node's data is newer than the report. If the node still lacks the revision then,
+        the log was rolled back.
+
+        The warning is limited to etcd, whose data can be restored without the registry's knowledge.
         """
         node = self._node
         now_ns = self._node.clock()

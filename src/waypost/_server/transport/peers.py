@@ -101,7 +101,7 @@ class Peers:
     ) -> None:
         self.me = me
         self.keys = keys or NodeKeys("", "")
-        self.removal = ""
+        self.removal_reason = ""
         """The error with which a peer reported this node's removal from the cluster, or "" if none.
         """
 
@@ -322,10 +322,10 @@ class Peers:
 
         If the peer reports that this node was removed or has the wrong key, record and log that.
         """
-        if error.field in ("removed", "key") and not self.removal:
+        if error.field in ("removed", "key") and not self.removal_reason:
             wrong_key = "The other members do not accept this node's key (keys/node.pem)."
-            self.removal = wrong_key if error.field == "key" else error.message
-            log.error("%s Stop this node and erase its data directory.", self.removal)
+            self.removal_reason = wrong_key if error.field == "key" else error.message
+            log.error("%s Stop this node and erase its data directory.", self.removal_reason)
 
     # Callbacks from the connections
 

@@ -59,7 +59,7 @@ class Provider:
     def close(self, *, was_reset: bool = False) -> None:
         self.was_reset = was_reset
         sessions = self.cluster.nodes[self.node].sessions
-        sessions.disconnected(self, self.session, self.cluster.now_ns)
+        sessions.begin_grace_period(self, self.session, self.cluster.now_ns)
 
 
 class Cluster:
@@ -103,7 +103,7 @@ class Cluster:
         batch = LogBatch(self.now_ns // 1_000_000, [list(commands)])
         applied = apply_entry(self.catalog, self.catalog.revision + 1, batch)
         for node in self.nodes.values():
-            node.applied(applied)
+            node.on_applied(applied)
         return applied.outcomes[0][0]
 
     def provide(
@@ -119,7 +119,7 @@ class Cluster:
             attachment = self.write(Attach(name, node, 9_000, 2_000), register)
             self.catalog.owners.put((service, name), Share(owner, 1))
             providers.append(provider := Provider(self, name, node))
-            self.nodes[node].sessions.attached(
+            self.nodes[node].sessions.track(
                 name,
                 attachment,
                 ttl_ms=9_000,
@@ -147,7 +147,7 @@ class Cluster:
 
         def test(sessions: OwnedSessions, held: OwnedSession) -> None:
             self._tests.append(
-                lambda: sessions.port_tested(
+                lambda: sessions.record_port_test(
                     held, "remote", states.get(held.id, state), self.now_ns
                 )
             )
@@ -220,11 +220,11 @@ def test_hold_time_continues_after_a_leader_change() -> None:
     cluster = Cluster()
     silence(cluster.provide("orders", 3, on="c"))
     cluster.lost.add("c")
-    cluster.nodes["a"].leads(cluster.now_ns)
+    cluster.nodes["a"].on_elected(cluster.now_ns)
     cluster.run(200)
 
     cluster.writes["a"].leads, cluster.writes["b"].leads = False, True
-    cluster.nodes["b"].leads(cluster.now_ns)
+    cluster.nodes["b"].on_elected(cluster.now_ns)
     cluster.run(HOLD_S - 201)
     assert cluster.usable("orders") == 3
 
@@ -266,7 +266,7 @@ def test_report_that_overtakes_the_handler_closes_the_connection(is_outdated: bo
     cluster.write(Suspect("s", attachment), *([attach] if is_outdated else []))
     (session,) = cluster.catalog.sessions
 
-    cluster.nodes["b"].sessions.attached(
+    cluster.nodes["b"].sessions.track(
         "s", session.attachment, ttl_ms=9_000, grace_ms=2_000, connection=provider, now_ns=S
     )
     cluster.run(4)

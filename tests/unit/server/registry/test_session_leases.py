@@ -37,14 +37,14 @@ class LeaseHarness:
 
     def __init__(self) -> None:
         self.proposed: list[Command] = []
-        self.sessions = OwnedSessions("here", self.proposed.append, self._report)
+        self.sessions = OwnedSessions(self.proposed.append, self._report)
         self.connection = Connection()
 
     def _report(self, session: str, attachment: Attachment, silent_ms: int) -> Suspect | None:
         return None if self.proposed else Suspect(session, attachment, silent_ms)
 
     def attach(self, *, ttl_s: float = 9, grace_s: float = 2, attachment: int = 1) -> None:
-        self.sessions.attached(
+        self.sessions.track(
             "s",
             attachment,
             ttl_ms=int(ttl_s * 1000),
@@ -106,7 +106,7 @@ def test_disconnected_session_is_suspect_until_its_grace_ends() -> None:
     harness = LeaseHarness()
     harness.attach(grace_s=2)
 
-    harness.sessions.disconnected(harness.connection, "s", 5 * S)
+    harness.sessions.begin_grace_period(harness.connection, "s", 5 * S)
     assert harness.proposed == [Suspect("s", 1)]
 
     harness.sessions.tick(int(6.9 * S))
@@ -119,7 +119,7 @@ def test_disconnect_without_grace_expires_immediately() -> None:
     harness = LeaseHarness()
     harness.attach(grace_s=0)
 
-    harness.sessions.disconnected(harness.connection, "s", S)
+    harness.sessions.begin_grace_period(harness.connection, "s", S)
 
     assert harness.proposed == [Expire("s", 1, "connection lost")]
 
@@ -130,7 +130,7 @@ def test_disconnect_of_a_previous_connection_is_ignored() -> None:
     old, harness.connection = harness.connection, Connection()
     harness.attach(attachment=2)
 
-    harness.sessions.disconnected(old, "s", S)
+    harness.sessions.begin_grace_period(old, "s", S)
     harness.connection.last_contact_ns = 8 * S
     harness.sessions.tick(9 * S)
 
@@ -142,7 +142,7 @@ def test_node_stall_extends_the_lease() -> None:
     harness.attach(ttl_s=9)
     harness.connection.last_contact_ns = 5 * S
 
-    harness.sessions.stalled(20 * S, 25 * S)
+    harness.sessions.extend_all(20 * S, 25 * S)
     harness.sessions.tick(25 * S)
     assert harness.proposed == []
 
@@ -155,9 +155,9 @@ def test_node_stall_extends_the_lease() -> None:
 def test_node_stall_extends_the_grace_period() -> None:
     harness = LeaseHarness()
     harness.attach(grace_s=2)
-    harness.sessions.disconnected(harness.connection, "s", S)
+    harness.sessions.begin_grace_period(harness.connection, "s", S)
 
-    harness.sessions.stalled(10 * S, 11 * S)
+    harness.sessions.extend_all(10 * S, 11 * S)
     harness.sessions.tick(12 * S)
     assert harness.proposed == [Suspect("s", 1)]
 
@@ -168,7 +168,7 @@ def test_node_stall_extends_the_grace_period() -> None:
 def test_disconnected_session_gets_a_whole_lease_after_an_outage() -> None:
     harness = LeaseHarness()
     harness.attach(ttl_s=9, grace_s=2)
-    harness.sessions.disconnected(harness.connection, "s", S)
+    harness.sessions.begin_grace_period(harness.connection, "s", S)
     harness.proposed.clear()
 
     harness.sessions.renew_all(100 * S)
@@ -194,9 +194,7 @@ def test_only_a_disconnect_during_an_outage_gets_a_whole_lease(
         last_contact_ns=node.last_contact_ns,
         move_clients=node.move_clients,
     )
-    liveness.sessions.attached(
-        "s", 1, ttl_ms=9_000, grace_ms=2_000, connection=connection, now_ns=0
-    )
+    liveness.sessions.track("s", 1, ttl_ms=9_000, grace_ms=2_000, connection=connection, now_ns=0)
     liveness.tick(0)
 
     node.is_cut_off = is_cut_off
@@ -217,10 +215,10 @@ def test_provider_has_time_to_return_after_a_firewall_opens() -> None:
     harness.attach()
     harness.sessions.tick(9 * S)
     (held,) = harness.sessions
-    harness.sessions.port_tested(held, "remote", "closed", 9 * S)
+    harness.sessions.record_port_test(held, "remote", "closed", 9 * S)
 
     for second, last in ((60, Suspect), (70, Suspect), (71, Expire)):
-        harness.sessions.port_tested(held, "remote", "open", second * S)
+        harness.sessions.record_port_test(held, "remote", "open", second * S)
         harness.sessions.tick(second * S)
         assert type(harness.proposed[-1]) is last
 
@@ -229,10 +227,12 @@ def test_provider_has_time_to_return_after_a_firewall_opens() -> None:
 def test_refusal_after_a_reset_counts_only_on_loopback(host: str, last: type) -> None:
     harness = LeaseHarness()
     harness.attach()
-    harness.sessions.test_port = lambda held: harness.sessions.port_tested(held, host, "closed", 0)
+    harness.sessions.test_port = lambda held: harness.sessions.record_port_test(
+        held, host, "closed", 0
+    )
     harness.connection.was_reset = True
 
-    harness.sessions.disconnected(harness.connection, "s", 0)
+    harness.sessions.begin_grace_period(harness.connection, "s", 0)
 
     harness.sessions.tick(2 * S)
     assert type(harness.proposed[-1]) is last
@@ -240,11 +240,9 @@ def test_refusal_after_a_reset_counts_only_on_loopback(host: str, last: type) ->
 
 def test_renewals_keep_a_session_without_a_connection_alive() -> None:
     harness = LeaseHarness()
-    held = harness.sessions.attached(
-        "lease", 1, ttl_ms=3000, grace_ms=3000, connection=None, now_ns=0
-    )
+    held = harness.sessions.track("lease", 1, ttl_ms=3000, grace_ms=3000, connection=None, now_ns=0)
 
-    harness.sessions.renewed(held, 2 * S)
+    harness.sessions.renew(held, 2 * S)
     harness.sessions.tick(4 * S)
     assert harness.proposed == []
 
@@ -276,11 +274,11 @@ def test_connection_is_notified_only_of_its_own_expiry() -> None:
     harness = LeaseHarness()
     harness.attach(attachment=2)
 
-    harness.sessions.expired("s", 1)
+    harness.sessions.untrack_expired("s", 1)
     assert harness.connection.notifications == []
     assert harness.sessions.find("s") is not None
 
-    harness.sessions.expired("s", 2)
+    harness.sessions.untrack_expired("s", 2)
     assert harness.connection.notifications == ["expired"]
     assert harness.sessions.find("s") is None
 

@@ -169,7 +169,7 @@ class ConnectionSession:
 
     def detached(self, session: str) -> None:
         """Release the session after its DETACH command has been committed."""
-        self._node.sessions.ended(session)
+        self._node.sessions.untrack(session)
         if self.id == session:
             self.id = ""
 
@@ -183,7 +183,7 @@ class ConnectionSession:
     def disconnected(self) -> None:
         """Start the grace period, unless the session has ended or moved to another node."""
         if self._keeps_lease:
-            self._node.sessions.dismissed(self, self.id)
+            self._node.sessions.forget_connection(self, self.id)
         elif self.id and self._node.owned(self.id) is not None:
             self._node.disconnected(self, self.id)
 

@@ -63,7 +63,9 @@ class Expirer:
         )
         self._due: list[Command] = []
         """The expirations that ``_lost_nodes`` has produced, until they are proposed."""
-        self._lost_nodes = LostNodes(node.name, owners, self._due.append, node.liveness.report)
+        self._lost_nodes = LostNodes(
+            node.name, owners, self._due.append, node.liveness.build_report
+        )
 
     async def run(self) -> None:
         """Periodically expire the sessions of failed nodes, and write snapshots when due."""

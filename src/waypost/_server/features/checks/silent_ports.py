@@ -84,4 +84,4 @@ class SilentPorts:
         state = await self._reachability.port_state(
             instance.host, instance.port, owned.origin, self._owner_of(owned)
         )
-        self._node.sessions.port_tested(owned, instance.host, state, self._node.clock())
+        self._node.sessions.record_port_test(owned, instance.host, state, self._node.clock())

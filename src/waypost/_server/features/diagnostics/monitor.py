@@ -121,7 +121,7 @@ class Monitor:
         """The earliest time for the next survey."""
         self._is_surveying = False
         self._elections = RecentIncrease(lambda: node.engine.trace.elections)
-        self._expired = RecentIncrease(lambda: node.liveness.expired)
+        self._expired = RecentIncrease(lambda: node.liveness.evicted_count)
         self._changed = set(node.catalog.services.by_name)
         """The services that the scan still has to judge."""
         self._scan = self._scan_changed()

@@ -39,7 +39,7 @@ def metrics_of(registry: NodeRegistry) -> list[Metric]:
         _problem_metric(node),
         *_consensus_metrics(node),
         *_of_process(),
-        metric("waypost_leases_expired_total", node.liveness.expired),
+        metric("waypost_leases_expired_total", node.liveness.evicted_count),
         metric("waypost_revision", status.revision),
         metric("waypost_services", status.services),
         metric("waypost_instances", status.instances),

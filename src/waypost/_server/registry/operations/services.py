@@ -237,7 +237,7 @@ class NodeRegistry:
         if owned is not None and has_same_lease:
             if has_new_address:
                 owned.origin = origin
-            node.sessions.renewed(owned, node.clock(), origin)
+            node.sessions.renew(owned, node.clock(), origin)
         elif needs_attach:
             assert 0 < grace_ms <= ttl_ms <= NUMBER_MAX, "Each API limits the lease."
             # The permission to register with a session includes the permission to attach it.
@@ -256,7 +256,7 @@ class NodeRegistry:
             is_new = row is None
             return Registered(done.revision, incarnation, instance, is_new, has_new_address)
         except UnknownSession:  # Another node has just expired the session.
-            self.node.sessions.ended(session)
+            self.node.sessions.untrack(session)
 
         # The node no longer tracks the expired session, so this attempt attaches a new one.
         return await self.register(
@@ -303,7 +303,7 @@ class NodeRegistry:
         is_suspect = has_silent_session(record)
         origin = origin_of(sender, PRINCIPAL.get())
         if owned is not None and not is_suspect:
-            self.node.sessions.renewed(owned, self.node.clock(), origin)
+            self.node.sessions.renew(owned, self.node.clock(), origin)
         else:
             await self._renew_elsewhere(record.session, origin, is_suspect=is_suspect)
             # This lookup raises if the instance was evicted before the renewal took effect.
@@ -323,7 +323,7 @@ class NodeRegistry:
 
         if session.node != node.name and not is_suspect:
             with contextlib.suppress(Unavailable, UnknownSession):
-                await node.peers.call_owner(session.node, lease)
+                await node.peers.forward_renewal(session.node, lease)
                 return
 
         done = await self.write([Attach(lease, node.name, session.ttl_ms, session.grace_ms)])
@@ -345,7 +345,7 @@ class NodeRegistry:
         done = await self.write(commands)
         unwrap(done.outcomes[0])
         if ends_session:
-            self.node.sessions.ended(lease)
+            self.node.sessions.untrack(lease)
         return done.revision
 
     async def set_health(

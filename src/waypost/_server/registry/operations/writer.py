@@ -155,7 +155,7 @@ class _Combined:
         ]
         try:
             part = encode_part([self._acts_for, *commands])
-            decoded = decode_part(part)
+            decoded = decode_part(part)  # The write queue reuses this instead of decoding again.
         except Exception:  # noqa: BLE001
             self._split()  # Only the request with the malformed command must fail.
             return
@@ -184,7 +184,8 @@ class _Combined:
 
         if usage is not None:
             usage.begin_write(self._command_count, self._byte_count)
-        node.offer(part, self, request_id, None, self._protocol, decoded)
+        origin = None  # The write is never sent again, so it needs no id for deduplication.
+        node.offer(part, self, request_id, origin, self._protocol, decoded)
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         self._end_pending_write()
@@ -203,7 +204,7 @@ class _Combined:
 
     def failed(self, request_id: int, error: WaypostError) -> None:
         self._end_pending_write()
-        # A full disk accepts some members on their own, such as a registration beside a removal.
+        # ``ReadOnly`` may apply to only some of the members, so each one is tried on its own.
         if not isinstance(error, ReadOnly) or len(self.members) == 1:
             self._node.awaited.failed(request_id, error)
         elif self._node.awaited.forget(request_id):

@@ -3,12 +3,20 @@
 A drain marks an instance as draining at some revision. It then waits until every watcher of the
 service has applied that revision, including the watchers that begin in the meantime.
 
-For some watchers, the delivery of the revision counts as the confirmation. A native client confirms
-only on request, so that the node has no responses to read after ordinary changes. The request is
-sent after the revision, so it is delayed while the watcher is *lagging* (behind on its changes).
+There are three kinds of watchers:
 
-A watcher counts as unconfirmed if it ends while lagging, or if the node or a reset closes its
-connection. Its client may still call the instance.
+- For a watcher without ``confirms``, the delivery of a revision counts as its confirmation.
+- A watcher with ``confirms`` and ``send_request`` (a native client) confirms only on request, so
+  that the node has no responses to read after ordinary changes.
+- A watcher with ``confirms`` but without ``send_request`` confirms without being asked.
+
+Each ``Watcher`` has four revisions, which normally advance in this order:
+
+1. ``sent``: The node has sent the watcher all changes up to this revision.
+2. ``awaited``: A drain needs the confirmation of this revision.
+3. ``requested``: The node has asked the client to confirm this revision. It asks only for revisions
+   that it has sent, so the request is delayed while the watcher is behind on its changes.
+4. ``seen``: The client has confirmed this revision.
 """
 
 import asyncio
@@ -52,14 +60,16 @@ class _Drain:
         revision = self.revision
         self.total += len(watchers)
         for watcher in watchers:
-            if watcher.send_request and not watcher.is_dropped:
+            # A dropped watcher has lost its connection.
+            can_be_asked = watcher.send_request and not watcher.is_dropped
+            if can_be_asked:
                 # A confirmation also reports the client's open connections. Discard earlier
                 # confirmations, so that the client is asked again and reports the current number.
                 watcher.seen = 0
                 watcher.requested = 0
 
-            applied = watcher.seen if watcher.confirms else watcher.sent
-            if applied < revision:
+            applied_revision = watcher.seen if watcher.confirms else watcher.sent
+            if applied_revision < revision:
                 self.waiting.add(watcher)
                 watcher.awaited = max(watcher.awaited, revision)
 
@@ -95,7 +105,11 @@ class Drains:
         self.after_delivery(watcher)
 
     def remove_watcher(self, watcher: Watcher) -> None:
-        """Stop waiting for a watcher that has ended."""
+        """Stop waiting for a watcher that has ended.
+
+        The caller omits this call if the watcher has lost its connection or was behind on its
+        changes. Such a client may still call the instance, so it must count as unconfirmed.
+        """
         for drain in self.pending:
             drain.waiting.discard(watcher)
         self._release_finished()
@@ -159,10 +173,13 @@ class Drains:
         """Ask the watchers that have been sent the revision. The others are asked on delivery."""
         for watcher in list(drain.waiting):
             yield
-            if watcher.is_active and watcher.requested < drain.revision <= watcher.sent:
+            has_revision = watcher.sent >= drain.revision
+            was_asked = watcher.requested >= drain.revision
+            if watcher.is_active and has_revision and not was_asked:
                 watcher.request_confirmation()
 
     def _release_finished(self) -> None:
+        """Wake the drains that have no watcher left to wait for."""
         for drain in self.pending:
             if not drain.waiting:
                 drain.done.set()

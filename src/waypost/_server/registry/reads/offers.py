@@ -103,9 +103,11 @@ def sample_of(
     }
 
     sample: list[Record] = []
-    remaining = iter(candidates)  # Each batch consumes the candidates of its own rows.
+    # ``zip`` stops at the end of a batch, and the next batch continues with this same iterator.
+    remaining = iter(candidates)
     for batch in batches(matches):
         for row, candidate in zip(batch, remaining, strict=False):
+            # A version without a share is bounded only by ``limit``.
             places = places_left.get(candidate.version, limit)
             has_room = places != 0 and len(sample) < limit
             if has_room and offers[candidate].role == "serving":

@@ -1,17 +1,22 @@
-"""Cache the encoded responses to the most common queries until the queried service changes.
+"""Cache the responses to resolve requests, and the summaries of services.
 
-Serving a resolve request without filters takes one cache lookup and one socket write. Only the
-revision, age and source fields are encoded outside the cache. The asynchronous methods process a
-large service in time slices.
+A query is *plain* if it has no filters, and a *row* is an encoded instance record. The asynchronous
+methods process a large service in time slices. There are three caches:
 
-The entries are keyed by service and removed when the service changes, so a lookup compares no
-versions and the catalog bounds the cache. Clients can send any number of distinct filters, so the
-filtered rows of a large service go to ``SharedResponses``, which has a size limit.
+- The encoded response to each service's plain query. Serving such a request takes one lookup and
+  one socket write. Only the revision, age and source fields are encoded outside the cache.
+- The summary of each service.
+- The rows of a large service that match a query, plain or not.
+
+The first two have one entry per service, which ``forget`` removes when the service changes. The
+third is a ``SharedResponses``, because clients can send any number of distinct queries. It has a
+size limit, and compares an entry's version with the service's revision on each lookup.
 
 Invariant: A cached response equals the encoded result of ``select`` on the current catalog.
 """
 
 from collections.abc import Collection
+from typing import Final
 
 import msgspec
 
@@ -29,6 +34,9 @@ from waypost._server.runtime.chunking import (
     is_large,
 )
 from waypost.model import PLAIN_QUERY, Query, Record, is_pickable, registered_name
+
+_ANY_REVISION: Final = 0
+"""The ``Version.revision`` that every cached value satisfies."""
 
 
 class ResponseCache:
@@ -86,19 +94,20 @@ class ResponseCache:
         assert rows, "a listed service must have instances"
 
         pickable = 0
-        # Each batch adds its latest ``since_ms`` and its oldest record to these lists.
-        since_ms = list[int]()
-        oldest = list[Record]()
-        for batch in batches(rows):
-            if oldest:  # Pause between batches, but not before the first one.
+        latest_since_ms = list[int]()  # One item for each batch.
+        oldest_records = list[Record]()  # One item for each batch.
+        for batch_number, batch in enumerate(batches(rows)):
+            if batch_number > 0:
                 yield
             records = list(map(unpack, batch))
             pickable += sum(map(is_pickable, records))
-            since_ms.append(max(record.since_ms for record in records))
-            oldest.append(min(records, key=lambda record: record.instance.incarnation))
+            latest_since_ms.append(max(record.since_ms for record in records))
+            oldest_records.append(min(records, key=lambda record: record.instance.incarnation))
 
+        # The summary spells the service's name as its oldest instance has registered it.
+        spelling = registered_name(oldest_records)
         summary = ServiceSummary(
-            service, len(rows), pickable, revision or 0, registered_name(oldest), max(since_ms)
+            service, len(rows), pickable, revision or 0, spelling, max(latest_since_ms)
         )
         # Don't cache the summary if the service has changed during a pause.
         if self._catalog.service_revision(service) == revision:
@@ -107,7 +116,7 @@ class ResponseCache:
 
     async def select_rows(self, service: str, query: Query) -> list[Row]:
         """Return the rows of a service that match a query, sorted by instance id."""
-        catalog = self._catalog
+        catalog = self._catalog  # This request keeps its catalog, even if ``replace`` is called.
         rows = catalog.rows(service)
         if not is_large(rows):
             records = select(map(unpack, rows), query, catalog.routing(service))
@@ -119,19 +128,26 @@ class ResponseCache:
             """Return the matching rows, and their size in the cache."""
             revision = catalog.service_revision(service)
             chosen = await select_in_slices(catalog.rows(service), query, catalog.routing(service))
-            is_unchanged = self._catalog.service_revision(service) == revision
-            if query.is_plain and revision and is_unchanged:
-                # Let ``native`` serve the next request. True means that the service exists.
-                self._native[service] = encode(True) + encode(list(map(msgspec.Raw, chosen)))
+            if query.is_plain:
+                self._cache_plain_response(service, chosen, revision)
             return chosen, len(encoded_query) + sum(map(len, chosen))
 
         def version() -> Version:
-            # A cached result can be used only if the service's revision is exactly the same.
-            return Version(revision=0, state=catalog.service_revision(service))
+            # ``Version.revision`` would also accept a later revision, but ``state`` must be equal.
+            return Version(_ANY_REVISION, state=catalog.service_revision(service))
 
         key = service, encoded_query
+        # The builds in one lane run one at a time. The plain query has its own lane, so that it
+        # does not wait behind filtered queries.
         lane = service, query.is_plain
         return await self._selected.get(key, version, build, lane)
+
+    def _cache_plain_response(self, service: str, rows: list[Row], revision: int | None) -> None:
+        """Let ``native`` serve rows that were read at ``revision``, unless they are outdated."""
+        is_unchanged = self._catalog.service_revision(service) == revision
+        if revision and is_unchanged:
+            service_exists = True
+            self._native[service] = encode(service_exists) + encode(list(map(msgspec.Raw, rows)))
 
     def select(self, service: str, query: Query) -> tuple[bool, list[Record]]:
         """Return whether the service exists, and its matching records sorted by id."""

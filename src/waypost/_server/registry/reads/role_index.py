@@ -12,8 +12,9 @@ A service is tracked from the first time that a stream needs it. A log entry onl
 (the encoded records), and the streams apply them in time slices. A stream that lags may therefore
 send roles that are newer than its records.
 
-Invariant: If a role changes after a stream has read it, a later batch of that stream names the
-service. Either that batch changes the instance, or ``reassigned`` returns the instance for it.
+A stream sends the changes of one or more log entries together, as a *batch*. No change of a role is
+lost: some later batch of the stream names the service, and either contains the instance itself or
+makes ``reassigned`` return it.
 """
 
 from typing import Final
@@ -47,12 +48,12 @@ class ServiceRoles(Roles):
     __slots__ = (
         "_applied",
         "_latest",
-        "_rule",
+        "_pending_rule",
         "_work",
         "changed_at",
         "known_since",
         "queue",
-        "removed",
+        "removal_positions",
     )
 
     def __init__(self, rows: list[Row], rule: RoutingRule | None, revision: Revision = 0) -> None:
@@ -63,9 +64,9 @@ class ServiceRoles(Roles):
         """The last revision that has changed the service."""
         self.queue = rows
         """The changed rows that have not been applied yet."""
-        self._rule = rule
-        """The routing rule as of ``_latest``."""
-        self.removed: dict[int, None] = {}
+        self._pending_rule = rule
+        """The routing rule as of ``_latest``. The inherited ``rule`` is that of ``_applied``."""
+        self.removal_positions: set[int] = set()
         """The positions in ``queue`` of the rows that are removals."""
         self.changed_at: dict[Candidate, Revision] = {}
         """The revision at which each group's role last changed, in ascending order."""
@@ -77,7 +78,7 @@ class ServiceRoles(Roles):
     def record_change(self, revision: Revision, rule: RoutingRule | None) -> None:
         """Record a revision that has changed the service, and the rule after it."""
         self._latest = revision
-        self._rule = rule
+        self._pending_rule = rule
 
     async def update(self) -> None:
         """Apply at least the changes that are queued now."""
@@ -91,14 +92,14 @@ class ServiceRoles(Roles):
     def _apply(self) -> Steps[None]:
         """Apply the queued rows and the rule, and record which groups have a new role."""
         revision = self._latest
-        rule = self._rule
+        rule = self._pending_rule
         rows = self.queue
-        removed = self.removed
+        removal_positions = self.removal_positions
         self.queue = []
-        self.removed = {}
+        self.removal_positions = set()
 
         for position, record in enumerate(map(unpack, rows)):
-            is_removal = position in removed
+            is_removal = position in removal_positions
             self.put(record.instance.id, None if is_removal else record)
             yield
 
@@ -116,6 +117,7 @@ class ServiceRoles(Roles):
             }
 
         if self._applied == _NEVER:
+            # The first update may cover later revisions than the one that ``__init__`` received.
             self.known_since = revision
         self._applied = revision
         self._work = None
@@ -142,22 +144,23 @@ class RoleIndex:
         if not tracked:
             return
 
-        # Take the services with a new rule from the rule history. Other changes of a rule affect no
-        # role, and a stream that catches up would not learn of them.
-        names = catalog.rule_history.services_after(entry.revision - 1)
-        if names is None:  # The history does not reach back far enough.
+        # The rule history omits changes of a rule's bookkeeping fields, which affect no role. A
+        # stream that catches up reads the same history, so the index and the stream agree.
+        rerouted = catalog.rule_history.services_after(entry.revision - 1)
+        if rerouted is None:  # The history does not reach back far enough.
             self.clear()
             return
 
+        changed_services = rerouted  # The loop adds the services whose instances have changed.
         for name, kind, _, row in entry.changes:
             roles = tracked.get(name)
             if roles is not None:
-                names.add(name)
+                changed_services.add(name)
                 if kind == "down":
-                    roles.removed[len(roles.queue)] = None
+                    roles.removal_positions.add(len(roles.queue))
                 roles.queue.append(row)
 
-        for name in filter(tracked.__contains__, names):
+        for name in filter(tracked.__contains__, changed_services):
             tracked[name].record_change(entry.revision, catalog.routing(name))
             size = len(catalog.service(name) or ())
             if not size or len(tracked[name].queue) > 2 * size + _EXTRA_ROWS_MAX:
@@ -191,23 +194,19 @@ class RoleIndex:
             roles: The service's roles, from ``current``.
             batch: The changes that the stream is about to send.
             sent: The last revision that the stream has sent.
-            resumed_at: The revision at which the stream's client has reconnected.
+            resumed_at: The node's revision when the stream began.
         """
+        # ``batch.rerouted`` may name a service whose rule is unchanged. No rule at all has changed
+        # if the catalog's last change of a rule was already sent.
         has_new_rule = name in batch.rerouted and self._catalog.rules_revision > sent
-        if sent < max(resumed_at, roles.known_since):
-            # The roles that the client has are unknown. Select every group whose role depends on a
-            # rule or on other instances. Without a rule, those are the suspect groups.
-            depends_on_rule = has_new_rule or roles.rule is not None
-            groups = [group for group in roles.groups if depends_on_rule or group.is_suspect]
+
+        # A client that has reconnected with an older revision got its roles from another stream.
+        is_catching_up = sent < resumed_at
+        predates_index = sent < roles.known_since
+        if is_catching_up or predates_index:
+            groups = _possibly_changed_groups(roles, has_new_rule=has_new_rule)
         else:
-            groups = list[Candidate]()
-            for group, changed_at in reversed(roles.changed_at.items()):
-                if changed_at <= sent:
-                    break
-                # A role that changed after this batch waits for a later batch, unless this batch
-                # has a new rule, which may be the cause.
-                if has_new_rule or changed_at <= batch.revision:
-                    groups.append(group)
+            groups = _changed_groups(roles, sent, batch.revision, has_new_rule=has_new_rule)
 
         if not groups:
             return []
@@ -216,3 +215,28 @@ class RoleIndex:
             return []
         rows = map(service.rows.get, roles.members(groups))
         return [row for row in rows if row]
+
+
+def _possibly_changed_groups(roles: ServiceRoles, *, has_new_rule: bool) -> list[Candidate]:
+    """Return the groups to send again if it is unknown which roles the client has.
+
+    These are all groups whose role depends on a rule or on other instances. Without a rule, only
+    the suspect groups do.
+    """
+    depends_on_rule = has_new_rule or roles.rule is not None
+    return [group for group in roles.groups if depends_on_rule or group.is_suspect]
+
+
+def _changed_groups(
+    roles: ServiceRoles, sent: Revision, batch_revision: Revision, *, has_new_rule: bool
+) -> list[Candidate]:
+    """Return the groups whose role has changed after ``sent``, and is due with this batch."""
+    groups = list[Candidate]()
+    for group, changed_at in reversed(roles.changed_at.items()):
+        if changed_at <= sent:
+            break
+        # A role that changed after this batch waits for a later batch, unless this batch has a new
+        # rule, which may be the cause.
+        if has_new_rule or changed_at <= batch_revision:
+            groups.append(group)
+    return groups

@@ -102,6 +102,7 @@ class Watcher:
         "confirms",
         "is_active",
         "is_dropped",
+        "is_internal",
         "is_lagging",
         "only",
         "reader",
@@ -140,8 +141,10 @@ class Watcher:
         """Whether new batches are skipped until ``Watches`` brings the watcher up to date."""
         self.is_dropped = False
         """Whether the client has lost its connection, and may keep calling the same instances."""
-        self.is_active = False
-        """True for the watch of a client until it ends, and False for an internal watch."""
+        self.is_internal = False
+        """Whether the reader is a cache or an index in this process, and not a client."""
+        self.is_active = True
+        """True until the watch ends."""
 
     def deliver(self, batch: ChangeBatch) -> None:
         """Send the part of a batch that the watcher may see."""

@@ -9,11 +9,12 @@ A watcher is in one of three states:
 
 - *Up to date*: It receives each batch. Between rounds, it has been sent all changes up to the
   catalog's revision.
-- *Lagging*: Its buffer was full, so rounds skip it. The node queues nothing for it, and remembers
-  only the last revision that was sent. When the buffer has room, the watcher receives the latest
-  change of each instance that it missed, or a snapshot if that is shorter.
-- *Suspended*: It may have missed a change because of an exception. It is skipped like a lagging
-  watcher, and resumes with a snapshot.
+- *Lagging*: Rounds skip it, because its buffer was full, the catalog was replaced, or it has not
+  finished catching up. The node queues nothing for it, and remembers only the last revision that
+  was sent. When its buffer has room, it receives a snapshot or the next step of the changes that it
+  has missed (see ``replay``).
+- *Suspended*: It may have missed a change because of an exception. It is also marked as
+  lagging, and resumes with a snapshot.
 
 A watcher that moves here from another node may be ahead of this node's catalog. It never receives
 duplicate changes or an older state.
@@ -21,28 +22,18 @@ duplicate changes or an older state.
 The methods that return ``Steps`` are generators that yield wherever the work may be paused.
 """
 
-from bisect import bisect
 from collections import ChainMap
 from collections.abc import Callable, Collection
-from itertools import accumulate
-from typing import Final
 
 from waypost._server.catalog.history import EntryChanges
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.state import Catalog
 from waypost._server.indexes import discard_from
 from waypost._server.registry.reads.drains import Drains
+from waypost._server.registry.reads.replay import next_replay_step
 from waypost._server.registry.reads.watcher import ALL, ChangeBatch, Reader, Watcher, WatchOptions
 from waypost._server.runtime.chunking import Steps, at_once
 from waypost.model import Change, ServiceName
-
-_REPLAYED_BYTES: Final = 128 << 10
-"""The amount of history to send to a watcher in one step.
-
-This is about 1,000 changes, which the slowest API decodes and encodes in about 15 ms.
-"""
-_FEW_CHANGES: Final = 64
-"""Up to this many missed changes are cheap to send, even if a snapshot would be shorter."""
 
 
 class Watches:
@@ -83,9 +74,9 @@ class Watches:
         watcher = Watcher(service, reader, confirms=options.confirms, sees_by=options.sees_by)
         send_request = options.send_request
         watcher.only = options.only
-        watcher.is_active = not options.is_internal
+        watcher.is_internal = options.is_internal
         watcher.send_request = send_request
-        by_service = self._by_service if watcher.is_active else self._internal
+        by_service = self._internal if watcher.is_internal else self._by_service
         by_service.setdefault(service, {})[watcher] = None
 
         if since > self._catalog.revision and options.may_be_ahead:
@@ -111,7 +102,7 @@ class Watches:
     def end(self, watcher: Watcher) -> None:
         """Stop a watch. Calling this again has no effect."""
         self._suspended.pop(watcher, None)
-        by_service = self._by_service if watcher.is_active else self._internal
+        by_service = self._internal if watcher.is_internal else self._by_service
         watcher.is_active = False
         discard_from(by_service, watcher.service, watcher)
 
@@ -134,19 +125,20 @@ class Watches:
 
         is_all_watched = ALL in clients or ALL in internal
         watched_names = ChainMap(clients, internal) if internal else clients
-        watched = entry.unpacked(None if is_all_watched else watched_names)
+        unpacked = entry.unpacked(None if is_all_watched else watched_names)
 
         # Group the changes by the name under which they are watched: their service, and ``ALL``.
-        changed: dict[str, list[Change]] = {service: [] for service in rerouted}
-        for change in watched:
-            changed.setdefault(change.record.instance.service, []).append(change)
-        changed[ALL] = watched
+        by_name: dict[str, list[Change]] = {service: [] for service in rerouted}
+        for change in unpacked:
+            by_name.setdefault(change.record.instance.service, []).append(change)
+        if unpacked or rerouted:
+            by_name[ALL] = unpacked
 
         batches: dict[str, ChangeBatch] = {}
-        for service, changes in changed.items():
-            if (changes or rerouted) and service in watched_names:
-                watched_rerouted = _covered_by_watch(rerouted, service)
-                batches[service] = ChangeBatch(entry.revision, changes, watched_rerouted)
+        for service, changes in by_name.items():
+            if service in watched_names:
+                own_rerouted = _covered_by_watch(rerouted, service)
+                batches[service] = ChangeBatch(entry.revision, changes, own_rerouted)
 
         for service, batch in batches.items():
             for watcher in list(internal.get(service, ())):
@@ -229,7 +221,7 @@ class Watches:
             raise error
 
         self._crashed(f"watcher {type(watcher.reader).__name__}", error)
-        if watcher.is_active or watcher in self._internal.get(watcher.service, ()):
+        if watcher.is_active:
             watcher.is_lagging = True
             self._suspended[watcher] = None
 
@@ -286,6 +278,7 @@ class Watches:
         self._run(self._resume_all(watchers))
 
     def _resume_all(self, watchers: list[Watcher]) -> Steps[None]:
+        """Resume lagging watchers, except those with a full buffer, which wait for ``catch_up``."""
         for watcher in watchers:
             yield
             if watcher.is_active and watcher.is_lagging and not watcher.reader.is_slow:
@@ -294,58 +287,30 @@ class Watches:
     def _send_missed(self, watcher: Watcher) -> None:
         """Send a watcher one step of the changes that it has missed, or a snapshot.
 
-        If more steps are needed, the watcher is marked as lagging and the next step is scheduled.
+        If more steps are needed, the watcher stays lagging, and the scheduler calls this method
+        again through ``_resume_all`` and ``_resume``.
         """
         if watcher.sent > self._catalog.revision:
             return  # The watcher comes from a node that is ahead of this one.
 
-        until = self._end_of_step(watcher)
+        step = next_replay_step(self._catalog, watcher)
+        if step is None:
+            self._send_snapshot(watcher)
+            return
+
         service = watcher.service
-        changes = None if until is None else self._catalog.since(service, watcher.sent, until)
-        rerouted = self._catalog.rule_history.services_after(watcher.sent)
-        # None means that a snapshot is cheaper, or that a history does not reach back far enough.
-        if until is None or changes is None or rerouted is None:
-            self._send_snapshot(watcher)
-            return
-
-        latest = _coalesced(changes)
-        if len(latest) > _FEW_CHANGES and len(latest) > self._instance_count(service):
-            self._send_snapshot(watcher)
-            return
-
-        if latest or _covered_by_watch(rerouted, service):
+        if step.changes or _covered_by_watch(step.rerouted, service):
             # The history omits some changes of rules. A watcher of one service is therefore
             # always told that its rules may have changed.
-            maybe_rerouted = rerouted if service == ALL else (service,)
-            watcher.deliver(ChangeBatch(until, latest, maybe_rerouted))
+            maybe_rerouted = step.rerouted if service == ALL else (service,)
+            watcher.deliver(ChangeBatch(step.until, step.changes, maybe_rerouted))
         else:
-            watcher.sent = until
-            watcher.reader.send_bookmark(until)
+            watcher.sent = step.until
+            watcher.reader.send_bookmark(step.until)
 
         if watcher.sent < self._catalog.revision:
             watcher.is_lagging = True
             self._run(self._resume_all([watcher]))
-
-    def _end_of_step(self, watcher: Watcher) -> int | None:
-        """Return the last revision to send in one step, or None if a snapshot is cheaper.
-
-        A step covers about ``_REPLAYED_BYTES`` of the history that the watcher has missed.
-        """
-        blocks = self._catalog.history.blocks_after(watcher.sent, watcher.service)
-        running_bytes = list(accumulate(block.size for block in blocks))
-        if not running_bytes or running_bytes[-1] <= _REPLAYED_BYTES:
-            return self._catalog.revision
-
-        is_internal = not watcher.is_active
-        if is_internal:
-            return None  # A watcher lags between two steps, which an internal watcher must not do.
-
-        missed_count = sum(block.count for block in blocks)
-        if missed_count > self._instance_count(watcher.service):
-            return None
-
-        last_block = blocks[bisect(running_bytes, _REPLAYED_BYTES)]
-        return last_block.revision
 
     def _send_snapshot(self, watcher: Watcher) -> None:
         watcher.sent = self._catalog.revision
@@ -357,11 +322,6 @@ class Watches:
         records = Records(list(by_name), [service.rows for service in by_name.values()])
         watcher.reader.send_snapshot(watcher.sent, records)
 
-    def _instance_count(self, service: str) -> int:
-        if service == ALL:
-            return self._catalog.services.instance_count
-        return len(self._catalog.service(service) or ())
-
 
 def _all_watchers(by_service: dict[str, dict[Watcher, None]]) -> list[Watcher]:
     return [watcher for watchers in by_service.values() for watcher in watchers]
@@ -372,14 +332,3 @@ def _covered_by_watch(services: Collection[ServiceName], watched: str) -> Collec
     if watched == ALL:
         return services
     return (watched,) if watched in services else ()
-
-
-def _coalesced(changes: list[Change]) -> list[Change]:
-    """Return the latest change of each instance, in chronological order."""
-    latest: dict[tuple[str, str], Change] = {}
-    for change in changes:
-        instance = change.record.instance
-        key = (instance.service, instance.id)
-        latest.pop(key, None)
-        latest[key] = change
-    return list(latest.values())

@@ -7,6 +7,9 @@ of unreachable nodes (see ``lost_nodes``), and evicts silent instances (see ``sw
 A node without a quorum is *cut off*, and expires no leases. It redirects its clients, because other
 nodes may still have a quorum. When the node regains a quorum, every session gets a full lease,
 since its client may have been unable to renew anywhere.
+
+Each time a client attaches its session, the session gets a new *attachment* number. A report about
+an earlier attachment is out of date.
 """
 
 import logging
@@ -28,6 +31,8 @@ from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.registry.sessions.leases import OwnedSessions
 from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
+from waypost._server.registry.sessions.reconciler import Reconciler
+from waypost._server.registry.sessions.redirects import Redirects
 from waypost._server.registry.sessions.sweeper import Sweeper
 from waypost._server.registry.sessions.token_expiry import TokenExpiry
 from waypost._server.registry.writes.queue import WriteQueue
@@ -38,17 +43,6 @@ log = logging.getLogger("waypost.server")
 
 _SWEEP_STEP_NS: Final = 10_000_000
 """The least time between two steps of the sweeper, which leaves most of the time for clients."""
-MOVE_NS: Final = 2_000_000_000
-"""How often a node without a quorum redirects its clients to other nodes.
-
-The interval gives the clients time to reconnect.
-"""
-STARTING_NS: Final = 8_000_000_000
-"""How long a node waits after startup before it redirects clients.
-
-After a power failure, all nodes start at the same time. Redirecting clients during that time is
-pointless, because the other nodes are not ready either.
-"""
 
 
 class Liveness:
@@ -80,7 +74,6 @@ class Liveness:
         self._writes = writes
         self._clock = clock
         self._is_cut_off = is_cut_off
-        self._move_all = move_clients
         self._is_stopping = False
 
         self._pending: set[Command] = set()
@@ -89,29 +82,25 @@ class Liveness:
         self._tokens = TokenExpiry(writes, self._propose)
         self._serving_since_ns = clock()
         """The time at which the node started or last regained its quorum."""
-        self.sessions = OwnedSessions(name, self._propose, self.report)
-        self.expired = 0
+        self.sessions = OwnedSessions(self._propose, self.build_report)
+        self._reconciler = Reconciler(name, self.sessions)
+        self.evicted_count = 0
         """The number of instances that this node has evicted."""
 
-        owners = NodeSessions(self._owner_names, self._sessions_of, self._count_of, last_contact_ns)
-        self._lost_nodes = LostNodes(name, owners, self._propose, self.report)
+        nodes = NodeSessions(self._node_names, self._sessions_of, self._count_of, last_contact_ns)
+        self._lost_nodes = LostNodes(name, nodes, self._propose, self.build_report)
 
         self._was_cut_off = False
         """Whether ``tick`` has seen a loss of the quorum that ``end_outage`` has not yet ended."""
-        self._moved_ns = clock() + STARTING_NS
-        """The time from which ``MOVE_NS`` must pass before the next redirect of the clients.
+        self._redirects = Redirects(move_clients, clock())
 
-        It starts in the future, to delay the first redirect. It is 0 while the node has a quorum,
-        so that the node redirects at once when it loses the quorum.
-        """
-
-    def leads(self, now_ns: int) -> None:
+    def on_elected(self, now_ns: int) -> None:
         """Start monitoring the other nodes for failures after this node has become the leader."""
         self._lost_nodes.begin(now_ns)
 
-    def others_serve(self, now_ns: int) -> None:
+    def on_peer_serving(self, now_ns: int) -> None:
         """End the wait after startup, because another node could take this node's clients."""
-        self._moved_ns = min(self._moved_ns, now_ns)
+        self._redirects.end_startup_delay(now_ns)
 
     def stop(self) -> None:
         """Stop logging the failures of proposed commands, which are expected during a shutdown."""
@@ -120,61 +109,62 @@ class Liveness:
     def reconcile(self, now_ns: int) -> None:
         """Update the tracked sessions to match this node's sessions in the catalog."""
         own = self._sessions_of(self._name)
-        self._sweeper.stop()
-        self.sessions.reconcile(self._writes.catalog.sessions.find, own, now_ns)
+        self._sweeper.stop()  # Its pass may be reading a catalog that has been replaced.
+        self._reconciler.reconcile_all(self._writes.catalog.sessions.find, own, now_ns)
 
         # Also adopt the silences that the catalog has already recorded for these sessions.
         services = self._writes.catalog.services
         for record in map(services.record, services.silent):
             session = self._writes.catalog.sessions.find(record.session)
             if session and record.silence and record.silence.source == "session":
-                self.sessions.silenced(session, now_ns)
+                self._reconciler.adopt_silence(session, now_ns)
 
-    def report(
+    def build_report(
         self, session: SessionId, attachment: Attachment, silent_ms: int
     ) -> Suspect | Expire | None:
         """Return the command that reports a silent session, unless the catalog already knows."""
         return report_of_silence(self._writes.catalog, session, attachment, silent_ms)
 
-    def applied(self, applied: Applied) -> None:
+    def on_applied(self, applied: Applied) -> None:
         """Update the tracked sessions after a log entry has been applied."""
-        self.sessions.changed(applied.reattached)
+        self.sessions.mark_unchecked(applied.reattached)
         for report in applied.silenced:
             session = self._writes.catalog.sessions.find(report.session)
             if session is not None and session.attachment == report.attachment:
-                self.sessions.silenced(session, self._clock())
+                self._reconciler.adopt_silence(session, self._clock())
         for record, by in applied.superseded:
-            self.sessions.superseded(record, by)
+            self.sessions.notify_superseded(record, by)
 
-    def stalled(self, for_ns: int, now_ns: int) -> None:
+    def on_stall(self, for_ns: int, now_ns: int) -> None:
         """Extend every lease by the time for which the event loop was blocked.
 
         The node could not receive renewals during that time.
         """
         # After a stall, the node appears to have lost its quorum until it has read the queued peer
         # messages. Postpone redirecting clients, so that the node can read those messages first.
-        self._moved_ns = max(self._moved_ns, now_ns)
-        self.sessions.stalled(for_ns, now_ns)
+        self._redirects.postpone(now_ns)
+        self.sessions.extend_all(for_ns, now_ns)
         self._lost_nodes.stalled(for_ns, now_ns)
 
     def tick(self, now_ns: int) -> None:
         """Check the leases and, on the leader, propose any due evictions and token expirations."""
         catalog = self._writes.catalog
         writes = self._writes
-        self.sessions.reconcile_changed(catalog.sessions.find, now_ns)
+        self._reconciler.reconcile_changed(catalog.sessions.find, now_ns)
 
         if self._is_cut_off():
             self._was_cut_off = True
             self._tokens.extend_renewals(now_ns)
-            self._move_clients(now_ns)
+            self._redirects.redirect_if_due(now_ns)
             return
 
         self.end_outage(now_ns)
-        self._moved_ns = 0  # Redirect the clients at once if the quorum is lost.
+        self._redirects.allow_at_once()  # This takes effect if the quorum is lost.
         self.sessions.tick(now_ns)
 
+        # ``leads`` means that this node appends to the log. With the etcd engine, every node does.
         if writes.leads:
-            # With the etcd engine, every node may append, but there is no leader.
+            # With etcd, there is no leader, and ``engine.etcd.expirer`` handles the lost nodes.
             if writes.leader_nid:
                 self._lost_nodes.tick(now_ns)
             self._tokens.tick(now_ns)
@@ -197,19 +187,14 @@ class Liveness:
         if self._was_cut_off and not self._is_cut_off():
             self._was_cut_off = False
             self._serving_since_ns = now_ns
-            self._sweeper.stop()
+            self._sweeper.stop()  # Its pass has measured the silences before the outage.
             self.sessions.renew_all(now_ns)
             self._lost_nodes.begin(now_ns)
-
-    def _move_clients(self, now_ns: int) -> None:
-        if now_ns - self._moved_ns >= MOVE_NS:
-            self._moved_ns = now_ns
-            self._move_all()
 
     def _count_of(self, name: str) -> int:
         return self._writes.catalog.sessions.count_of_node(name)
 
-    def _owner_names(self) -> list[str]:
+    def _node_names(self) -> list[str]:
         return self._writes.catalog.sessions.nodes
 
     def _sessions_of(self, name: str) -> list[Session]:
@@ -227,16 +212,16 @@ class Liveness:
             request_id = 0  # Unused, because each proposal has an owner of its own.
             self._writes.offer(encode_part([command]), _Proposal(self, command), request_id)
 
-    def committed(self, command: Command, outcome: Outcome) -> None:
+    def on_committed(self, command: Command, outcome: Outcome) -> None:
         """Handle the successful commit of a command that this node proposed."""
         self._pending.discard(_key_of(command))
         if isinstance(command, Expire):
-            self.sessions.expired(command.session, command.attachment)
+            self.sessions.untrack_expired(command.session, command.attachment)
         if isinstance(command, Expire | Sweep) and isinstance(outcome, int):
             # The outcome is the number of evicted instances.
-            self.expired += outcome
+            self.evicted_count += outcome
 
-    def failed(self, command: Command, error: WaypostError) -> None:
+    def on_failed(self, command: Command, error: WaypostError) -> None:
         """Handle a proposed command that was rejected or whose outcome is unknown."""
         self._pending.discard(_key_of(command))
         if not self._is_stopping:
@@ -258,7 +243,7 @@ class _Proposal(NamedTuple):
     command: Command
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
-        self.liveness.committed(self.command, outcomes[0])
+        self.liveness.on_committed(self.command, outcomes[0])
 
     def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
-        self.liveness.failed(self.command, error)
+        self.liveness.on_failed(self.command, error)

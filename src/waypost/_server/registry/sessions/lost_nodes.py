@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from waypost._protocol.native.commands import Command, Expire
 from waypost._server.catalog.tables.sessions import Session
-from waypost._server.registry.sessions.leases import Report
+from waypost._server.registry.sessions.leases import BuildReport
 
 LOOK_NS: Final = 125_000_000
 """The least time between checks for unreachable nodes, which is short enough for every tick."""
@@ -115,13 +115,13 @@ class LostNodes:
     def __init__(
         self,
         me: str,
-        owners: NodeSessions,
+        nodes: NodeSessions,
         propose: Callable[[Command], None],
-        report: Report,
+        build_report: BuildReport,
     ) -> None:
         self._me = me
-        self._report = report
-        self._owners = owners
+        self._build_report = build_report
+        self._nodes = nodes
         self._propose = propose
         self._since_ns = 0
         """The time of the last ``begin``. No silence is counted from an earlier time."""
@@ -140,12 +140,13 @@ class LostNodes:
     def stalled(self, for_ns: int, now_ns: int) -> None:
         """Extend all timeouts by the time for which the event loop was blocked."""
         self._extended_ns = {
-            name: min(now_ns, self._silent_since_ns(name) + for_ns) for name in self._owners.names()
+            name: min(now_ns, self._silent_since_ns(name) + for_ns) for name in self._nodes.names()
         }
         self._lost.clear()
 
     def _silent_since_ns(self, name: str) -> int:
-        last_contact_ns = self._owners.last_contact_ns(name)
+        """Return the time of the last contact with a node, moved later by ``begin`` and stalls."""
+        last_contact_ns = self._nodes.last_contact_ns(name)
         return max(last_contact_ns, self._since_ns, self._extended_ns.get(name, 0))
 
     def tick(self, now_ns: int) -> None:
@@ -154,25 +155,25 @@ class LostNodes:
             return
         self._looked_ns = now_ns
 
-        for name in list(self._owners.names()):
+        for name in list(self._nodes.names()):
             if name == self._me:
                 continue
 
-            last_contact_ns = self._silent_since_ns(name)
-            if now_ns - last_contact_ns < SILENT_NS:
+            silent_since_ns = self._silent_since_ns(name)
+            if now_ns - silent_since_ns < SILENT_NS:
                 self._lost.pop(name, None)
                 self._migrations.pop(name, None)
                 continue
 
-            count = self._owners.count_of(name)
+            count = self._nodes.count_of(name)
             migration = self._migrations.setdefault(name, _Migration(count, now_ns))
             migration.update(count, now_ns)
-            self._report_due(name, last_contact_ns + migration.paused_ns, now_ns)
+            self._report_due(name, silent_since_ns + migration.paused_ns, now_ns)
 
-    def _report_due(self, name: str, last_contact_ns: int, now_ns: int) -> None:
-        """Report the sessions of a node whose leases have ended since ``last_contact_ns``."""
+    def _report_due(self, name: str, silent_since_ns: int, now_ns: int) -> None:
+        """Report the sessions of a node whose leases have ended since ``silent_since_ns``."""
         lost = self._lost.get(name)
-        silent_ms = (now_ns - last_contact_ns) // 1_000_000
+        silent_ms = (now_ns - silent_since_ns) // 1_000_000
         # Reload the list only when it has no due session left. A silent session may stay in the
         # catalog, so an early reload would check the same sessions again and never reach the rest.
         is_outdated = (
@@ -181,14 +182,14 @@ class LostNodes:
             and not lost.has_due(silent_ms)
         )
         if lost is None or is_outdated:
-            lost = _LostSessions(self._owners.sessions_of(name), now_ns)
+            lost = _LostSessions(self._nodes.sessions_of(name), now_ns)
             self._lost[name] = lost
 
         for _ in range(STEPS_AT_ONCE_MAX):
             if not lost.has_due(silent_ms):
                 return
             _, session, attachment = heapq.heappop(lost.due)
-            command = self._report(session, attachment, silent_ms)
+            command = self._build_report(session, attachment, silent_ms)
             if command is not None:
                 self._propose(command)
                 if isinstance(command, Expire):

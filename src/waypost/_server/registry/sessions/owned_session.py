@@ -103,6 +103,7 @@ def fall_silent(owned: OwnedSession) -> SilentState:
     connection = owned.connection
     owned.connection = None
     if owned.silent is None:
+        # If the client is silent on an open connection, a firewall may be blocking its packets.
         owned.silent = SilentState(may_be_filtered=connection is not None)
     silent = owned.silent
 
@@ -117,8 +118,11 @@ def idle_limit_ns(owned: OwnedSession) -> int:
     That is normally its TTL. A lease that is renewed by requests may have a shorter grace period,
     after which its instance becomes suspect.
     """
-    is_suspected_first = 0 < owned.grace_ns < owned.ttl_ns and owned.id.startswith(LEASE_PREFIX)
-    return owned.grace_ns if is_suspected_first else owned.ttl_ns
+    if 0 < owned.grace_ns < owned.ttl_ns:
+        is_renewed_by_requests = owned.id.startswith(LEASE_PREFIX)
+        if is_renewed_by_requests:
+            return owned.grace_ns
+    return owned.ttl_ns
 
 
 def latest_contact_ns(owned: OwnedSession) -> int:

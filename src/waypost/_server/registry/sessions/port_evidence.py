@@ -43,7 +43,8 @@ class PortEvidence(msgspec.Struct):
             self.has_refused = True
             self.opened_ns = None
         elif not self.has_refused:
-            # No firewall is rejecting the port, so the result can be trusted.
+            # No firewall is rejecting the port, so a refusal proves death, now or later. This also
+            # holds for "unknown", because a firewall that drops packets causes no refusals.
             self.may_be_filtered = False
             self.is_dead = state == "closed"
         elif state == "open":

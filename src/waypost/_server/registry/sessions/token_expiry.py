@@ -63,11 +63,16 @@ class TokenExpiry:
         # A time of 0 means that nothing is scheduled.
         has_expired_token = 0 < catalog.identities.next_end_ms <= now_ms
         can_forget = 0 < catalog.identities.next_forget_ms <= now_ms
-        is_due = has_expired_token or can_forget or clock.take_record_due(catalog, now_ns)
+        is_due = has_expired_token or can_forget
+        if not is_due:
+            # If this returns True, the clock assumes that the entry will be written.
+            is_due = clock.take_record_due(catalog, now_ns)
         if not is_due:
             return
 
         self._expired_ns = now_ns
+        # After an outage, the command is held back so that workloads can renew. That must not
+        # extend any other token, although the command then also expires the workloads' tokens.
         awaits_renewals = has_expired_token and now_ns < self._renewals_until_ns
         if not awaits_renewals or self._has_other_expiry(now_ms):
             self._propose(ExpireCredentials())

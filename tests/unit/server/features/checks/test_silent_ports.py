@@ -40,7 +40,7 @@ async def test_providers_stay_registered_until_their_ports_close(protocol: str) 
 
     async with running_server(clock=lambda: time.monotonic_ns() + ahead_ns) as server:
         node = server.node
-        tested = node.sessions.port_tested = Mock(wraps=node.sessions.port_tested)
+        tested = node.sessions.record_port_test = Mock(wraps=node.sessions.record_port_test)
 
         async def advance(seconds: int) -> None:
             nonlocal ahead_ns

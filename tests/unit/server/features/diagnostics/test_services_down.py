@@ -114,7 +114,7 @@ async def test_service_without_a_heard_instance_is_down(server: LocalServer) -> 
 async def test_history_explains_a_silence_and_its_eviction(server: LocalServer) -> None:
     await server.register("web", "heard")
     await server.registry.register(Instance("web", "silent", "web.invalid", 1), ttl_ms=500)
-    await wait_until(lambda: server.node.liveness.expired, "the instance is evicted")
+    await wait_until(lambda: server.node.liveness.evicted_count, "the instance is evicted")
 
     page = msgspec.json.decode((await server.request("/api/v1/history")).text, type=PastChanges)
     lost, suspect, *_ = page.changes
