@@ -131,16 +131,18 @@ def _id_of(copy: BackendEntry) -> str:
 def service_of(copy: BackendEntry) -> Service:
     instance = copy.instance
     meta = flat_meta(replace(instance, tags=()))
-    added, tags, urls = to_consul(replace(instance, meta=meta), {}, is_from_same_api=False)
-    pairs = sorted((meta | added).items())
-    tagged = {name: _Address(*address) for name, address in urls.items()}
+    added_meta, added_tags, addresses = to_consul(
+        replace(instance, meta=meta), tagged={}, is_from_same_api=False
+    )
+    pairs = sorted((meta | added_meta).items())
+    tagged = {name: _Address(*address) for name, address in addresses.items()}
 
     return Service(
         id=_id_of(copy),
         service=copy.written_service,
         address=instance.host,
         port=instance.port,
-        tags=instance.tags + tags,
+        tags=instance.tags + added_tags,
         meta={_NOT_IN_KEY.sub("_", key): value for key, value in pairs},
         weights=_Weights(passing=whole_weight(instance.weight) or 1),
         tagged_addresses=tagged or None,

@@ -47,6 +47,7 @@ def _applications(source: Backend, target: Backend) -> dict[str, dict[str, Backe
     """Return one instance of each application that needs a mapping, by namespace and name."""
     entries: list[BackendEntry] = []
     for service in filter(source.is_selected, source.services):
+        # Skip the copies that came through the target, because they are never synced back to it.
         entries += [
             entry for entry in source.services[service].values() if target.name not in entry.path
         ]

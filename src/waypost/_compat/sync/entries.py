@@ -58,8 +58,8 @@ class BackendEntry(msgspec.Struct, frozen=True, gc=False):
     is_spare: bool = False
     """Whether the registry withholds calls from the instance while other instances can serve.
 
-    The copies of such an instance are marked as critical. Its own ``health`` stays as stored.
-    Otherwise, the sync that wrote this entry would see a difference and keep writing it.
+    Copies of a spare are written as critical. The spare's own ``health`` is left as the registry
+    stores it, because the spare may itself be a copy, whose sync would rewrite a differing health.
     """
 
     @property
@@ -67,6 +67,11 @@ class BackendEntry(msgspec.Struct, frozen=True, gc=False):
         """The registries that this instance was synced through, or an empty list if not synced."""
         mark = self.instance.meta.get(MARK)
         return mark.split(",") if mark else []
+
+    @property
+    def origin(self) -> str:
+        """The registry in which a synced instance was first registered."""
+        return self.path[0]
 
     @property
     def source(self) -> str:
@@ -134,11 +139,15 @@ def read_instance(
         for key, value in pairs.items()
     }
 
-    service = validate_service(name)
-    shown = written_name(name)
+    if MARK in meta:
+        # In a registry without instance ids, a copy carries its id in the metadata.
+        instance_id = meta.pop(ID_KEY, instance_id)
+
+    service = validate_service(name)  # The normalized name, in lowercase.
+    shown = written_name(name)  # The name with its original capitalization.
     instance = Instance(
         service,
-        meta.pop(ID_KEY, instance_id) if MARK in meta else instance_id,
+        instance_id,
         host,
         port,
         tags=read_tags(meta),

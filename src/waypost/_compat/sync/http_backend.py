@@ -31,6 +31,13 @@ CONNECT_S: Final = 3.0
 
 
 class HttpBackend(SingleWrites):
+    """The base class of the backends for registries with an HTTP API.
+
+    From ``Backend``, it inherits the view of the registry (``services``), whether that view is up
+    to date (``is_current``), the number of failed connections (``attempts``), and the name of the
+    registry from which the sync copies instances to this one (``copies_from``).
+    """
+
     root = ""
     """The default base path of the API, used if the URL has no path."""
     _http: httpx2.AsyncClient

@@ -67,6 +67,9 @@ class Location(msgspec.Struct, frozen=True):
         Unless the ``name`` option sets it, the name consists of the type, the lowest address, the
         path, and the options in ``_SCOPE`` that differ from their defaults.
         """
+        if "name" in self.options:
+            return self.options["name"]
+
         parts = [self.backend_type, min(self.addresses, default=""), self.path.strip("/")]
         scope = {key: text for key, text in self.options.items() if text != _SCOPE.get(key)}
         # A ZooKeeper path can have only one layout, so the layout is not needed to make the name
@@ -80,8 +83,7 @@ class Location(msgspec.Struct, frozen=True):
         name = "-".join(distinct_parts).replace("localhost:", "127.0.0.1:")
         name = re.sub(r"[^A-Za-z0-9._:-]", "_", name)
         # A long name is cut to 64 characters, of which the last 16 are its hash.
-        short = name if len(name) <= 64 else f"{name[:47]}-{digest(name)}"
-        return self.options.get("name", short)
+        return name if len(name) <= 64 else f"{name[:47]}-{digest(name)}"
 
     @property
     def has_tls(self) -> bool:

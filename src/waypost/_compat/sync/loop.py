@@ -109,7 +109,8 @@ class Sync:
         reconciler = Reconciler(source, target, self._hold_s)
         names = self._selection.select(source.services | target.services)
         steps_by_service = reconciler.steps(names, now_s=0.0)
-        # Compare again at a later time, to include the deletions that are briefly delayed.
+        # The reconciler has started a timer for each removal that it delays briefly. Ask again as
+        # if that delay had passed. No service has changed, so only the due ones are compared.
         steps_by_service |= reconciler.steps((), now_s=DOUBT_S)
 
         steps: list[SyncStep] = []
@@ -167,7 +168,9 @@ class Sync:
                 self._warnings.clear("unreachable", backend)
 
         backend.listeners.append(report_reconnection)
-        failures = 1  # The number of consecutive failures, which determines the backoff.
+        # The number of consecutive failures determines the backoff. The loss of a working
+        # connection counts as the first, and the start of the sync is treated like such a loss.
+        failures = 1
 
         while True:
             try:

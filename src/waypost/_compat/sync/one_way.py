@@ -90,6 +90,7 @@ class OneWaySync:
 
         while True:
             await self._wait_for_work()
+            # Tell the target whose copies to renew. The source's name can change on connecting.
             target.copies_from = source.name
             if not (source.is_current and target.is_current):
                 continue
@@ -192,7 +193,7 @@ async def _apply_steps(
     reconciler: Reconciler, steps: list[SyncStep], target: Backend
 ) -> list[SyncStep]:
     """Apply the changes to the target, and return a ``skip`` step for each rejected change."""
-    puts = [step for step in steps if step.copy]
+    puts = [step for step in steps if step.is_put]
     removals = [step for step in steps if step.action == "remove"]
     refused: list[SyncStep] = []
     done = Counter[str]()

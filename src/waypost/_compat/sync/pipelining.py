@@ -69,43 +69,58 @@ async def get_each(
                 limit=_READ_BYTES,
             )
 
-        first = done
-        end = first + len(ahead)
-        responses = ResponseReader()
-        response = PipelinedResponse()
-        for _ in ahead:
-            responses.expect(b"GET")
-
-        try:
-            requests = [f"GET {root}{path} HTTP/1.1\r\n{ending}" for path in ahead]
-            writer.write("".join(requests).encode())
-
-            while done < end:
-                data = await _read(reader)
-                if not data:
-                    break
-                for part in responses.read(data):
-                    if part.head is not None:
-                        response = PipelinedResponse(part.head.status, part.head.by_name)
-                    response.body += part.data
-                    if part.is_last:
-                        take(done, response)
-                        done += 1
-
-                if responses.error:
-                    raise Unavailable(
-                        f"The server's response is not valid HTTP/1.1 ({responses.error}). Check "
-                        "the address and its scheme."
-                    )
-
-                if len(data) < _FEW_BYTES and done < end:
-                    await _let_responses_gather(writer)
-        finally:
-            writer.transport.abort()
-            responses.close()
-
-        if done == first:
+        requests = [f"GET {root}{path} HTTP/1.1\r\n{ending}" for path in ahead]
+        answered = await _exchange(reader, writer, requests, take, first_index=done)
+        if not answered:
             raise Unavailable("The server closed the connection without a response.")
+        done += answered
+
+
+async def _exchange(
+    reader: asyncio.StreamReader,
+    writer: asyncio.StreamWriter,
+    requests: list[str],
+    take: Callable[[int, PipelinedResponse], None],
+    *,
+    first_index: int,
+) -> int:
+    """Send the requests on one connection, pass each response to ``take``, and disconnect.
+
+    Return the number of responses, which is too low if the server closes the connection early.
+    """
+    responses = ResponseReader()
+    response = PipelinedResponse()
+    for _ in requests:
+        responses.expect(b"GET")
+
+    answered = 0
+    try:
+        writer.write("".join(requests).encode())
+
+        while answered < len(requests):
+            data = await _read(reader)
+            if not data:
+                break
+            for part in responses.read(data):
+                if part.head is not None:
+                    response = PipelinedResponse(part.head.status, part.head.by_name)
+                response.body += part.data
+                if part.is_last:
+                    take(first_index + answered, response)
+                    answered += 1
+
+            if responses.error:
+                raise Unavailable(
+                    f"The server's response is not valid HTTP/1.1 ({responses.error}). Check "
+                    "the address and its scheme."
+                )
+
+            if len(data) < _FEW_BYTES and answered < len(requests):
+                await _let_responses_gather(writer)
+    finally:
+        writer.transport.abort()
+        responses.close()
+    return answered
 
 
 async def _read(reader: asyncio.StreamReader) -> bytes:

@@ -6,8 +6,12 @@ of three outcomes:
 - The target accepts the write and shows it a little later. Until then, the reconciler assumes that
   the write has taken effect.
 - The target rejects the write. The write is retried after ``RETRY_S``.
-- The target accepts the write but does not show it in time. Such a write is *lost*. It is repeated,
-  and reported to the user once it has been lost ``LOST_WRITES_MIN`` times in a row.
+- The target accepts the write but does not show it in time. Such a write is *lost*, and is
+  repeated. Once it has been lost ``LOST_WRITES_MIN`` times in a row, it is reported to the user.
+  If it is an update, it is from then on repeated only every ``LOST_RETRY_S``.
+
+Each write is described by a ``SyncStep``. The step's ``action`` is ``add``, ``update`` or
+``remove``, and its ``entry`` is the copy that the target should show or no longer show.
 """
 
 from typing import Final
@@ -28,10 +32,10 @@ LOST_WRITES_MIN: Final = 2
 A single write may only appear to be lost, because the target registry was slow to show it.
 """
 LOST_RETRY_S: Final = 300.0
-"""The delay before repeating a write that was reported to have no effect.
+"""The delay before repeating an update that was reported to have no effect.
 
-The usual cause is an operator's override, which can last for days. A change to the original or to
-the copy ends the delay.
+The usual cause is that an operator has overridden the existing copy, which can last for days. A
+change to the original or to the copy ends the delay.
 """
 
 
@@ -43,17 +47,36 @@ class _Write(msgspec.Struct, frozen=True, gc=False):
     """The time until which the write is not repeated."""
     refusal: str
     """The reason why the target rejected the write, or "" if it accepted the write."""
-    stuck: BackendEntry | None = None
-    """The copy that earlier writes have failed to update, if there is one."""
+    stuck_copy: BackendEntry | None = None
+    """For an update that is often lost, the outdated copy that the target keeps showing."""
 
     @property
-    def expected(self) -> BackendEntry | None:
-        """The entry that the target registry should report, or None after a removal."""
-        return self.step.entry if self.step.copy else None
+    def is_removal(self) -> bool:
+        return not self.step.is_put
+
+    def has_taken_effect(self, present: BackendEntry | None) -> bool:
+        """Return True if the target's ``present`` copy, or its absence, is the intended result."""
+        if self.is_removal:
+            return present is None
+        return present == self.step.entry
+
+    def may_be_repeated(self, present: BackendEntry | None, now_s: float) -> bool:
+        """Return True if the delay has ended, or if the stuck copy has changed."""
+        stuck_copy_has_changed = self.stuck_copy is not None and self.stuck_copy != present
+        return self.until_s <= now_s or stuck_copy_has_changed
 
 
 class RecentWrites:
-    """The recent writes to one service in the target registry, by entry key."""
+    """The recent writes to one service in the target registry, by entry key.
+
+    The reconciler records each write with ``add_accepted`` or ``add_rejected``. In each later
+    comparison of the service, it calls these methods in order:
+
+    1. ``forget_finished`` drops the writes that need no more waiting, and counts the lost ones.
+    2. ``assume_accepted`` hides the differences that accepted writes are about to resolve.
+    3. ``unless_rejected`` holds back the planned steps that the target has just rejected.
+    4. ``report_lost`` reports the writes that have been lost too often.
+    """
 
     __slots__ = ("_lost_counts", "_writes")
 
@@ -88,34 +111,38 @@ class RecentWrites:
         """
         key = step.entry.key
         if step.action == "update" and self._is_often_lost(key) and present is not None:
-            write = _Write(step, until_s=now_s + LOST_RETRY_S, refusal="", stuck=present)
+            write = _Write(step, until_s=now_s + LOST_RETRY_S, refusal="", stuck_copy=present)
         else:
             write = _Write(step, until_s=now_s + lag_s, refusal="")
         self._writes[key] = write
 
-    def apply_to(self, copies: Entries, others: Entries, now_s: float) -> None:
-        """Forget the finished and expired writes, and apply the other accepted ones to ``copies``.
+    def forget_finished(self, copies: Entries, others: Entries, now_s: float) -> None:
+        """Forget the writes that have taken effect, are obsolete, or may now be repeated.
 
         ``copies`` has the target's entries that this sync has written, and ``others`` has the rest.
         """
         for key, write in list(self._writes.items()):
             present = copies.get(key)
-            stuck_copy_has_changed = write.stuck is not None and write.stuck != present
-
-            if present == write.expected or key in others:
-                # The write has taken effect, or another instance now uses the key.
+            is_key_taken = key in others
+            if write.has_taken_effect(present) or is_key_taken:
                 del self._writes[key]
                 self._lost_counts.pop(key, None)
-            elif write.until_s <= now_s or stuck_copy_has_changed:
-                # Stop waiting, so that the next comparison repeats the write.
+            elif write.may_be_repeated(present, now_s):
                 del self._writes[key]
-                self._lost_counts[key] = 0 if write.refusal else self._lost_counts.get(key, 0) + 1
-            elif write.refusal:
+                if write.refusal:
+                    self._lost_counts[key] = 0  # A rejection ends a series of lost writes.
+                else:
+                    self._lost_counts[key] = self._lost_counts.get(key, 0) + 1
+
+    def assume_accepted(self, copies: Entries) -> None:
+        """Modify ``copies`` as if the accepted writes had already taken effect."""
+        for key, write in self._writes.items():
+            if write.refusal:
                 continue
-            elif write.expected is None:
+            if write.is_removal:
                 del copies[key]
             else:
-                copies[key] = write.expected
+                copies[key] = write.step.entry
 
     def unless_rejected(self, step: SyncStep, copies: Entries) -> SyncStep:
         """Return the step, or a substitute if the target has recently rejected the same write."""
@@ -123,11 +150,10 @@ class RecentWrites:
         if write is None or not write.refusal:
             return step
 
-        was_removal = write.expected is None
-        if was_removal:
+        if write.is_removal:
             return SyncStep("skip", step.entry, write.refusal)
 
-        repeats_rejected_write = step.copy is not None and step.entry == write.expected
+        repeats_rejected_write = step.is_put and step.entry == write.step.entry
         if repeats_rejected_write:
             return _instead_of_rejected(step, copies.get(step.entry.key), write.refusal)
         return step

@@ -4,13 +4,15 @@ The reconciler compares the current state of both registries instead of replayin
 missed event does no harm. It does not read the clock or perform I/O.
 
 An instance that the sync has written to the target is a *copy* of an *original* in the source. A
-copy's *path* lists the registries that the instance came through, starting with its origin.
+copy's *path* lists the registries that the instance came through, starting with its origin. An
+instance has *migrated* if its provider now registers it in the target instead of in the source.
 
 A comparison has three phases:
 
 1. Read each changed service from both registries into a ``_ServiceState``.
-2. Decide how long removals must wait. If many originals have disappeared together, the source
-   registry may have failed, so their copies are kept for a while.
+2. Decide on the delay for removals. If many originals have disappeared together, the source
+   registry may have failed, so the delay is long (``hold_s``). While it is still unclear whether
+   many are disappearing, the delay is brief (``DOUBT_S``). Otherwise, there is none.
 3. Plan the steps that turn each service's present copies into the wanted copies.
 
 Invariants:
@@ -46,11 +48,11 @@ class _RemovalTimer(msgspec.Struct, gc=False):
     """The delay before a copy is removed whose original no longer exists."""
 
     since_s: float
-    wait_s: float
+    delay_s: float
 
     @property
     def due_s(self) -> float:
-        return self.since_s + self.wait_s
+        return self.since_s + self.delay_s
 
 
 class _ServiceState(msgspec.Struct):
@@ -80,11 +82,11 @@ class Reconciler:
         self._source = source
         self._target = target
         self._hold_s = hold_s
-        """How long removals wait after many originals have disappeared together."""
+        """The delay for removals after many originals have disappeared together."""
         self._services: dict[ServiceName, _ServiceState] = {}
         self._spellings = Spellings()
         self._waiting: set[ServiceName] = set()
-        """The services with a recent write or a delayed deletion, which need a later comparison."""
+        """The services with a recent write or a delayed removal, which need a later comparison."""
         self._outdated: set[ServiceName] = set()
         """The services that must be compared again because the target just rejected an update."""
         self._disappearances = Disappearances()
@@ -95,7 +97,7 @@ class Reconciler:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether a retry, a write confirmation or a delayed deletion is pending."""
+        """Whether a retry, a write confirmation or a delayed removal is pending."""
         return bool(self._waiting)
 
     def steps(
@@ -110,7 +112,7 @@ class Reconciler:
         """Yield the sync actions one service at a time, so that the caller can pause in between.
 
         This generator first reads all changed services, and yields None after each service. Only
-        then does it compare them, because the decision to delete an instance depends on how many
+        then does it compare them, because the decision to remove an instance depends on how many
         instances have disappeared in total.
         """
         names = self._take_due_services(changed, now_s)
@@ -118,14 +120,14 @@ class Reconciler:
             self._read(name, now_s)
             yield None  # There is no result yet, but the caller may pause.
 
-        wait_s = self._update_deletion_delay(now_s)
+        delay_s = self._update_removal_delay(now_s)
         # A delay above the brief ``DOUBT_S`` means that many instances have disappeared together.
-        # Pending deletions probably have the same cause, so extend their delay too.
-        if wait_s > DOUBT_S:
-            names.update(self._extend_deletions(wait_s))
+        # Pending removals probably have the same cause, so extend their delay too.
+        if delay_s > DOUBT_S:
+            names.update(self._extend_removal_delays(delay_s))
 
         for name in sorted(names):
-            steps = self._plan_service(self._services[name], wait_s, now_s)
+            steps = self._plan_service(self._services[name], delay_s, now_s)
             self._keep_waiting_or_forget(name)
             yield name, steps
 
@@ -178,7 +180,8 @@ class Reconciler:
         self._read_source(name, service)
 
         service.migration.update(in_source=len(service.prepared), in_target=len(service.others))
-        service.writes.apply_to(service.copies, service.others, now_s)
+        service.writes.forget_finished(service.copies, service.others, now_s)
+        service.writes.assume_accepted(service.copies)
 
     def _read_target(self, name: ServiceName, service: _ServiceState) -> None:
         """Divide the target's entries into the copies of this sync and all others."""
@@ -208,8 +211,8 @@ class Reconciler:
             elif self._target.name not in entry.path:
                 service.prepared[key] = prepare_copy(entry, self._source, self._target, spelling)
 
-    def _update_deletion_delay(self, now_s: float) -> float:
-        """Record the current instance counts, and return how long new deletions must wait."""
+    def _update_removal_delay(self, now_s: float) -> float:
+        """Record the current instance counts, and return the delay for new removals."""
         services = self._services.values()
         migrated = sum(service.migration.migrated for service in services)
         after_outage = self._source_was_away
@@ -233,25 +236,25 @@ class Reconciler:
             return min(self._hold_s, DOUBT_S)
         return 0.0
 
-    def _extend_deletions(self, wait_s: float) -> set[ServiceName]:
-        """Delay the pending deletions by at least ``wait_s``, and return the affected services."""
+    def _extend_removal_delays(self, delay_s: float) -> set[ServiceName]:
+        """Delay the pending removals by at least ``delay_s``, and return the affected services."""
         extended: set[ServiceName] = set()
         for name in self._waiting:
             for timer in self._services[name].removal_timers.values():
-                if timer.wait_s < wait_s:
-                    timer.wait_s = wait_s
+                if timer.delay_s < delay_s:
+                    timer.delay_s = delay_s
                     extended.add(name)
         return extended
 
-    def _plan_service(self, service: _ServiceState, wait_s: float, now_s: float) -> list[SyncStep]:
+    def _plan_service(self, service: _ServiceState, delay_s: float, now_s: float) -> list[SyncStep]:
         """Return a service's steps, taking the results of its recent writes into account."""
         steps = [
             service.writes.unless_rejected(step, service.copies)
-            for step in self._compare(service, wait_s, now_s)
+            for step in self._compare(service, delay_s, now_s)
         ]
         return steps + service.writes.report_lost(steps)
 
-    def _compare(self, service: _ServiceState, wait_s: float, now_s: float) -> Iterator[SyncStep]:
+    def _compare(self, service: _ServiceState, delay_s: float, now_s: float) -> Iterator[SyncStep]:
         """Yield a step for each difference between the present and the wanted copies."""
         for entry in service.unusable:
             yield SyncStep("skip", entry, entry.problem)
@@ -266,10 +269,10 @@ class Reconciler:
                 yield SyncStep("update", stored, _what_differs(present, stored), copy)
 
         unwanted = sorted(service.copies.keys() - wanted.keys())
-        yield from self._removals(service, unwanted, wait_s, now_s)
+        yield from self._removals(service, unwanted, delay_s, now_s)
 
     def _removals(
-        self, service: _ServiceState, unwanted: list[str], wait_s: float, now_s: float
+        self, service: _ServiceState, unwanted: list[str], delay_s: float, now_s: float
     ) -> Iterator[SyncStep]:
         """Yield the steps for the copies with the ``unwanted`` keys, and update their timers."""
         source = self._source.name
@@ -283,11 +286,11 @@ class Reconciler:
             # At least as many instances were registered directly in the target as are being
             # removed, so the service has probably migrated to the target. Remove the old addresses
             # without delay.
-            wait_s = 0.0
+            delay_s = 0.0
 
         for key in unwanted:
             entry = service.copies[key]
-            timer = running_timers.get(key) or _RemovalTimer(now_s, wait_s)
+            timer = running_timers.get(key) or _RemovalTimer(now_s, delay_s)
             if entry.instance.id in ids_in_source:
                 yield SyncStep("remove", entry, f"it changed in {source} or is unhealthy")
             elif timer.due_s <= now_s:
@@ -295,7 +298,7 @@ class Reconciler:
             else:
                 service.removal_timers[key] = timer
                 # Report only the long delay after a mass disappearance, not ``DOUBT_S``.
-                if timer.wait_s == self._hold_s:
+                if timer.delay_s == self._hold_s:
                     why = f"most instances in {source} disappeared suddenly"
                     yield SyncStep("hold", entry, why)
 

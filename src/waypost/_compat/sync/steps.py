@@ -20,6 +20,11 @@ class SyncStep(msgspec.Struct, frozen=True, gc=False):
     copy: BackendEntry | None = None
     """The entry to write to the target registry. Only ``add`` and ``update`` steps have one."""
 
+    @property
+    def is_put(self) -> bool:
+        """Whether the step adds or updates a copy."""
+        return self.copy is not None
+
     def __str__(self) -> str:
         instance = self.entry.instance
         return f"{self.action} {instance.service} at {address_of(instance)}: {self.why}"

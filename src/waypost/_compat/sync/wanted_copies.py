@@ -79,6 +79,8 @@ def prepare_copy(
     backend_type = target.backend_type
 
     try:
+        # A registry's default name starts with its type and contains its address. The target could
+        # therefore be in the path under another address, and the copy would then close a loop.
         for name in original.path:
             has_targets_type = name.startswith(f"{backend_type}-")
             if has_targets_type and backend_type != source.backend_type:
@@ -94,7 +96,7 @@ def prepare_copy(
         # path, the sync could not recognize the instance as a copy later.
         if stored is not None and stored.path != copy.path:
             raise Invalid(f"The {backend_type} backend cannot store this instance's metadata.")
-    except UNREADABLE as error:
+    except UNREADABLE as error:  # This includes ``Invalid``.
         return PreparedCopy(original, copy, stored=None, refusal=str(error))
 
     return PreparedCopy(original, copy, stored)
@@ -160,7 +162,7 @@ def _shortest_routes(entries: Iterable[BackendEntry]) -> dict[_Origin, _Route]:
 
 
 def _origin_of(copy: BackendEntry) -> _Origin:
-    return copy.path[0], address_of(copy.instance)
+    return copy.origin, address_of(copy.instance)
 
 
 def _route_of(copy: BackendEntry) -> _Route:

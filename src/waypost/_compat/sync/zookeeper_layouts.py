@@ -18,7 +18,7 @@ from urllib.parse import quote_plus, unquote_plus
 import msgspec
 from msgspec.structs import replace
 
-from waypost._compat.nacos.names import NAME_KEYS, name_of, read_name
+from waypost._compat.nacos.names import DEFAULT_GROUP, NAME_KEYS, PUBLIC, name_of, read_name
 from waypost._compat.sync.entries import (
     ID_KEY,
     BackendEntry,
@@ -116,10 +116,11 @@ def from_dubbo(path: str) -> BackendEntry:
         # This is a real Dubbo provider, so derive the service name that it would have in Nacos.
         version = meta.get("version", "")
         group = meta.get("group", "")
-        name = read_name(None, None, f"providers:{interface}:{version}:{group}")
+        name = read_name(PUBLIC, DEFAULT_GROUP, f"providers:{interface}:{version}:{group}")
+        # The colons are not valid in DNS, so the Waypost name is a simplified form with a hash.
         service = name.hashed
         meta |= {"protocol": protocol, "path": location, "category": "providers"}
-        meta |= name.meta_in(service)
+        meta |= name.meta_in(service)  # Record the exact Nacos name in the metadata.
 
     instance = read_instance(service, f"{protocol}:{address}", *split_address(address), meta)
     is_off = meta.get("enabled") == "false" or meta.get("disabled") == "true"

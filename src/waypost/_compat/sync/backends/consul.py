@@ -144,12 +144,8 @@ class ConsulBackend(HttpBackend):
         for name in self._known.keys() - names:
             old += self._known.pop(name).entries.values()
 
-        # The services to read in full. ``check_index`` adds the known ones that have changed.
-        due = list(names - self._known.keys())
-
-        def check_index(name: str, index: str, _: bytearray) -> None:
-            if index != self._known[name].index:
-                due.append(name)
+        new_names = list(names - self._known.keys())
+        changed_names = await self._changed_names()
 
         def store_service(name: str, index: str, body: bytearray) -> None:
             before = self._known.get(name, _Known()).entries
@@ -158,14 +154,23 @@ class ConsulBackend(HttpBackend):
             old.extend(before[key] for key in before.keys() - current.keys())
             new.extend(current[key] for key in current.keys() - before.keys())
 
-        # First fetch only the index of each known service, and then read the due services in full.
-        await self._get_services(list(self._known), _NO_TAG, check_index)
-        await self._get_services(due, {}, store_service)
+        await self._get_services(new_names + changed_names, {}, store_service)
 
         if not self.is_current:
             self.show_all(new)
         elif old or new:
             self.show(old, new)
+
+    async def _changed_names(self) -> list[str]:
+        """Fetch only the index of each known service, and return the names whose index differs."""
+        changed: list[str] = []
+
+        def compare_index(name: str, index: str, _: bytearray) -> None:
+            if index != self._known[name].index:
+                changed.append(name)
+
+        await self._get_services(list(self._known), _NO_TAG, compare_index)
+        return changed
 
     def _names(self) -> set[str]:
         """Return the names of the services to read, from the latest service list."""

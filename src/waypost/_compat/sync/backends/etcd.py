@@ -8,6 +8,10 @@
 Clients of these frameworks send requests to every listed address, so only healthy instances are
 written. An instance that the sync has written is a *copy*, and any other is an *original*.
 
+A copy's key has the service name as the target already spells it (``spelling``), if that is known.
+Otherwise, it has the name as the provider has capitalized it (``shown_service``). For go-zero,
+``written_service`` makes this choice, and also turns a namespace into a dotted suffix.
+
 Sources: etcd's ``client/v3/naming/endpoints``, go-zero's ``core/discov`` and ai-dynamo-runtime 1.6.
 """
 
@@ -58,8 +62,11 @@ class _Worker(msgspec.Struct, frozen=True):
 
 
 class EtcdBackend(SingleWrites):
+    """Watches the keys under a prefix, and writes one key for each copy."""
+
     def __init__(self, location: Location) -> None:
         super().__init__(location)
+        # Fail early if the gRPC library is missing or the token file is malformed.
         load_grpc()
         location.login()
 
@@ -135,6 +142,7 @@ class EtcdBackend(SingleWrites):
         return BackendEntry(key, self._decode(name, last_segment, value), spelling=name)
 
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
+        """Return the entry that the watch would report after a write, or None to omit the copy."""
         return self._entry_of(*self._encode(copy)) if copy.is_pickable else None
 
     async def put(self, copy: BackendEntry) -> None:

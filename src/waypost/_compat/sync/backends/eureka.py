@@ -88,6 +88,7 @@ class EurekaBackend(HttpBackend):
         await self.request("PUT", _path_of(entry))
 
     def stored(self, copy: BackendEntry) -> BackendEntry:
+        """Return the entry that a poll would find after ``copy`` is written."""
         if "/" in app_of(copy.instance.service):
             raise Invalid("A Eureka application name must not contain a slash.")
         return _entry_of(_fields_of(copy))
@@ -108,6 +109,8 @@ def _path_of(entry: BackendEntry) -> str:
 
 
 def _entry_of(fields: bodies.Fields) -> BackendEntry:
+    # Reset the timestamp and the lease duration. The sync sets its own values for both, which must
+    # not count as a difference when entries are compared.
     info = replace(bodies.read_info(fields), dirty_ms=0, duration_s=bodies.DURATION_S)
     instance = instance_of(info)
     instance = replace(instance, tags=read_tags(instance.meta))

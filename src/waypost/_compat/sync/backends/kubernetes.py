@@ -19,7 +19,7 @@ Source: https://kubernetes.io/docs/concepts/services-networking/endpoint-slices/
 
 import asyncio
 import ipaddress
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -55,9 +55,20 @@ _SERVICE: Final = "kubernetes.io/service-name"
 _MANAGER: Final = "endpointslice.kubernetes.io/managed-by"
 _API_SERVER: Final = "kubernetes"
 """The Service of the Kubernetes API itself, which is never synced."""
+_NO_SERVICE: Final = "(none)"
+"""The Service name under which the slices without a Service are grouped. They are not synced."""
+_UNNAMED: Final = ""
+"""The name of a port without a name."""
 
 
 class KubernetesBackend(SingleWrites):
+    """Watches the EndpointSlices of a namespace, and writes one slice for each copy.
+
+    The base class keeps the sync's view of the instances, which ``show_all`` replaces and ``show``
+    updates. Its ``reading`` block catches a parse error and records it in ``unreadable``, and its
+    ``attempts`` counts the failed connections.
+    """
+
     def __init__(self, location: Location) -> None:
         super().__init__(replace(location, path=location.path or "/default"))
         self._namespace = self.location.path[1:]
@@ -144,7 +155,7 @@ class KubernetesBackend(SingleWrites):
         If an endpoint appears in several slices, the caller keeps the last entry, so a ready entry
         takes precedence.
         """
-        if service == _API_SERVER:
+        if service in (_API_SERVER, _NO_SERVICE):
             return []
 
         entries: list[BackendEntry] = []
@@ -170,16 +181,21 @@ class KubernetesBackend(SingleWrites):
         if not ports:
             raise Invalid("The EndpointSlice has no port. Delete the EndpointSlice.")
 
-        # The main port is unnamed or has the name in the ``port`` option. A sync with a different
-        # option may have written the slice, so fall back to the last port (see ``_ports_for``).
-        port = ports.get("") or ports.get(self._port_name) or list(ports.values())[-1]
+        port = self._main_port_of_copy(ports)
         service = self._prefix + _service_of(endpoint_slice)
-        return [
-            replace(
-                _entry_of(service, endpoint_slice, endpoint, port), key=_name_of(endpoint_slice)
-            )
-            for endpoint in endpoint_slice.endpoints or ()
-        ]
+        entries: list[BackendEntry] = []
+        for endpoint in endpoint_slice.endpoints or ():
+            entry = _entry_of(service, endpoint_slice, endpoint, port)
+            entries.append(replace(entry, key=_name_of(endpoint_slice)))
+        return entries
+
+    def _main_port_of_copy(self, ports: dict[str, int]) -> int:
+        """Find the main port among the ports that ``_ports_for`` has written."""
+        for name in (_UNNAMED, self._port_name):
+            if name in ports:
+                return ports[name]
+        # A sync with a different ``port`` option has written the slice.
+        return list(ports.values())[-1]
 
     def _service_name_for(self, instance: Instance) -> str:
         """Return the name of an instance's Kubernetes Service, or raise ``Invalid``."""
@@ -195,12 +211,18 @@ class KubernetesBackend(SingleWrites):
         return service
 
     def _ports_for(self, instance: Instance) -> dict[str, int]:
-        """Return an instance's ports by their name in Kubernetes, with the main port last."""
+        """Return the ports to write for an instance, by their name in Kubernetes.
+
+        Kubernetes has no *main port*, which is the one that consumers call. The sync gives it the
+        name in the URL's ``port`` option, or no name if the option is unset or names another port.
+        It is always listed last, so that a sync with a different option can find it too.
+        """
         ports = with_valid_names(instance.ports)
-        # Leave the main port unnamed if the instance uses the configured name for another port.
-        is_taken = ports.get(self._port_name, instance.port) != instance.port
-        main_name = "" if is_taken else self._port_name
-        ports.pop(main_name, None)
+        main_name = self._port_name
+        if main_name in ports and ports[main_name] != instance.port:
+            main_name = _UNNAMED
+
+        ports.pop(main_name, None)  # An existing key would keep its position.
         ports[main_name] = instance.port
         return ports
 
@@ -238,6 +260,7 @@ class KubernetesBackend(SingleWrites):
         )
 
     def stored(self, copy: BackendEntry) -> BackendEntry:
+        """Return the entry that the sync would read back after writing ``copy``."""
         return self._copies_in(self._slice_of(copy))[0]
 
     async def put(self, copy: BackendEntry) -> None:
@@ -264,45 +287,70 @@ def _refusals(*, ignore_not_found: bool = False) -> Generator[None]:
 def _originals_in(
     service: str, slices: list[EndpointSlice], port_option: str
 ) -> list[BackendEntry]:
-    """Return an entry for each pod of a Service. A pod without a main port has a ``problem``.
+    """Return the entries for the pods of a Service.
 
-    The main port is the one that consumers call. ``port_option`` is the URL's ``port`` option.
+    The entries have the Service's main port, which is the one that consumers call. The URL's
+    ``port`` option, ``port_option``, can select it. A pod without that port cannot be synced.
     """
-    offered = [
-        port for endpoint_slice in slices for port in endpoint_slice.ports or () if port.port
-    ]
+    ipv4_slices = [candidate for candidate in slices if candidate.addressType == "IPv4"]
+    other_slices = [candidate for candidate in slices if candidate.addressType != "IPv4"]
+    ipv4_first = ipv4_slices + other_slices
+
     try:
-        names = main_port_names(offered, port_option)
-        problem = f"The pod has no port {names[0]!r}. Check the Service's targetPort."
+        port_names = main_port_names(_all_ports_of(slices), port_option)
     except Invalid as error:
-        names = []
-        problem = error.message
-
-    def main_port(endpoint_slice: EndpointSlice) -> int | None:
-        ports = _ports_of(endpoint_slice)
-        return next((ports[name] for name in names if name in ports), None)
-
-    def preference(endpoint_slice: EndpointSlice) -> tuple[bool, bool]:
-        return main_port(endpoint_slice) is None, endpoint_slice.addressType != "IPv4"
+        return _unusable_entries(service, ipv4_first, error.message, usable_pods=())
 
     entries: list[BackendEntry] = []
-    families: dict[str, str] = {}  # The address type of the first slice that has each pod.
-    # A pod can be in several slices. Prefer those with the main port, and among them IPv4.
-    for endpoint_slice in sorted(slices, key=preference):
-        port = main_port(endpoint_slice)
-        family = endpoint_slice.addressType
+    address_type_by_pod: dict[str, str] = {}
+    without_main_port: list[EndpointSlice] = []
+    for endpoint_slice in ipv4_first:
+        port = _first_port_named(port_names, endpoint_slice)
+        if port is None:
+            without_main_port.append(endpoint_slice)
+            continue
+
+        # A dual-stack pod is synced only with the address type of its first slice.
+        address_type = endpoint_slice.addressType
+        for endpoint in endpoint_slice.endpoints or ():
+            chosen_type = address_type_by_pod.setdefault(_pod_of(endpoint), address_type)
+            if address_type == chosen_type:
+                entries.append(_entry_of(service, endpoint_slice, endpoint, port))
+
+    problem = f"The pod has no port {port_names[0]!r}. Check the Service's targetPort."
+    return entries + _unusable_entries(
+        service, without_main_port, problem, usable_pods=address_type_by_pod.keys()
+    )
+
+
+def _unusable_entries(
+    service: str, slices: list[EndpointSlice], problem: str, *, usable_pods: Iterable[str]
+) -> list[BackendEntry]:
+    """Return one entry that reports ``problem`` for each pod, except for the ``usable_pods``."""
+    entries: list[BackendEntry] = []
+    seen_pods = set(usable_pods)
+    for endpoint_slice in slices:
         for endpoint in endpoint_slice.endpoints or ():
             pod = _pod_of(endpoint)
-            is_new_pod = pod not in families
-            families.setdefault(pod, family)
-
-            if port is None and is_new_pod:
-                # The slices with the main port came first, so the pod is in none of them.
-                entry = _entry_of(service, endpoint_slice, endpoint, None)
+            if pod not in seen_pods:
+                seen_pods.add(pod)
+                entry = _entry_of(service, endpoint_slice, endpoint, port=None)
                 entries.append(replace(entry, problem=problem))
-            elif port is not None and families[pod] == family:
-                entries.append(_entry_of(service, endpoint_slice, endpoint, port))
     return entries
+
+
+def _all_ports_of(slices: list[EndpointSlice]) -> list[EndpointPort]:
+    """Return the ports of all slices, except for those without a number."""
+    ports: list[EndpointPort] = []
+    for endpoint_slice in slices:
+        ports += [port for port in endpoint_slice.ports or () if port.port]
+    return ports
+
+
+def _first_port_named(names: list[str], endpoint_slice: EndpointSlice) -> int | None:
+    """Return the port number for the first of ``names`` that a slice has, if there is one."""
+    ports = _ports_of(endpoint_slice)
+    return next((ports[name] for name in names if name in ports), None)
 
 
 def _entry_of(
@@ -327,8 +375,8 @@ def _pod_of(endpoint: Endpoint) -> str:
 
 
 def _ports_of(endpoint_slice: EndpointSlice) -> dict[str, int]:
-    """Return the port numbers by name. An unnamed port has the name ""."""
-    return {port.name or "": port.port for port in endpoint_slice.ports or () if port.port}
+    """Return the port numbers by name."""
+    return {port.name or _UNNAMED: port.port for port in endpoint_slice.ports or () if port.port}
 
 
 def _meta_of(endpoint_slice: EndpointSlice) -> dict[str, str]:
@@ -337,9 +385,8 @@ def _meta_of(endpoint_slice: EndpointSlice) -> dict[str, str]:
 
 
 def _service_of(endpoint_slice: EndpointSlice) -> str:
-    """Return a slice's Service. A slice without one gets ``_API_SERVER``, so it is skipped."""
     labels: dict[str, str] = (endpoint_slice.metadata or ObjectMeta()).labels or {}
-    return labels.get(_SERVICE, _API_SERVER)
+    return labels.get(_SERVICE, _NO_SERVICE)
 
 
 def _name_of(endpoint_slice: EndpointSlice) -> str:

@@ -6,13 +6,15 @@ Synced instances are registered as ephemeral, because a Nacos service cannot mix
 persistent instances. The backend renews them by registering them again, because a heartbeat would
 also mark unhealthy instances as healthy.
 
-An instance that the sync has written is a *copy*. ``sync.nacos_api`` sends the requests.
+An instance that the sync has written is a *copy*, and one that a provider has registered itself is
+an *original*. ``sync.nacos_api`` sends the requests.
 """
 
 import asyncio
 import re
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -32,10 +34,11 @@ from waypost._compat.sync.entries import (
 from waypost._compat.sync.http_backend import HttpBackend, paced
 from waypost._compat.sync.location import Location
 from waypost._compat.sync.nacos_api import NO_SUCH_API, NacosApi, Registration
+from waypost._compat.sync.nacos_name_owners import NameOwners
 from waypost._compat.sync.steps import SyncStep
 from waypost._net.host_port import join_host_port
 from waypost.errors import Invalid, Rejected, Unauthenticated, repr_without
-from waypost.model import NACOS_NAME_KEY, Record, dotted_name
+from waypost.model import NACOS_NAME_KEY, Instance, Record, ServiceName, dotted_name
 
 RENEW_S: Final = 30.0
 """How often synced instances are registered again to keep them from expiring.
@@ -58,7 +61,21 @@ class _Login(msgspec.Struct, frozen=True, rename="camel"):
     __repr__ = repr_without("access_token")
 
 
+class _Poll(msgspec.Struct):
+    """The results that one poll of all services collects."""
+
+    entries: list[BackendEntry] = []
+    persistent: set[NacosName] = set()
+    """The services in which a persistent original was found."""
+
+
 class NacosBackend(HttpBackend):
+    """Polls a Nacos namespace, and registers, renews and deregisters the copies in it.
+
+    The base class keeps the sync's view of the instances in ``services``, which ``show_all``
+    replaces. Its ``reading`` block catches a parse error and records it in ``unreadable``.
+    """
+
     root = "/nacos"
     lag_s = 10.0
 
@@ -68,13 +85,7 @@ class NacosBackend(HttpBackend):
         self._namespace = location.options.get("namespace") or PUBLIC
         self._groups = location.options.get("groups", DEFAULT_GROUP).split(",")
         self._api = NacosApi(self.request, self._namespace)
-        self._owners: dict[str, NacosName] = {}
-        """The Nacos name that owns each Waypost service name.
-
-        Nacos names are case-sensitive, but Waypost names are not. If several Nacos names differ
-        only in case, the owner maps to the normal Waypost name (``NacosName.plain``). The others
-        map to names that include a hash (``NacosName.hashed``).
-        """
+        self._owners = NameOwners()
         self._persistent: set[NacosName] = set()
         """The services with persistent instances, to which Nacos cannot add ephemeral copies."""
         self._writing = asyncio.Lock()
@@ -111,47 +122,39 @@ class NacosBackend(HttpBackend):
 
     async def _read(self) -> None:
         """Poll all services once, and show their instances."""
-        known, owners = self._previous_poll()
+        previous_entries, previous_owners = self._previous_poll()
         # Also query every service from the previous poll. If the service list changes between
         # pages, a service can be missing from the list, and its instances would wrongly be treated
         # as removed.
-        names = set(known)
+        names = set(previous_entries)
         await self._add_listed_names(names)
+        self._owners.assign(names, keep=previous_owners)
 
-        # An existing owner stays. The sorting makes the choice of a new owner deterministic.
-        for name in sorted(names, key=lambda name: name.name, reverse=True):
-            owners.setdefault(name.plain, name)
-        self._owners = owners
+        poll = _Poll()
+        await for_each(names, partial(self._read_service, poll, previous_entries))
+        self._persistent = poll.persistent
+        self.show_all(sorted(poll.entries, key=_precedence))
 
-        entries: list[BackendEntry] = []
-        persistent: set[NacosName] = set()
+        self._forget_old_writes()
 
-        async def read_service(name: NacosName) -> None:
-            try:
-                hosts = await self._api.hosts(name)
-            except (Rejected, msgspec.ValidationError) as error:
-                self.unreadable[name.grouped] = str(error)
-                entries.extend(known.get(name, ()))
-                return
+    async def _read_service(
+        self, poll: _Poll, previous_entries: dict[NacosName, list[BackendEntry]], name: NacosName
+    ) -> None:
+        """Add a service's instances to ``poll``. If they are unreadable, add the previous ones."""
+        try:
+            hosts = await self._api.hosts(name)
+        except (Rejected, msgspec.ValidationError) as error:
+            self.unreadable[name.grouped] = str(error)
+            poll.entries += previous_entries.get(name, ())
+            return
 
-            self.unreadable.pop(name.grouped, None)
-            for host in hosts:
-                if not (host.ephemeral or _is_copy(host)):
-                    persistent.add(name)
-                with self.reading(f"{join_host_port(host.ip, host.port)} of {name.grouped}"):
-                    entries.append(_entry_of(name, host, is_plain=owners[name.plain] == name))
-
-        await for_each(names, read_service)
-        self._persistent = persistent
-
-        # Entries are keyed by address, and ``show_all`` keeps the last entry for each key. Sort so
-        # that instances registered directly in Nacos take precedence, followed by healthy
-        # instances.
-        entries.sort(key=lambda entry: (not entry.source, entry.is_pickable, entry.instance.id))
-        self.show_all(entries)
-
-        recent_s = time.monotonic() - RENEW_S
-        self._written_s = {key: at_s for key, at_s in self._written_s.items() if at_s > recent_s}
+        self.unreadable.pop(name.grouped, None)
+        service = self._owners.service_of(name)
+        for host in hosts:
+            if not host.ephemeral and not _is_copy(host):
+                poll.persistent.add(name)
+            with self.reading(f"{join_host_port(host.ip, host.port)} of {name.grouped}"):
+                poll.entries.append(_entry_of(name, host, service))
 
     def _previous_poll(self) -> tuple[dict[NacosName, list[BackendEntry]], dict[str, NacosName]]:
         """Return the known entries of each Nacos name, and the Nacos name of each service."""
@@ -173,20 +176,27 @@ class NacosBackend(HttpBackend):
 
     def _translate(self, copy: BackendEntry) -> tuple[NacosName, Host]:
         """Return the Nacos name and host of a copy. Raise ``Invalid`` if the sync excludes it."""
-        name = self._nacos_name_of(copy)
-        return name, _host_of_copy(name, copy)
-
-    def _nacos_name_of(self, copy: BackendEntry) -> NacosName:
-        name = name_of(copy.instance)
-        has_explicit_name = NACOS_NAME_KEY in copy.instance.meta
-        if not has_explicit_name:
-            # The public namespace receives the services of every namespace.
-            if self._namespace == PUBLIC:
-                name = read_name(PUBLIC, DEFAULT_GROUP, dotted_name(copy.instance.shown_service))
-            name = self._owners.get(copy.instance.service, name)
+        name = self._nacos_name_of(copy.instance)
         if name is None or name.namespace != self._namespace or name.group not in self._groups:
             raise Invalid("The service is outside the namespace and groups that this sync covers.")
-        return name
+        return name, _host_of_copy(name, copy)
+
+    def _nacos_name_of(self, instance: Instance) -> NacosName | None:
+        """Return the Nacos name for an instance, or None if Nacos cannot represent its service."""
+        if NACOS_NAME_KEY in instance.meta:
+            return name_of(instance)  # The metadata states the name.
+
+        # Join the service that already exists in Nacos, whatever its capitalization.
+        new_name = self._new_name_for(instance)
+        return self._owners.owner_of(instance.service) or new_name
+
+    def _new_name_for(self, instance: Instance) -> NacosName | None:
+        """Derive a Nacos name from the Waypost service name, as the provider has capitalized it."""
+        if self._namespace != PUBLIC:
+            return name_of(instance)
+        # Nacos's public namespace receives all services. For example, the Waypost service
+        # ``team-a/orders`` becomes ``orders.service.team-a.ns``.
+        return read_name(PUBLIC, DEFAULT_GROUP, dotted_name(instance.shown_service))
 
     def expected_refusal(self, copy: BackendEntry, /) -> str:
         name, host = self._translate(copy)
@@ -208,6 +218,7 @@ class NacosBackend(HttpBackend):
         return await self._api.dubbo_mapping()
 
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
+        """Return the entry that a poll would find after a write, or None to omit the copy."""
         # Do not write draining instances, because Nacos has no suitable state for them. Nacos hides
         # disabled instances from the sync, and may still return unhealthy instances to consumers.
         # Do not write unhealthy Dubbo instances either, because Dubbo clients ignore the health
@@ -215,7 +226,7 @@ class NacosBackend(HttpBackend):
         if copy.health == "draining" or (is_dubbo(copy.instance.meta) and not copy.is_pickable):
             return None
         name, host = self._translate(copy)
-        return _entry_of(name, host, is_plain=self._owners.get(name.plain, name) == name)
+        return _entry_of(name, host, self._owners.service_of(name))
 
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
         async with self._writing:
@@ -230,10 +241,16 @@ class NacosBackend(HttpBackend):
             if (entry.instance.service, entry.key) not in self._written_s:
                 await self.put(entry)
 
+    def _forget_old_writes(self) -> None:
+        """Let ``_renew`` resume for the instances that were written over ``RENEW_S`` ago."""
+        recent_s = time.monotonic() - RENEW_S
+        self._written_s = {key: at_s for key, at_s in self._written_s.items() if at_s > recent_s}
+
     async def put(self, copy: BackendEntry) -> None:
         name, host = self._translate(copy)
         present = await self._api.hosts_at(name, host)
-        if not all(map(_is_copy, present)):
+        has_original = any(not _is_copy(other) for other in present)
+        if has_original:
             return  # A provider has registered this address since the last poll.
 
         if await self._has_hidden_original(name, host, present):
@@ -252,7 +269,9 @@ class NacosBackend(HttpBackend):
     async def delete(self, entry: BackendEntry) -> None:
         name, host = self._translate(entry)
         present = await self._api.hosts_at(name, host)
-        if present and not any(map(_is_copy, present)):
+        # The copy must be removed even if an original in another cluster shares its address.
+        has_copy = any(_is_copy(other) for other in present)
+        if present and not has_copy:
             return  # A provider has taken over this address since the last poll.
         if not await self._has_hidden_original(name, host, present):
             await self._api.deregister(name, host)
@@ -309,15 +328,25 @@ def _is_copy(host: Host | Registration) -> bool:
     return MARK in (host.metadata or {})
 
 
-def _entry_of(name: NacosName, host: Host, *, is_plain: bool) -> BackendEntry:
-    """Convert a host. ``is_plain`` is False if another Nacos name owns the plain service name."""
-    # The HTTP API cannot write an instance id, so a copy with one would never equal its original.
+def _precedence(entry: BackendEntry) -> tuple[bool, bool, str]:
+    """Return a sort key that puts the preferred entry last among those with the same address.
+
+    ``show_all`` keeps only that last entry. Originals are preferred, and then callable instances.
+    """
+    is_original = not entry.source
+    return is_original, entry.is_pickable, entry.instance.id
+
+
+def _entry_of(name: NacosName, host: Host, service: ServiceName) -> BackendEntry:
+    """Convert a Nacos instance to an entry of the Waypost service ``service``."""
+    # Ignore Nacos's own instance id. The sync cannot set it through the HTTP API, so it would
+    # always differ from the expected value.
     host = replace(host, instance_id=None)
-    service = name.plain if name.plain and is_plain else name.hashed
     instance = instance_of(name, host, service)
 
     meta = dict(instance.meta)
     if MARK in meta:
+        # This is a copy, so take out the Waypost id and the timeouts that ``_host_of_copy`` added.
         instance = replace(instance, id=meta.pop(ID_KEY, instance.id))
         meta = {key: value for key, value in meta.items() if key not in _TIMEOUTS}
 

@@ -3,13 +3,8 @@
 The backend watches all services that its token may resolve, and writes in batches. The watch only
 returns the registry's own instances, not those of other sites.
 
-Synced instances have no lease, so they remain registered if the sync stops. They also have no
-health checks, so the registry never connects to them.
-
-A *suspect* instance is one that the registry doubts to be alive, and a routing *rule* divides the
-traffic among the versions of a service. A *spare* is an instance that receives no traffic while
-others can serve, because it is suspect or because of a rule. Whether an instance is a spare
-therefore depends on the other instances of its service.
+An instance that the sync writes is a *copy*. Copies have no lease, so they remain registered if the
+sync stops. They also have no health checks, so the registry never connects to them.
 """
 
 import asyncio
@@ -26,6 +21,7 @@ from waypost._compat.sync.backend import TIMEOUT_S, Backend
 from waypost._compat.sync.entries import MARK, BackendEntry
 from waypost._compat.sync.location import Location
 from waypost._compat.sync.steps import SyncStep
+from waypost._compat.sync.watched_records import WatchedRecords
 from waypost._connection_files import ADDRESS_VARIABLE
 from waypost._protocol.access.addresses import ADDRESS_DEFAULT, parse_addresses
 from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
@@ -37,18 +33,10 @@ from waypost._protocol.native.commands import (
     Register,
     SetHealth,
 )
-from waypost._protocol.routing.offers import Offers
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost.errors import Denied, Invalid, Rejected, Unavailable, UnknownInstance, UnknownService
-from waypost.model import (
-    Change,
-    InstanceId,
-    Query,
-    Record,
-    ServiceName,
-    validate_instance,
-)
+from waypost.model import Change, Query, Record, ServiceName, validate_instance
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 
 CONNECT_S: Final = 3.0
@@ -60,11 +48,20 @@ These reads are cheap, so a short interval is acceptable.
 """
 _FRAME_MARGIN_BYTES: Final = 64
 """The part of the request size limit that is left free for the frame around a write."""
+_PROBED_SERVICE: Final = MARK
+"""The service that is resolved to check the node's quorum. It does not have to exist."""
 _ALREADY_GONE: Final = (UnknownInstance.code, UnknownService.code)
 """The error codes that do not count as a rejection of a step."""
 
 
 class WaypostBackend(Backend):
+    """Watches a Waypost registry through one of its nodes, and writes copies to it.
+
+    The events of the watch update ``WatchedRecords``, which converts the records to entries. The
+    base class keeps these entries in ``services``. Its ``show_all`` replaces all of them, and its
+    ``show`` replaces some.
+    """
+
     def __init__(self, location: Location) -> None:
         addresses = tuple(map(str, _connection_string(location).addresses))
         super().__init__(replace(location, addresses=addresses))
@@ -73,14 +70,11 @@ class WaypostBackend(Backend):
         self._members: tuple[str, ...] = ()
         """The node addresses that the last node reported. They are tried after the given ones."""
         self._connection: NodeConnection
-        self._records: dict[ServiceName, dict[InstanceId, Record]] = {}
+        self._records = WatchedRecords()
         self._snapshot: list[Record] = []
         """The records of a snapshot whose last part has not arrived yet."""
-        self._rules: dict[ServiceName, RoutingRule] = {}
         self._next_rules: dict[ServiceName, RoutingRule | None] = {}
         """The rules that take effect with the next event of the watch. None removes a rule."""
-        self._may_have_spares: set[ServiceName] = set()
-        """The services that may have spares, because they have a rule or a suspect instance."""
 
     async def follow(self) -> None:
         registry = _connection_string(self._given_location)
@@ -137,9 +131,10 @@ class WaypostBackend(Backend):
         The node's data may then be stale, and syncing from it could revert newer changes in the
         target registry.
         """
-        # A linearizable read needs a quorum, and its result is ignored. The filter for starting
-        # instances keeps the read from depending on a remote site.
-        request = wire.encode(wire.Resolve(MARK, Query("starting"), "linearizable"))
+        # A linearizable read fails without a quorum, and its result is ignored. It asks for
+        # starting instances, because a query for usable ones can also fail while a remote site is
+        # disconnected.
+        request = wire.encode(wire.Resolve(_PROBED_SERVICE, Query("starting"), "linearizable"))
         async with asyncio.timeout(TIMEOUT_S):
             try:
                 await self._connection.request(wire.RESOLVE, request)
@@ -167,94 +162,36 @@ class WaypostBackend(Backend):
             if not part.more:
                 self._show_snapshot()
         elif kind == wire.CHANGES:
-            self._apply(wire.decode_changes(body).changes)
+            self._show_changes(wire.decode_changes(body).changes)
         elif kind == wire.BOOKMARK:
-            self._apply(changes=())  # Only rules may have changed.
+            self._show_changes(changes=())  # Only rules may have changed.
         elif kind == wire.CONFIRM:
             self._connection.send_frame(wire.SEEN, watch_id, body)
 
     def _show_snapshot(self) -> None:
-        """Replace all records with those of the snapshot that has just been completed."""
-        self._records = {}
-        self._rules = {}
-        self._may_have_spares = set()
-        for record in self._snapshot:
-            self._records.setdefault(record.instance.service, {})[record.instance.id] = record
+        """Replace all entries with those of the snapshot that has just been completed."""
+        entries = self._records.replace_all(self._snapshot, self._next_rules)
         self._snapshot = []
-        self._apply_next_rules(changed=())
-
-        entries: list[BackendEntry] = []
-        for name, ids in self._records.items():
-            entries += self._entries(name, ids)
+        self._next_rules = {}
         self.show_all(entries)
 
-    def _apply(self, changes: Iterable[Change]) -> None:
-        touched: dict[ServiceName, list[InstanceId]] = {}
-        for change in changes:
-            instance = change.record.instance
-            touched.setdefault(instance.service, []).append(instance.id)
-            records = self._records.setdefault(instance.service, {})
-            if change.kind == "down":
-                records.pop(instance.id, None)
-            else:
-                records[instance.id] = change.record
-
-        for name in self._apply_next_rules(touched):
-            ids = touched.get(name, [])
-            shown = self.services.get(name, {})
-            old = [shown[instance_id] for instance_id in ids if instance_id in shown]
-            self.show(old, self._entries(name, ids))
-            if not self._records[name]:
-                del self._records[name]
-
-    def _apply_next_rules(self, changed: Iterable[ServiceName]) -> list[ServiceName]:
-        """Put ``_next_rules`` into effect. Return the known services that need new entries."""
-        # The rule of a changed service is sent ahead of the change. If none came, it has no rule.
-        rules = dict.fromkeys(changed) | self._next_rules
+    def _show_changes(self, changes: Iterable[Change]) -> None:
+        """Update the entries that the changes or the rules in ``_next_rules`` affect."""
+        updates = self._records.apply(changes, self._next_rules)
         self._next_rules = {}
 
-        for name, rule in rules.items():
-            if rule is not None and self._records.get(name):
-                self._rules[name] = rule
-            else:
-                self._rules.pop(name, None)
-        return [name for name in rules if name in self._records]
-
-    def _entries(self, name: ServiceName, ids: Iterable[InstanceId]) -> list[BackendEntry]:
-        """Return the entries for the given ids, and for all others whose health may have changed.
-
-        Other registries have no suspect state and no routing rules. The entries therefore mark the
-        spares, which the sync writes to those registries as critical.
-        """
-        all_records = self._records[name]
-        rule = self._rules.get(name)
-        records = [all_records[instance_id] for instance_id in ids if instance_id in all_records]
-
-        # A change to one instance can make another a spare, or end that state.
-        may_have_had_spares = name in self._may_have_spares
-        if rule or may_have_had_spares or any(record.suspect for record in records):
-            records = list(all_records.values())
-            if rule or any(record.suspect for record in records):
-                self._may_have_spares.add(name)
-            else:
-                self._may_have_spares.discard(name)
-
-        offers = Offers(rule, records)
-        return [
-            BackendEntry(
-                record.instance.id,
-                replace(record.instance, incarnation=0, node=""),
-                record.health,
-                is_spare=offers.of(record).role == "spare",
-            )
-            for record in records
-        ]
+        for update in updates:
+            shown = self.services.get(update.service, {})
+            old = [shown[instance_id] for instance_id in update.changed_ids if instance_id in shown]
+            self.show(old, update.entries)
 
     def stored(self, copy: BackendEntry) -> BackendEntry:
+        """Return the entry that a write of ``copy`` produces, which is the unchanged copy."""
         validate_instance(copy.instance)
         return copy
 
     async def dubbo_mapping(self, namespace: str, /) -> dict[str, str]:
+        """Fetch the Dubbo applications of each interface, which are stored as Nacos configs."""
         prefix = config_key(namespace, "mapping", "")
         request = wire.encode(wire.Inspect("keys", prefix=prefix))
         async with asyncio.timeout(TIMEOUT_S):
@@ -263,6 +200,10 @@ class WaypostBackend(Backend):
         return {key.removeprefix(prefix): text for key, text in texts.items()}
 
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
+        """Write the steps in one batch. Return each step's reason for rejection, or "" if none."""
+        if not steps:
+            return []
+
         commands: list[ClientCommand] = []
         step_indexes: list[int] = []  # The step to which each command belongs.
         for step_index, step in enumerate(steps):
@@ -272,33 +213,41 @@ class WaypostBackend(Backend):
 
         body = wire.encode(commands)
         has_too_many_bytes = len(body) > REQUEST_BYTES_MAX - _FRAME_MARGIN_BYTES
+        if has_too_many_bytes or len(commands) > COMMANDS_PER_WRITE_MAX:
+            return await self._write_halves(steps, "The instance exceeds the maximum request size.")
+
         try:
-            if has_too_many_bytes or len(commands) > COMMANDS_PER_WRITE_MAX:
-                raise Invalid("The instance exceeds the maximum request size.")
             async with asyncio.timeout(TIMEOUT_S):
-                response = await self._connection.request(wire.WRITE, body) if steps else None
-        # The whole batch was rejected. Split it in half and retry, to isolate the invalid changes.
+                response = await self._connection.request(wire.WRITE, body)
         except (Denied, Invalid, Rejected) as error:
-            if len(steps) == 1:
-                return [error.message]
-            half = len(steps) // 2
-            return await self.write(steps[:half]) + await self.write(steps[half:])
+            return await self._write_halves(steps, error.message)
 
         refusals = [""] * len(steps)
-        outcomes = provider_wire.decode_outcomes(response).outcomes if response else []
+        outcomes = provider_wire.decode_outcomes(response).outcomes
         for step_index, outcome in zip(step_indexes, outcomes, strict=True):
             if isinstance(outcome, Refused) and outcome.code not in _ALREADY_GONE:
                 refusals[step_index] = outcome.message
         return refusals
 
+    async def _write_halves(self, steps: Sequence[SyncStep], refusal: str) -> list[str]:
+        """Split a batch that was rejected as a whole, to isolate the steps that are at fault.
+
+        A single step cannot be split, so ``refusal`` is its result.
+        """
+        if len(steps) == 1:
+            return [refusal]
+        half = len(steps) // 2
+        return await self.write(steps[:half]) + await self.write(steps[half:])
+
 
 def _commands(step: SyncStep) -> list[ClientCommand]:
+    """Return the commands that add, update or remove a copy."""
     instance = step.entry.instance
     health = step.entry.health
-    if step.copy is None:
+    if not step.is_put:
         return [Deregister(instance.service, instance.id)]
 
-    why = "" if health == "passing" else f"reported by {step.entry.path[0]}"
+    why = "" if health == "passing" else f"reported by {step.entry.origin}"
     commands: list[ClientCommand] = [Register(instance, "", health, why)]
     # Set the health explicitly, because a draining instance remains draining when it is registered
     # again.

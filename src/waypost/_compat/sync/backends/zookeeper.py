@@ -43,6 +43,8 @@ NODE_BYTES_MAX: Final = 100_000
 
 ZooKeeper closes the connection if a request exceeds 1 MB, so this limit is well below that size.
 """
+_INSTANCES_DEPTH: Final = 2
+"""The depth of ``SERVICE/ID``, and of Dubbo's ``INTERFACE/providers``, below the root."""
 _MAPPING: Final = "/dubbo/mapping"
 """The znode whose children map each Dubbo interface to its applications."""
 
@@ -59,6 +61,13 @@ class ZookeeperBackend(SingleWrites):
         super().__init__(replace(location, path=self._root))
         location.login()
         self._client: Any = None
+
+        # ``_watch`` sets these attributes anew for each connection.
+        self._on_event: Callable[[object], None]
+        self._children: dict[str, set[str]]
+        """The paths of the children of each znode that has been listed and has any."""
+        self._entries: dict[str, BackendEntry]
+        """The entry of each instance, by the path of its znode."""
 
     async def follow(self) -> None:
         location = self.location
@@ -98,10 +107,8 @@ class ZookeeperBackend(SingleWrites):
 
         self._on_event = notify
         self._client.add_listener(notify)
-        self._children: dict[str, set[str]] = {}
-        """The paths of the children of each znode that has been listed and has any."""
-        self._entries: dict[str, BackendEntry] = {}
-        """The entry of each instance, by the path of its znode."""
+        self._children = {}
+        self._entries = {}
 
         await self._read(self._root)
         self.show_all(self._entries.values())
@@ -125,33 +132,42 @@ class ZookeeperBackend(SingleWrites):
     async def _read_node(self, path: str) -> None:
         """Read and watch a znode, and everything below it that is new."""
         depth = path.removeprefix(self._root).count("/")
-        is_root = depth == 0
-        # The root contains the services. Below a service is an instance, or in Dubbo's layout the
-        # znode that lists the providers.
-        is_below_service = depth == 2
-        if is_below_service and not self._is_dubbo:
+        if depth == 0 and self._is_dubbo:
+            # Only the providers of a Dubbo interface matter, so skip the interface's own znode.
+            await self._read_children(path, suffix="/providers")
+        elif depth != _INSTANCES_DEPTH:
+            await self._read_children(path)
+        elif self._is_dubbo:
+            await self._read_dubbo_providers(path)
+        else:
             self._update_entry(path, await self._data_of(path))
-            return
 
-        names = await self._list(path)
-        # Only the providers of a Dubbo interface matter, so skip the interface's own znode.
-        suffix = "/providers" if self._is_dubbo and is_root else ""
-        children = {f"{path}/{name}{suffix}" for name in names}
+    async def _read_children(self, path: str, suffix: str = "") -> None:
+        """List the root or a service, and read each new child, with ``suffix`` after its path."""
+        children = {f"{path}/{name}{suffix}" for name in await self._list(path)}
+        self._replace_children(path, children)
+
+        # The existing children are already being watched, so their deletion is detected separately.
+        new_children = children - self._entries.keys() - self._children.keys()
+        await for_each(new_children, self._read)
+
+    async def _read_dubbo_providers(self, path: str) -> None:
+        """List the providers of a Dubbo interface, and update their entries."""
+        children = {f"{path}/{name}" for name in await self._list(path)}
+        before = self._replace_children(path, children)
+
+        # A Dubbo provider's URL is the name of its znode, so there is no data to read.
+        for child in children - before:
+            self._update_entry(child, data=b"")
+        for child in before - children:
+            self._update_entry(child, data=None)
+
+    def _replace_children(self, path: str, children: set[str]) -> set[str]:
+        """Record the children of a znode, and return the previous ones."""
         before = self._children.pop(path, set[str]())
         if children:
             self._children[path] = children
-
-        if is_below_service:
-            # A Dubbo provider's URL is the name of its znode, so there is no data to read.
-            for child in children - before:
-                self._update_entry(child, data=b"")
-            for child in before - children:
-                self._update_entry(child, data=None)
-        else:
-            # Read only the new children. The existing children are already being watched, so their
-            # deletion is detected separately.
-            new_children = children - self._entries.keys() - self._children.keys()
-            await for_each(new_children, self._read)
+        return before
 
     async def _data_of(self, path: str) -> bytes | None:
         """Read and watch a znode's data. Return None if the znode does not exist."""
