@@ -116,10 +116,14 @@ class PushSubscription(ABC):
 
 
 class ServiceSubscription(PushSubscription):
-    """A subscription to the Waypost services that one Nacos service name maps to."""
+    """A subscription to the Waypost services that one Nacos service name maps to.
+
+    ``is_slow`` and the ``send_*`` methods implement the protocol ``watcher.Reader``, through which
+    the registry delivers the events of a watch.
+    """
 
     is_slow = False
-    """Part of the watcher interface, like the ``send_*`` methods. This class has no buffer."""
+    """The subscription is never slow, because an event only marks a push as due."""
 
     def __init__(
         self, client: "Subscriber", principal: Principal | None, hosts: HostList, clusters: str

@@ -13,7 +13,12 @@ from waypost._server.registry.auth.principals import Principal
 
 
 class WriteQueue:
-    """The unfinished writes of one connection."""
+    """The unfinished writes of one connection.
+
+    ``ClientInstances.offer`` records an offer by incrementing ``offers`` and adding it to
+    ``offered_names`` and ``offered_by``. It does so inline, because it runs for every registration.
+    ``offer_completed`` reverses these three changes.
+    """
 
     __slots__ = ("_all_completed", "offered_by", "offered_names", "offers", "waiting")
 

@@ -2,31 +2,32 @@
 
 A *call* is a request that Envoy receives, and an *attempt* is one try of it at one instance. Envoy
 logs an entry at the end of each call, at the end of each attempt, and periodically for each open
-attempt. The counts go into ``tally``, by instance, status and latency bucket. The markers
-``FAILED``, ``OVERDUE`` and ``RETRACTED`` can replace the bucket.
+attempt. The counts go into ``tally``, by instance, status and latency bucket. The status "" is a
+success, and the markers ``FAILED`` and ``OVERDUE`` can replace the bucket.
 
 Four cases need more than one entry:
 
 - An *overdue* attempt still has no response at a periodic entry. It is counted as overdue once.
 - An *open stream* is a response that has begun successfully and is still open. Its first periodic
-  entry counts it as a success. If it then fails within ``STREAM_S`` of its start, the success is
-  *retracted* and a failure is counted instead.
-- An *abandoned* attempt is one that Envoy stopped waiting for, and its entry does not say why. It
-  counts as a timeout if the entry of a call to the same instance reports one.
+  entry counts it as a success. If it then fails, ``tally.revise`` replaces that success with a
+  failure. A stream that has lasted for ``STREAM_S`` is *old*, and is a success however it ends.
+- An *abandoned* attempt is one that Envoy stopped waiting for, and its entry does not say why.
+  ``AbandonedAttempts`` collects these attempts, and decides which of them have timed out.
 - A WebSocket's attempt counts as a success, because Envoy logs the same flag for a normal close and
   for a dropped connection. It becomes a failure if the call's entry shows that the instance has
   sent nothing, not even a close frame.
 
-``access_log_entries`` interprets the two parts of an entry, ``common`` and ``response``.
+``access_log_entries`` interprets the two parts of an entry, ``common`` and ``response``. The
+*cause* of an entry is the failure that Envoy itself has noticed, such as a reset, or "" if none.
 
 See Envoy's ``als.proto`` and ``accesslog.proto``.
 """
 
-from collections import Counter
 from collections.abc import Generator, Iterator
 from time import monotonic
 from typing import Any, Final, TypeVar
 
+from waypost._compat.xds.abandoned_attempts import AbandonedAttempts
 from waypost._compat.xds.access_log_entries import (
     NO_INSTANCE,
     REFUSED,
@@ -45,7 +46,7 @@ from waypost._compat.xds.report_reader import (
 )
 from waypost._compat.xds.schema import parse
 from waypost._net.host_port import join_host_port
-from waypost._protocol.reports.attempt_keys import FAILED, OVERDUE, RETRACTED
+from waypost._protocol.reports.attempt_keys import FAILED, OVERDUE, Target
 from waypost._protocol.reports.statuses import (
     CANCELED,
     FAILURES,
@@ -54,16 +55,15 @@ from waypost._protocol.reports.statuses import (
 )
 from waypost._protocol.reports.traffic import PATIENCE_S, STREAM_S, TrafficReport
 from waypost._server.runtime.chunking import Steps
-from waypost.model import InstanceId, ServiceName
 
 _DOWNSTREAM_END = 6
 _UPSTREAM_PERIODIC = 8
 _UPSTREAM_END = 9
 """The values of ``AccessLogType`` for a call, an open attempt and a finished attempt."""
 OVERDUE_MAX: Final = 256
-"""The number of overdue attempts that a stream remembers. Further ones count in every period."""
+"""The number of overdue attempts that one reader remembers. Further ones count in every period."""
 STREAMS_MAX: Final = 2_048
-"""The number of open streams that are remembered, in 200 KB. Further ones count when they end."""
+"""The number of open responses that one reader remembers (200 KB). Others count when they end."""
 _UPGRADED: Final = 101
 """The HTTP status "Switching Protocols", with which a WebSocket connection begins."""
 _LOOKUP_COST: Final = 4
@@ -72,10 +72,6 @@ _BUFFERED_MS: Final = 2_000
 """The age that an entry can have on arrival. By default, Envoy sends its buffer every second."""
 
 _T = TypeVar("_T")
-_Target = tuple[ServiceName, InstanceId, str]
-"""A service, an instance and its version."""
-_Abandoned = tuple[_Target, str, int]
-"""The target, the status and the latency bucket of an abandoned attempt."""
 
 
 class AccessLogs(ReportReader):
@@ -85,14 +81,7 @@ class AccessLogs(ReportReader):
 
     def __init__(self, addresses_of: AddressesOf, namespace: str = "") -> None:
         super().__init__(addresses_of, namespace)
-        self._abandoned = Counter[_Abandoned]()
-        """The attempts that Envoy did not wait for, with their status and bucket.
-
-        ``take_reports`` decides which of them have timed out. The bucket is ``RETRACTED`` if the
-        attempt has already been counted as a success.
-        """
-        self._timeouts = Counter[_Target]()
-        """The number of calls to each instance that have timed out since the last report."""
+        self._abandoned = AbandonedAttempts()
         self._overdue: dict[int, None] = {}
         """The hashed start times of the attempts that were counted as overdue, oldest first."""
         self._open_streams: dict[int, float] = {}
@@ -104,7 +93,7 @@ class AccessLogs(ReportReader):
     @property
     def size(self) -> int:
         """The number of counters that the next reports will be built from."""
-        return super().size + len(self._abandoned) + len(self._timeouts)
+        return super().size + self._abandoned.size
 
     def read(self, data: bytes) -> Iterator[int]:
         """Count the entries of a ``StreamAccessLogsMessage``.
@@ -116,7 +105,7 @@ class AccessLogs(ReportReader):
         self._identify(message.identifier)
 
         cost = 0
-        targets: dict[tuple[str, bytes], _Target | None] = {}
+        targets: dict[tuple[str, bytes], Target | None] = {}
         for entry in message.http_logs.log_entry:
             common = entry.common_properties
             cluster = common.upstream_cluster
@@ -125,24 +114,19 @@ class AccessLogs(ReportReader):
             if key not in targets:
                 targets[key] = yield from _without_cost(self._find_target(cluster, address))
                 cost += _LOOKUP_COST + len(cluster) // CHARS_PER_ENTRY
+            target = targets[key]
 
             kind = common.access_log_type
-            target = targets[key]
-            if kind == _DOWNSTREAM_END:
-                self._count_call(target, common, entry.response)
-                if target is None:
-                    # ``_count_call`` may have looked up the service by the name of the route.
+            if target is None:
+                if kind == _DOWNSTREAM_END:
+                    self._count_call_without_target(common)
                     cost += _LOOKUP_COST + len(common.route_name) // CHARS_PER_ENTRY
-            elif target is not None:
-                _, instance_id, _ = target
-                if instance_id and kind == _UPSTREAM_END:
-                    self._count_attempt(target, common, entry.response)
-                elif instance_id and kind == _UPSTREAM_PERIODIC:
-                    has_response = entry.response.response_code.value != 0
-                    if has_response:
-                        self._count_open_stream(target, common, entry.response)
-                    else:
-                        self._count_overdue(target, hash(common.start_time))
+            elif kind == _DOWNSTREAM_END:
+                self._count_call(target, common, entry.response)
+            elif kind == _UPSTREAM_END:
+                self._count_attempt(target, common, entry.response)
+            elif kind == _UPSTREAM_PERIODIC:
+                self._count_open_attempt(target, common, entry.response)
 
             cost += 1
             if cost >= STEP_COST:
@@ -150,8 +134,8 @@ class AccessLogs(ReportReader):
                 cost = 0
         yield cost
 
-    def _find_target(self, cluster: str, encoded_address: bytes) -> Steps[_Target | None]:
-        """Return the instance at an address in a cluster.
+    def _find_target(self, cluster: str, encoded_address: bytes) -> Steps[Target | None]:
+        """Return the service, the id and the version of the instance at an address in a cluster.
 
         The result is None if the cluster is not a service with known addresses that the client may
         see. The id and the version are "" if no instance has this address.
@@ -169,8 +153,12 @@ class AccessLogs(ReportReader):
         instance_id, version = instance or ("", "")
         return service, instance_id, version
 
-    def _count_attempt(self, target: _Target, common: Any, response: Any) -> None:
+    def _count_attempt(self, target: Target, common: Any, response: Any) -> None:
         """Count a finished attempt, or set it aside in ``_abandoned`` if it may have timed out."""
+        _, instance_id, _ = target
+        if not instance_id:
+            return  # No known instance has the attempt's address.
+
         cause = cause_of(common)
         if cause in (NO_INSTANCE, REFUSED):
             return  # The request has not reached the instance.
@@ -187,25 +175,43 @@ class AccessLogs(ReportReader):
         # An attempt is unfinished if it has not failed, but the response's last byte never came.
         is_unfinished = bucket != FAILED and not common.HasField("time_to_last_upstream_rx_byte")
 
-        # An open stream counts as a success before it ends, so its end can only correct that count.
         was_counted = False
         if self._open_streams:
             attempt = hash((target, common.start_time))
             was_counted = bool(self._open_streams.pop(attempt, None))
 
         if was_counted:
-            if is_old_stream(common, response):
-                return
-            if bucket == FAILED:
-                self.tally.revise(target, status)  # Replace the success with a failure.
-            elif is_unfinished:
-                self._abandoned[target, status, RETRACTED] += 1
+            self._end_open_stream(target, common, response, status, is_unfinished=is_unfinished)
         elif status == CANCELED or is_unfinished:
-            self._abandoned[target, status, bucket] += 1
+            self._abandoned.add(target, status, bucket)
         else:
             self.tally.attempts[*target, status, bucket] += 1
 
-    def _count_open_stream(self, target: _Target, common: Any, response: Any) -> None:
+    def _end_open_stream(
+        self, target: Target, common: Any, response: Any, status: str, *, is_unfinished: bool
+    ) -> None:
+        """Handle the end of a stream that has already been counted as a success."""
+        if is_old_stream(common, response):
+            return  # The success is final.
+
+        if latency_bucket_of(status, common) == FAILED:
+            self.tally.revise(target, status)
+        elif is_unfinished:
+            self._abandoned.add_counted(target, status)
+
+    def _count_open_attempt(self, target: Target, common: Any, response: Any) -> None:
+        """Count the periodic entry of an attempt, as an open stream or as overdue."""
+        _, instance_id, _ = target
+        if not instance_id:
+            return  # No known instance has the attempt's address.
+
+        has_response = response.response_code.value != 0
+        if has_response:
+            self._count_open_stream(target, common, response)
+        else:
+            self._count_overdue(target, hash(common.start_time))
+
+    def _count_open_stream(self, target: Target, common: Any, response: Any) -> None:
         """Count an open stream as a success, unless it has an error status or was counted."""
         if status_of(response):
             return
@@ -224,7 +230,7 @@ class AccessLogs(ReportReader):
             self.tally.attempts[*target, "", latency_bucket_of("", common)] += 1
         open_streams[attempt] = now_s
 
-    def _count_overdue(self, target: _Target, attempt: int) -> None:
+    def _count_overdue(self, target: Target, attempt: int) -> None:
         """Count an attempt that still has no response, unless an earlier entry has counted it."""
         if attempt not in self._overdue:
             self.tally.attempts[*target, "", OVERDUE] += 1
@@ -233,18 +239,17 @@ class AccessLogs(ReportReader):
                 oldest = next(iter(self._overdue))
                 del self._overdue[oldest]
 
-    def _count_call(self, target: _Target | None, common: Any, response: Any) -> None:
+    def _count_call_without_target(self, common: Any) -> None:
+        """Count a call that has found no instance. Envoy logs only its route, not its cluster."""
+        if cause_of(common) == NO_INSTANCE and common.route_name.startswith(ROUTE_PREFIX):
+            service = self._service_of(common.route_name.removeprefix(ROUTE_PREFIX))
+            if service:
+                self.tally.calls[service, "no_instance"] += 1
+
+    def _count_call(self, target: Target, common: Any, response: Any) -> None:
         """Count the result of a call, and apply what its entry reveals about the last attempt."""
         cause = cause_of(common)
         calls = self.tally.calls
-
-        if target is None:
-            # Envoy logs no cluster for a call that has found no instance.
-            if cause == NO_INSTANCE and common.route_name.startswith(ROUTE_PREFIX):
-                service = self._service_of(common.route_name.removeprefix(ROUTE_PREFIX))
-                if service:
-                    calls[service, "no_instance"] += 1
-            return
 
         # First, correct the cause and the counts of the attempts.
         service, instance_id, _ = target
@@ -258,7 +263,7 @@ class AccessLogs(ReportReader):
                 # The connection was dropped, but its attempt counts as a success.
                 self.tally.revise(target, RESET)
         elif cause == TIMEOUT and response.response_code_details != b"upstream_per_try_timeout":
-            self._timeouts[target] += 1  # ``take_reports`` matches it with an abandoned attempt.
+            self._abandoned.add_timeout(target)
 
         # Then count the call itself.
         status = status_of(response)
@@ -275,28 +280,8 @@ class AccessLogs(ReportReader):
             calls[service, "answered"] += 1
 
     def take_reports(self, consumer: str, period_ms: int) -> list[TrafficReport]:
-        """Match the abandoned attempts with the timeouts, and return the reports."""
-        attempts = self.tally.attempts
-        timeouts = self._timeouts
-
-        # Each timeout turns one abandoned attempt on the same instance into a failure. The attempts
-        # without any response are the most likely to have timed out, so they come first.
-        without_response_first = sorted(self._abandoned, key=_has_response)
-        for key in without_response_first:
-            target, status, bucket = key
-            count = self._abandoned[key]
-            timed_out = min(count, timeouts[target])
-            if timed_out:
-                timeouts[target] -= timed_out
-                attempts[*target, TIMEOUT, FAILED] += timed_out
-            if bucket == RETRACTED:  # These streams have already counted as successes.
-                if timed_out:
-                    attempts[*target, "", RETRACTED] += timed_out
-            elif count > timed_out:
-                attempts[*target, status, bucket] += count - timed_out
-
-        self._abandoned.clear()
-        timeouts.clear()
+        """Count the abandoned attempts, and return the reports."""
+        self._abandoned.move_to(self.tally)
         return super().take_reports(consumer, period_ms)
 
 
@@ -313,8 +298,3 @@ def _without_cost(steps: Steps[_T]) -> Generator[int, None, _T]:
             result: _T = end.value
             return result
         yield 0
-
-
-def _has_response(attempt: _Abandoned) -> bool:
-    _, status, _ = attempt
-    return status != CANCELED

@@ -42,8 +42,8 @@ _WITH_CERTIFICATES: Final = ("python", "go")
 """The languages whose gRPC library reads the certificates that a bootstrap file names."""
 _PROBE_S: Final = 2.0
 """How long a node may take to present its certificate. The check only produces a warning."""
-_AGENT: Final = f"an agent ('waypost agent --xds-port {XDS_PORT}') without --server and --tls"
-_FIX: Final = f"Use {_AGENT}, or pass one DNS name for all nodes as --server."
+_AN_AGENT: Final = f"an agent ('waypost agent --xds-port {XDS_PORT}') without --server and --tls"
+_USE_AGENT_OR_DNS_NAME: Final = f"Use {_AN_AGENT}, or pass one DNS name for all nodes as --server."
 
 _Address = tuple[str, int]
 
@@ -104,7 +104,7 @@ def xds_bootstrap(
     if folder is not None:
         if language not in (None, *_WITH_CERTIFICATES):
             raise click.UsageError(
-                f"The gRPC library for {language} cannot use --tls. Use {_AGENT}."
+                f"The gRPC library for {language} cannot use --tls. Use {_AN_AGENT}."
             )
         connection_string = os.environ.get("WAYPOST") or SERVER_DEFAULT
         tls_files = asyncio.run(write_certificate(connection_string, folder))
@@ -118,7 +118,9 @@ def xds_bootstrap(
     if tls_files is not None:
         warnings += _certificate_warnings(addresses, tls_files["ca_certificate_file"])
         if language is None:
-            warnings.append(f"Only Go and Python can use this file. Java and Node need {_AGENT}.")
+            warnings.append(
+                f"Only Go and Python can use this file. Java and Node need {_AN_AGENT}."
+            )
 
     print(json.dumps(bootstrap_of(servers, zone, tls_files, language, namespace), indent=2))
     for warning in filter(None, warnings):
@@ -190,14 +192,20 @@ def _targets(addresses: list[_Address], language: str | None, *, has_tls: bool) 
 
     A combined target looks like ``ipv4:10.0.0.1:PORT,10.0.0.2:PORT``.
     """
-    versions = {_version(host) for host, _ in addresses}
     shown = [join_host_port(host, port) for host, port in addresses]
-    # With TLS, gRPC would compare the server's certificate with the whole list.
-    accepts_list = language in _WITH_LISTS and not has_tls
-    has_one_ip_version = versions in ({4}, {6})
-    if len(shown) == 1 or not (accepts_list and has_one_ip_version):
+    accepts_list = language in _WITH_LISTS
+    if len(shown) == 1 or not (accepts_list and _can_combine(addresses, has_tls=has_tls)):
         return shown
-    return [f"ipv{versions.pop()}:{','.join(shown)}"]
+    first_host, _ = addresses[0]
+    return [f"ipv{_version(first_host)}:{','.join(shown)}"]
+
+
+def _can_combine(addresses: list[_Address], *, has_tls: bool) -> bool:
+    """Return True if several addresses can form one target, in a language that accepts lists."""
+    versions = {_version(host) for host, _ in addresses}
+    has_one_ip_version = versions in ({4}, {6})
+    # With TLS, gRPC would compare the server's certificate with the whole list.
+    return has_one_ip_version and not has_tls
 
 
 def _version(host: str) -> int:
@@ -213,14 +221,11 @@ def _failover_warning(addresses: list[_Address], language: str | None, *, has_tl
     host, _ = addresses[0]
     has_others = len(addresses) > 1
     if len(_targets(addresses, language, has_tls=has_tls)) > 1:
-        # Find out whether a language that accepts lists would get a single target.
-        may_combine = len(_targets(addresses, "python", has_tls=has_tls)) == 1
-        hint = ""
-        if may_combine and not language:
-            hint = " For Python or Node, --language also helps."
+        is_language_needed = not language and _can_combine(addresses, has_tls=has_tls)
+        hint = " For Python or Node, --language also helps." if is_language_needed else ""
         return (
             "This file cannot fail over, because a running client stays with its first node. "
-            f"{_FIX}{hint}"
+            f"{_USE_AGENT_OR_DNS_NAME}{hint}"
         )
 
     if not has_others and not has_tls and is_loopback(host):
@@ -229,11 +234,11 @@ def _failover_warning(addresses: list[_Address], language: str | None, *, has_tl
     if has_others or _has_several_addresses(host):
         return (
             "The client fails over if its node stops, but it needs five minutes to notice a node "
-            f"that hangs. To shorten that to seconds, use {_AGENT}."
+            f"that hangs. To shorten that to seconds, use {_AN_AGENT}."
         )
     return (
         f"This file cannot fail over, unless {host} is an agent or stands for several nodes where "
-        f"the client runs. {_FIX}"
+        f"the client runs. {_USE_AGENT_OR_DNS_NAME}"
     )
 
 

@@ -14,7 +14,7 @@ A stream has one ``Subscription`` for each resource type, with this state:
 - ``names`` has the resources that the client has requested by name.
 - ``sent`` has the version of each resource that the client is known to have.
 - ``dirty`` has the names to compare with ``sent`` for the next response. It is a dictionary that
-  serves as an ordered set.
+  serves as an ordered set. ``refresh`` and ``withholds`` remove the name that they have handled.
 - ``owes`` is true if the client expects a response, even an empty one.
 
 See "Incremental xDS" in the xDS protocol specification.
@@ -99,8 +99,8 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
         subscription.drop(names)
 
         for name in names:
-            # The client cannot tell whether its wildcard subscription still includes this resource.
-            # Either send the resource again or report it as removed.
+            # ``drop`` leaves a name in ``sent`` only if a wildcard subscription may include it. The
+            # client cannot tell whether it does, so resend the resource or report it as removed.
             if name in subscription.sent:
                 subscription.sent[name] = _UNKNOWN
                 subscription.dirty[name] = None

@@ -88,8 +88,9 @@ def localities_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[
     for address, candidate, registered_weight in zip(
         list(by_address), candidates, registered_weights, strict=True
     ):
-        record = by_address.pop(address)
-        weight = offers[candidate].exact_weight if offers.shares else registered_weight
+        record = by_address.pop(address)  # Free the records one by one, not all in the last step.
+        has_split = bool(offers.shares)  # Whether the rule gives the versions their own shares.
+        weight = offers[candidate].exact_weight if has_split else registered_weight
         # Group by the registered weight, not by the one that includes the version's share. The
         # group determines the locality's name, which must not change at each step of a rollout.
         group = record.site, record.instance.zone, registered_weight, candidate.version
@@ -127,6 +128,7 @@ def _endpoint_of(
 
     An instance with named ports may take HTTP and gRPC calls on other ports than its main one.
     Addresses must be unique, so the main port replaces a port whose address is already in use.
+    ``used_addresses`` starts out with the main addresses of all instances.
     """
     main = XdsEndpoint(host, instance.port, weight, declares_tls(instance))
     if not instance.ports:

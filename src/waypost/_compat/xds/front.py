@@ -78,7 +78,7 @@ class FrontClient:
         stream ends, the connection is aborted.
         """
         self._streams += 1
-        self.client_info.forget()
+        self.client_info.forget()  # Stop counting the connection as unauthenticated.
         try:
             yield
         finally:
@@ -155,6 +155,8 @@ class Front:
 
             await asyncio.get_running_loop().sock_connect(inner, (INNER_HOST, self._inner_port))
             await relay((reader, writer), await asyncio.open_connection(sock=inner.dup()))
+            # This side now closes the connection. ``is_cut_off`` must not take the resulting EOF
+            # for a sign of life from the client.
             cast("_Reader", reader).is_closed_locally = True
 
     def _admit(self, newcomer: ClientInfo) -> None:

@@ -49,7 +49,8 @@ _FILES_SHARE: Final = 16
 """The divisor that limits xDS connections to 1/16 of the open-file limit.
 
 The gRPC library accepts the connections to a node's plaintext port, so the node cannot count them.
-A connection through a ``Front`` needs four descriptors.
+A connection that is relayed by ``front.Front``, such as one with TLS, needs four descriptors. xDS
+can therefore use at most a quarter of all descriptors.
 """
 _WRITE_S: Final = 30.0
 """How long a client may leave a large response unread. The HTTP server has the same timeout."""
@@ -162,10 +163,12 @@ async def room_for(size: int, client_info: ClientInfo) -> AsyncGenerator[None]:
 
     size = min(size, UNREAD_BYTES_MAX)
     while True:
-        with contextlib.suppress(Overloaded):
+        try:
             usage.take(_UNREAD, UNREAD_BYTES_MAX, size)
+        except Overloaded:
+            await asyncio.sleep(_ROOM_S)
+        else:
             break
-        await asyncio.sleep(_ROOM_S)
 
     try:
         async with asyncio.timeout(_WRITE_S):

@@ -23,6 +23,8 @@ from waypost.model._limits import STRING_CHARS_MAX
 
 _AGE_S_MAX: Final = 3600
 """The longest period of a report. The node retains no older traffic."""
+_SUCCESS: Final = ""
+"""The status under which a successful attempt is counted."""
 _ITEM_COST: Final = 2
 """The number of log entries that take as long to read as a cluster or a locality."""
 
@@ -76,13 +78,14 @@ class LoadReports(ReportReader):
         yield cost
 
     def _count(self, service: ServiceName, stats: Any) -> None:
+        """Count a locality's requests, both as attempts (``tally.add``) and as calls."""
         tally = self.tally
         sub_zone = stats.locality.sub_zone
         # The region names a remote site. Attempts are counted only for this site's instances, and
         # only if the sub-zone has a plausible length.
         is_local = not stats.locality.region and len(sub_zone) <= 2 * STRING_CHARS_MAX
 
-        counts = {"": stats.total_successful_requests, UNKNOWN: stats.total_error_requests}
+        counts = {_SUCCESS: stats.total_successful_requests, UNKNOWN: stats.total_error_requests}
         for status, count in counts.items():
             if count and is_local:
                 version = version_in(sub_zone)
@@ -95,4 +98,4 @@ class LoadReports(ReportReader):
                     count=count,
                 )
             if count:
-                tally.calls[service, "failed" if status else "answered"] += count
+                tally.calls[service, "answered" if status == _SUCCESS else "failed"] += count

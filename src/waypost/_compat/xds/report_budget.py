@@ -6,6 +6,11 @@ work, and stops reading while the account has no room left.
 
 Each charge has an estimated *cost*, whose unit is the time to read one entry of an access log. If
 the caller has also measured the time, the measurement is charged, up to a multiple of the estimate.
+
+The time for receiving a message cannot be measured directly, because it is spent in gRPC's threads
+and in the TLS relay. The budget therefore also tracks the *unpaid* time, which is the CPU time that
+the whole process has used, minus all charges. A busy stream passes the result of
+``measure_unpaid_us`` to ``take`` as the measurement for receiving its message.
 """
 
 import asyncio
@@ -33,9 +38,12 @@ _OVERRUN_MAX: Final = 5
 It allows for a slow machine. A longer time has another cause, such as a garbage collection.
 """
 _UNPAID_US_MAX: Final = 50_000
-"""The CPU time that later messages can still be charged for. It covers a batch of messages."""
+"""The most unpaid time that can accumulate. It is enough for receiving a batch of messages."""
 _LOAD_REPORTS_PER_S: Final = 150
-"""The rate of reports that is requested from one tenant. It takes about half of their share."""
+"""The number of load reports per second that the node requests from all clients of one tenant.
+
+Reading that many reports uses about half of the tenant's share of the budget.
+"""
 
 
 class ReportBudget:
@@ -47,7 +55,10 @@ class ReportBudget:
         """The second of the clock to which ``_spent`` applies."""
         self._spent = SharedLimit(CPU_US_PER_S)
         self._paid_us = 0.0
-        """The CPU time of the process up to which the reports have been charged."""
+        """A reading of the process's CPU clock, which each charge moves forward by its amount.
+
+        The distance from this reading to the current one is the unpaid time.
+        """
         self._streams = SharedLimit(STREAMS_MAX)
 
     @contextlib.contextmanager
@@ -69,20 +80,22 @@ class ReportBudget:
         streams = self._streams.held_by_tenant(tenant_of(account))
         return min(streams / _LOAD_REPORTS_PER_S, INTERVAL_S_MAX)
 
-    def unpaid_us(self) -> float:
-        """Return the recent CPU time of the process for which no account has been charged.
-
-        Any such time beyond ``_UNPAID_US_MAX`` is written off.
-        """
+    def measure_unpaid_us(self) -> float:
+        """Bring the unpaid time into the range from 0 to ``_UNPAID_US_MAX``, and return it."""
         now_us = process_time() * 1e6
-        oldest_chargeable_us = now_us - _UNPAID_US_MAX
-        self._paid_us = min(max(self._paid_us, oldest_chargeable_us), now_us)
+        if self._paid_us > now_us:
+            # Estimated charges have exceeded the real time. The excess is not carried forward.
+            self._paid_us = now_us
+        elif self._paid_us < now_us - _UNPAID_US_MAX:
+            # Write off the older time, which was probably spent on other work.
+            self._paid_us = now_us - _UNPAID_US_MAX
         return now_us - self._paid_us
 
     def take(self, account: str, cost: int, measured_us: float | None = None) -> bool:
         """Charge an account, and return True unless it had already used its share.
 
-        ``cost`` is the estimate in log entries. It is charged if there is no measurement.
+        ``cost`` is the estimate in log entries. It is charged if there is no ``measured_us``.
+        Otherwise, ``measured_us`` is charged, but at most ``_OVERRUN_MAX`` times the estimate.
         """
         second = floor(self._clock())
         if second != self._second:

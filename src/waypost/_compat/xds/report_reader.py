@@ -39,7 +39,7 @@ class ReportReader(ABC):
         self.client = ""
         """The name that the client has given itself."""
         self.age_s = 0.0
-        """How long before the latest message's arrival the period that it covers began."""
+        """The time from the start of the period that the latest message reports to its arrival."""
 
     @property
     def size(self) -> int:

@@ -3,8 +3,12 @@
 Envoy sends access logs, and gRPC sends load reports. A ``ReportStream`` counts the calls in these
 messages, and regularly passes the counts to the node's traffic store.
 
-The work is charged to a ``ReportBudget``. If the client's tenant has used its share of CPU time,
-the stream is not read until the next second. The two kinds of client react differently:
+The work is charged to a ``ReportBudget``. Each charge has an estimated *cost*, whose unit is the
+time to read one entry of an access log. If the real time in microseconds is passed too, the budget
+charges that instead, and uses the estimate only to cap it.
+
+If the client's tenant has used its share of CPU time, the stream is not read until the next second.
+The two kinds of client react differently:
 
 - Envoy's buffer fills, and Envoy drops the excess. The counts are then marked as partial. They are
   not scaled up, because a rollout would take one sampled failure for many.
@@ -43,11 +47,11 @@ REPORT_METHODS: Final[dict[tuple[str, str], type[ReportReader]]] = {
 _OFTEN_S: Final = 0.25
 """The gap between two messages below which a stream sends often. Envoy's timer takes a second."""
 _MESSAGE_COST: Final = 80
-"""The number of entries that take as long to read as receiving a small message."""
-_BYTES_PER_ENTRY: Final = 1_024
-"""The number of bytes that can be decrypted, received and parsed in the time of one entry."""
+"""The cost of receiving a small message."""
+_BYTES_PER_COST: Final = 1_024
+"""The number of bytes that have a cost of 1 to decrypt, receive and parse."""
 _LEEWAY: Final = 1.3
-"""The factor by which a client's interval may differ from the wanted interval.
+"""The factor by which the interval that a client uses may differ from the one that the node wants.
 
 The traffic store waits long enough for a report that is late by this factor.
 """
@@ -59,7 +63,12 @@ log = logging.getLogger("waypost.api.xds")
 
 
 class ReportStream:
-    """Passes the calls that one stream reports to the node's traffic store."""
+    """Passes the calls that one stream reports to the node's traffic store.
+
+    ``run`` reads the messages, and the reader counts the calls in them. The first count begins a
+    *period*. One usual interval later, ``_report_regularly`` passes on the counts, which ends the
+    period. The usual interval is a setting of the traffic store.
+    """
 
     def __init__(
         self,
@@ -105,27 +114,31 @@ class ReportStream:
                         break  # The client closed its side of the stream.
                     await self._receive(data)
                     del data  # An idle stream must not hold its last message.
-                    self._check_interval()
+                    if self._requested_s is not None:
+                        self._mark_partial_if_late(self._requested_s)
+                        self._require_wanted_interval(self._requested_s)
                 reporting.cancel()
         finally:
             self._report()
 
     def _wanted_interval_s(self) -> float:
+        """Return the usual interval, or a longer one if the tenant has too many streams for it."""
         usual_s = self._traffic.interval_ms / 1000
         return max(usual_s, self._budget.shortest_interval_s(self._client_info.account))
 
-    def _check_interval(self) -> None:
+    def _mark_partial_if_late(self, requested_s: float) -> None:
+        """Mark the next report as partial if the client's interval is well above the usual one.
+
+        The traffic store does not wait that long, so the report is too late for its earliest calls.
+        """
+        if requested_s > _LEEWAY * self._traffic.interval_ms / 1000:
+            self._is_partial = True
+
+    def _require_wanted_interval(self, requested_s: float) -> None:
         """Raise ``Unavailable`` to end the stream if the client needs another interval.
 
         grpc-go reads only the first response, so it learns a new interval only by reconnecting.
         """
-        requested_s = self._requested_s
-        if requested_s is None:
-            return
-        # The traffic store only waits for reports with about the usual interval. A report that
-        # covers a longer period arrives too late for its earliest calls.
-        if requested_s > _LEEWAY * self._traffic.interval_ms / 1000:
-            self._is_partial = True
         ratio = requested_s / self._wanted_interval_s()
         if not 1 / _LEEWAY <= ratio <= _LEEWAY:
             raise Unavailable("The interval between load reports has changed. Reconnect.")
@@ -139,6 +152,8 @@ class ReportStream:
                 "lower buffer_size_bytes."
             )
 
+        # The message counts toward the tenant's memory limit until it has been read. An error ends
+        # the stream, which releases the bytes too.
         self._client_info.hold_more(UNFINISHED, size)
         account = self._client_info.account
         await self._pay_for_receiving(account, size)
@@ -147,21 +162,21 @@ class ReportStream:
         await self._count_calls(account, data)
 
         self._read_s = self._clock()
-        self._client_info.hold_more(UNFINISHED, -size)
+        self._client_info.hold_more(UNFINISHED, -size)  # Release the bytes.
 
     async def _pay_for_receiving(self, account: str, size: int) -> None:
         """Charge the account for receiving a message, and wait if it has used its share.
 
-        This CPU time cannot be measured, because most of the work runs in gRPC's threads and in the
-        TLS relay. A stream that sends often is charged the recent CPU time of the whole process,
-        minus what other reports were charged. For a stream that sends rarely, that time belongs
-        mostly to other work, so the stream is charged an estimate.
+        Most of this work runs in gRPC's threads and in the TLS relay, so it cannot be timed here.
+        For a stream that sends often, the substitute is the recent CPU time of the whole process
+        that nobody has been charged for. For a stream that sends rarely, that time belongs mostly
+        to other work, so only the estimated cost is charged.
         """
-        cost = _MESSAGE_COST + size // _BYTES_PER_ENTRY
+        cost = _MESSAGE_COST + size // _BYTES_PER_COST
         sends_often = self._clock() - self._read_s < _OFTEN_S
         while True:
-            measured_us = self._budget.unpaid_us() if sends_often else None
-            if self._budget.take(account, cost, measured_us):
+            unpaid_us = self._budget.measure_unpaid_us() if sends_often else None
+            if self._budget.take(account, cost, measured_us=unpaid_us):
                 return
             self._is_partial = True
             await self._budget.wait_for_renewal()
@@ -172,7 +187,7 @@ class ReportStream:
         for cost in self._reader.read(data):
             self._note_counts()
             took_us = (thread_time() - began_s) * 1e6
-            if cost and not self._budget.take(account, cost, took_us):
+            if cost and not self._budget.take(account, cost, measured_us=took_us):
                 self._is_partial = True
                 return
             await pause()

@@ -1,7 +1,9 @@
 """Cache the encoded xDS resources of a node, and hide those that a client may not see.
 
-Each resource is encoded once for all streams, and cached until its service changes. A service's
-*assignments* are its encoded endpoints, which several of its resources share.
+Each resource is encoded once for all streams, and cached until its service changes. Its *kind* says
+whether it is a listener, routes (``RDS``), a cluster (``CDS``) or endpoints (``EDS``). The suffix
+of its name selects a *variant*. Envoy uses ``orders`` for HTTP/1.1 and ``orders:h2`` for HTTP/2,
+and proxyless gRPC clients use ``orders:grpc``.
 
 A client may have a default namespace, so the code distinguishes the following names. The examples
 are for a client in the namespace ``team-a``.
@@ -14,14 +16,12 @@ are for a client in the namespace ``team-a``.
   ``orders``.
 """
 
-import asyncio
-import logging
 from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from waypost._compat.xds.endpoints import numeric
+from waypost._compat.xds.assignment_cache import AssignmentCache
 from waypost._compat.xds.names import (
     GRPC,
     HTTP2,
@@ -40,26 +40,19 @@ from waypost._compat.xds.resources import (
     Assignments,
     Kind,
     Resource,
-    assignments_of,
     encode_resource,
 )
 from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._server.registry.reads.catalog_reader import CatalogReader
-from waypost._server.runtime.chunking import at_once, in_slices, is_large
-from waypost.model import Revision, ServiceName
+from waypost._server.runtime.chunking import is_large
+from waypost.model import ServiceName
 from waypost.model._limits import STRING_CHARS_MAX
 
-log = logging.getLogger("waypost.api.xds")
 _NAMES_PER_SERVICE_MAX: Final = 48
 """The maximum number of cached resources per service.
 
 A client can append any port to a service name, so one service can have a very large number of
 resource names.
-"""
-_WARNED_MAX: Final = 1_000
-"""The maximum number of services for which ``_warn_unreachable`` logs a warning.
-
-The limit bounds both the log output and the memory used to track the warnings.
 """
 
 
@@ -71,46 +64,36 @@ class _CacheKey(NamedTuple):
     referred_as: str
 
 
-class _Prepared(NamedTuple):
-    """The assignments of a large service, and the service's revision when they were encoded."""
-
-    revision: Revision | None
-    assignments: Assignments
-
-
 def _referred_as(kind: Kind, requested: str, namespace: str) -> str:
     """Return the name of the service in a resource's references to other resources.
 
     A resource normally uses the name that the client has requested, because an agent groups the
     resources in its cache by that name. Envoy's routes are the exception. Envoy gets its clusters
     from a wildcard subscription, which lists them by their short names, so the routes use those.
+    For example, in the namespace ``team-a``, Envoy's routes ``team-a/orders`` refer to ``orders``.
     """
-    if kind == RDS and variant_of(requested) != GRPC:
+    is_for_envoy = variant_of(requested) != GRPC
+    if kind == RDS and is_for_envoy:
         full_name = full_resource(requested, namespace)
-        return service_of(short_resource(full_name, namespace))
+        short_name = short_resource(full_name, namespace)
+        return service_of(short_name)
     return service_of(requested)
 
 
-def _uses_instances(kind: Kind, name: str) -> bool:
+def _uses_instances(kind: Kind, full_name: str) -> bool:
     """Return True if a resource depends on the service's instances.
 
     A gRPC cluster does, because its policy depends on whether there are several endpoints.
     """
-    return kind == EDS or (kind == CDS and variant_of(name) == GRPC)
+    return kind == EDS or (kind == CDS and variant_of(full_name) == GRPC)
 
 
 class ResourceCache:
     """A node's cache of encoded resources, shared by all streams.
 
-    There are three caches, all indexed by service:
-
-    - ``_cache`` holds finished resources. ``find`` fills it, unless the service is unknown or the
-      resource is already outdated. ``forget`` removes a service's entry when the service changes.
-    - ``_small`` holds the assignments of small services. ``find`` encodes them on demand, and
-      ``forget`` removes them too.
-    - ``_large`` holds the assignments of large services, which take too long to encode in one
-      step, so ``prepare`` encodes them in time slices. They remain in use after a change, until
-      ``prepare`` replaces them, or the service becomes small or disappears.
+    ``find`` encodes and caches a resource, and ``forget`` removes it when its service changes.
+    Several resources of a service contain its *assignments*, which are its encoded endpoints. Those
+    come from an ``AssignmentCache``.
     """
 
     def __init__(
@@ -122,10 +105,7 @@ class ResourceCache:
         self._missing_sites = missing_sites
         self._catalog = catalog
         self._cache: dict[ServiceName, dict[_CacheKey, Resource]] = {}
-        self._small: dict[ServiceName, Assignments] = {}
-        self._large: dict[ServiceName, _Prepared] = {}
-        self._warned: set[ServiceName] = set()
-        self._preparing = asyncio.Lock()
+        self._assignments = AssignmentCache(catalog)
 
     async def prepare(self, kind: Kind, requested: str, namespace: str = "") -> None:
         """Encode a resource ahead of ``find``, in time slices if its service is large.
@@ -140,38 +120,15 @@ class ResourceCache:
             return
 
         if _uses_instances(kind, full_name) and is_large(self._catalog().rows(service)):
-            await self._prepare_assignments(kind, full_name)
+            await self._assignments.prepare_large(service)
 
         # The result is not needed yet. This call caches it, so that the caller's ``find`` is quick.
         self.find(kind, requested, namespace)
 
-    async def _prepare_assignments(self, kind: Kind, full_name: str) -> None:
-        """Encode a large service's assignments into ``_large``, unless they are recent."""
-        service = service_of(full_name)
-        before = self._large.get(service)
-        async with self._preparing:
-            catalog = self._catalog()
-            is_up_to_date = before is not None and not self.is_outdated(kind, full_name)
-            if is_up_to_date:
-                return
-            # If another stream has prepared the service while this one waited for the lock, that
-            # result is recent enough.
-            if self._large.get(service) is not before:
-                return
-
-            revision = catalog.service_revision(service)
-            rule = catalog.routing(service)
-            calls = catalog.call_settings(service)
-            assignments = await in_slices(assignments_of(catalog.records(service), rule, calls))
-            self._large[service] = _Prepared(revision, assignments)
-
-    def is_outdated(self, kind: Kind, name: str) -> bool:
+    def is_outdated(self, kind: Kind, full_name: str) -> bool:
         """Return True if a large service has changed since this resource was prepared."""
-        service = service_of(name)
-        prepared = self._large.get(service)
-        if prepared is None or not _uses_instances(kind, name):
-            return False
-        return prepared.revision != self._catalog().service_revision(service)
+        service = service_of(full_name)
+        return _uses_instances(kind, full_name) and self._assignments.is_outdated(service)
 
     def _is_known(self, service: ServiceName) -> bool:
         return self._catalog().service(service) is not None
@@ -193,7 +150,7 @@ class ResourceCache:
         # Don't cache resources for unknown services, because clients can request any number of
         # names.
         if not self._is_known(service):
-            self._large.pop(service, None)
+            self._assignments.discard_large(service)
             without_instances = Assignments(calls=self.call_settings(service))
             return encode_resource(kind, requested, referred_as, without_instances)
 
@@ -201,7 +158,8 @@ class ResourceCache:
         key = _CacheKey(kind, requested, referred_as)
         resource = cached.get(key)
         if resource is None:
-            assignments = self._assignments(kind, full_name)
+            uses_instances = _uses_instances(kind, full_name)
+            assignments = self._assignments.find(service) if uses_instances else NO_ASSIGNMENTS
             assignments = replace(assignments, calls=self.call_settings(service))
             resource = encode_resource(kind, requested, referred_as, assignments)
             if len(cached) < _NAMES_PER_SERVICE_MAX and not self.is_outdated(kind, full_name):
@@ -211,50 +169,30 @@ class ResourceCache:
     def call_settings(self, service: ServiceName) -> CallSettings:
         return self._catalog().call_settings(service)
 
-    def awaits_site(self, name: str) -> bool:
+    def awaits_site(self, full_name: str) -> bool:
         """Return True if the endpoints are unknown until a remote site has been copied."""
-        service = service_of(name)
+        service = service_of(full_name)
         return bool(service and self._missing_sites(service))
 
-    def _assignments(self, kind: Kind, name: str) -> Assignments:
-        """Return the data that a resource needs about the instances, and cache it if it is new."""
-        catalog = self._catalog()
-        service = service_of(name)
-        if catalog.service(service) is None or not _uses_instances(kind, name):
-            return NO_ASSIGNMENTS
-
-        if service in self._large and is_large(catalog.rows(service)):
-            return self._large[service].assignments
-
-        self._large.pop(service, None)
-        if service not in self._small:
-            records = (catalog.service(service) or {}).values()
-            self._warn_unreachable(service, [record.instance.host for record in records])
-            rule = catalog.routing(service)
-            calls = catalog.call_settings(service)
-            self._small[service] = at_once(assignments_of(records, rule, calls))
-        return self._small[service]
-
     def further_clusters(self, service: ServiceName) -> list[str]:
-        """Return the names of Envoy's clusters for a service, except for the plain name."""
+        """Return the name of Envoy's additional HTTP/2 cluster, if the service is listed."""
         return [name_of(service, HTTP2)] if self.lists(name_of(service)) else []
 
-    def lists(self, name: str) -> bool:
+    def lists(self, full_name: str) -> bool:
         """Return True if a wildcard subscription includes this name.
 
         It includes the canonical name of each of Envoy's clusters whose service has instances.
         """
-        service = service_of(name)
-        catalog = self._catalog()
+        service = service_of(full_name)
         # Envoy would request the endpoints of an overlong name, which would end its stream.
-        is_valid = len(name) <= STRING_CHARS_MAX and is_canonical(name)
-        if not is_valid or not self._is_known(service):
-            return False
+        is_valid = len(full_name) <= STRING_CHARS_MAX and is_canonical(full_name)
+        return is_valid and self._is_known(service) and not self._selects_site(service)
 
-        # A name such as 'orders.SITE' selects one site of a service, and is not a service itself.
-        # For such a name, ``granted_as`` returns the underlying service, 'orders', instead.
-        underlying_services = catalog.granted_as(service)
-        return service in underlying_services
+    def _selects_site(self, service: ServiceName) -> bool:
+        """Return True for a name such as ``orders.SITE``, which selects one site of a service."""
+        # ``granted_as`` returns the real services behind a name, which here is only ``orders``.
+        real_services = self._catalog().granted_as(service)
+        return service not in real_services
 
     def names(self) -> Iterable[str]:
         """Return the resource names of all services, for wildcard subscriptions."""
@@ -264,30 +202,16 @@ class ResourceCache:
         """Remove the cached resources of services that have changed."""
         for service in services:
             self._cache.pop(service, None)
-            self._small.pop(service, None)
-            if service in self._large and self._catalog().service(service) is None:
-                del self._large[service]
+            self._assignments.forget(service)
 
     def forget_all(self) -> None:
         """Clear the cache."""
         self._cache.clear()
-        self._small.clear()
-        self._large.clear()
+        self._assignments.clear()
 
     def filtered_by(self, catalog: Callable[[], CatalogReader]) -> "FilteredResources":
         """Return a view of this cache that only exposes the services visible in ``catalog``."""
         return FilteredResources(self, catalog)
-
-    def _warn_unreachable(self, service: ServiceName, hosts: list[str]) -> None:
-        """Log a warning, once per service, if an instance's host is not an IP address."""
-        host_names = [host for host in hosts if not numeric(host)]
-        if host_names and service not in self._warned and len(self._warned) < _WARNED_MAX:
-            self._warned.add(service)
-            log.warning(
-                "Service %s has %d of %d instances registered with a host name, such as %r. xDS "
-"omits them because it only supports IP addresses. Register them by IP address.",
-                service, len(host_names), len(hosts), host_names[0],
-            )  # fmt: skip
 
 
 class FilteredResources:
@@ -302,15 +226,15 @@ class FilteredResources:
         self._whole = whole
         self._catalog = catalog
 
-    def find(self, kind: Kind, name: str, namespace: str = "") -> Resource | None:
+    def find(self, kind: Kind, requested: str, namespace: str = "") -> Resource | None:
         """Return the resource with this name.
 
         If the principal may not see the service, the resource has no endpoints.
         """
-        service = service_of(full_resource(name, namespace))
+        service = service_of(full_resource(requested, namespace))
         if service and not self._catalog().shows(service):
-            return encode_resource(kind, name, _referred_as(kind, name, namespace))
-        return self._whole.find(kind, name, namespace)
+            return encode_resource(kind, requested, _referred_as(kind, requested, namespace))
+        return self._whole.find(kind, requested, namespace)
 
     def call_settings(self, service: ServiceName) -> CallSettings:
         """Return a service's call settings, or none if the principal may not see the service."""
@@ -318,16 +242,16 @@ class FilteredResources:
         return self._whole.call_settings(service) if is_shown else NO_CALL_SETTINGS
 
     def further_clusters(self, service: ServiceName) -> list[str]:
-        """Return the names of Envoy's clusters for a service, except for the plain name."""
+        """Return the name of Envoy's additional HTTP/2 cluster, if the service is listed."""
         return self._whole.further_clusters(service) if self._catalog().shows(service) else []
 
-    def awaits_site(self, name: str) -> bool:
+    def awaits_site(self, full_name: str) -> bool:
         """Return True if the endpoints are unknown until a remote site has been copied."""
-        return self._whole.awaits_site(name) and self._catalog().shows(service_of(name))
+        return self._whole.awaits_site(full_name) and self._catalog().shows(service_of(full_name))
 
-    def lists(self, name: str) -> bool:
+    def lists(self, full_name: str) -> bool:
         """Return True if a wildcard subscription includes this name."""
-        return self._catalog().shows(service_of(name)) and self._whole.lists(name)
+        return self._catalog().shows(service_of(full_name)) and self._whole.lists(full_name)
 
     def names(self) -> Iterable[str]:
         """Return the resource names of all visible services."""
