@@ -29,8 +29,8 @@ from waypost._compat.eureka.names import app_of
 from waypost._compat.eureka.vip_addresses import addresses_of, full_address
 from waypost._protocol.native.commands import Deregister
 from waypost._protocol.routing.offers import Offers
-from waypost._server.catalog.permissions import sees_one_namespace
 from waypost._server.catalog.rows import unpack
+from waypost._server.catalog.service_access import sees_one_namespace
 from waypost._server.registry.auth.principals import PRINCIPAL, is_allowed
 from waypost._server.registry.namespaces import full_name, is_listed, short_name
 from waypost._server.registry.reads.shared import SharedResponses, Version

@@ -13,6 +13,9 @@ These layers use ``rows`` (encoded records), ``eviction`` (the table of eviction
 ``deduplication`` (retried writes) and ``history`` (recent changes). ``snapshot_format`` encodes the
 whole catalog, with the help of ``snapshot_frames``, ``snapshot_writer`` and ``snapshot_loader``.
 
+``permissions`` authorizes commands, and ``request_permissions`` authorizes native requests. They
+use ``service_access`` and ``session_ids``, and ``denials`` builds their errors.
+
 Invariant: the same entries produce the same state, outcomes and snapshot bytes in every process.
 Code in this package must therefore never read a clock, generate random numbers, iterate over a set
 or call ``hash``.

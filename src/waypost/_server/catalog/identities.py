@@ -42,7 +42,7 @@ from waypost._server.catalog.holders import review_holders
 from waypost._server.catalog.instances import remove
 from waypost._server.catalog.leases import detach
 from waypost._server.catalog.lock_sessions import close_lock_session
-from waypost._server.catalog.permissions import session_of
+from waypost._server.catalog.session_ids import session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.identities import IdentityTable, is_lasting_admin
 from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION, Resource

@@ -6,13 +6,17 @@ and never take over ownership, so they own only the resources that they create. 
 not increase the tenant's usage is never refused, so a tenant at its limit can still renew, update
 and delete its resources.
 
+A ``Resource`` is the pair (service, instance id) for an instance, and otherwise a pair (kind, name)
+such as ``(KEY, "a/b")``. A ``Share`` records the owner and the *usage* of one resource.
+
+A command's *charges* give the usage that each resource will have if the command succeeds. The
+usage of some writes is known only after they have run. These *measured writes* are those of a node
+or its check, and a transaction's "set" of a node, service or check.
+
 A tenant's command must pass three tests before it runs:
 
-1. Its *charges* must fit into the quota. They give the usage (a ``Share``) that each resource will
-   have if the command succeeds. The module ``charges`` computes them.
-2. If it has *set operations*, the quota must not be exceeded already. These are the writes of a
-   node or its check, and a transaction's "set" of a node, service or check. Their usage can only
-   be measured after they have run.
+1. Its charges must fit into the quota.
+2. If it has measured writes, the quota must not be exceeded already.
 3. The tenant must stay within its fair part of the registry's total checks, lock sessions and
    nodes. Otherwise, a few full quotas would reach those limits.
 
@@ -22,6 +26,7 @@ Invariant: between log entries, ``catalog.owners`` contains only existing resour
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
+from waypost._protocol.access.identities import Quota
 from waypost._protocol.native.commands import (
     ActFor,
     Attach,
@@ -39,7 +44,6 @@ from waypost._protocol.native.commands import (
 )
 from waypost._server.catalog.charges import (
     add_checks,
-    charge_of_instance,
     charges_of,
     share_of_instance,
     share_of_node,
@@ -49,14 +53,13 @@ from waypost._server.catalog.checks import CHECKS_MAX
 from waypost._server.catalog.lock_sessions import LOCK_SESSIONS_MAX
 from waypost._server.catalog.nodes import NODES_MAX
 from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.keys import Pair
 from waypost._server.catalog.tables.ownership import KEY, LOCK_SESSION, NODE, Resource, Share
 from waypost._server.tenants import describe, fair_room, tenant_of
 from waypost.errors import Rejected
 from waypost.model import Instance
 
-_SetOperation = OnNode | OnService | OnCheck
-_WITHOUT_REGISTRY_LIMIT: Final = frozenset((Register, Attach))
-"""The frequent commands that add no check, key, lock session or node."""
+_MeasuredWrite = OnNode | OnService | OnCheck
 _CURRENT_OWNER: Final = ""
 """The ``owner`` for ``_recount`` that leaves a resource with the owner that it has."""
 
@@ -70,53 +73,50 @@ def run_as_owner(
     """Run a command, and record the owner of each resource that the command writes.
 
     Return a refusal instead if the command would exceed a quota or a registry-wide limit.
+
+    This function is the fast path for ``Register`` and ``Attach``. They are the most frequent
+    commands, and only the first of the three tests applies to them.
     """
     owners = catalog.owners
-    if type(command) is Register:  # The most frequent command is charged here, for speed.
+    if type(command) is Register:
         instance = command.instance
         resource = (instance.service, instance.id)
-        share = share_of_instance(acts_for.name, instance)
-        if owners.owned.get(resource) == share:  # Neither the owner nor the usage changes.
+        usage = share_of_instance(acts_for.name, instance)
+        # The stored usage includes any checks. If it is equal, the instance therefore has no
+        # checks, and the command changes neither its owner nor its usage.
+        if owners.owned.get(resource) == usage:
             return run(catalog, command)
         if resource in catalog.checks.instances:
-            add_checks(share, [state.check for state in catalog.checks.own(resource)])
-        charges = {resource: share}
-    else:
+            add_checks(usage, [state.check for state in catalog.checks.own(resource)])
+        charges = {resource: usage}
+    elif type(command) is Attach:
         charges = charges_of(catalog, acts_for.name, command)
+    else:
+        return _run_with_all_tests(catalog, acts_for, command, run)
 
     if acts_for.quota is None:  # The writer is an admin.
         charges = without_takeovers(catalog, charges)
-    elif charges:
-        refused = owners.excess(charges, acts_for.quota)
-        if refused:
-            return refused
+    elif refused := owners.refusal_of_charges(charges, acts_for.quota):
+        return refused
 
-    if type(command) not in _WITHOUT_REGISTRY_LIMIT:
-        return _run_within_registry_limits(catalog, acts_for, command, run, charges)
     outcome = run(catalog, command)
     if type(outcome) is not Refused:
-        for resource, share in charges.items():
-            owners.put(resource, share)
+        for resource, usage in charges.items():
+            owners.put(resource, usage)
     return outcome
 
 
-def _run_within_registry_limits(
-    catalog: Catalog,
-    acts_for: ActFor,
-    command: Command,
-    run: Callable[[Catalog, Any], Outcome],
-    charges: dict[Resource, Share],
+def _run_with_all_tests(
+    catalog: Catalog, acts_for: ActFor, command: Command, run: Callable[[Catalog, Any], Outcome]
 ) -> Outcome:
-    """Run a command that is within its quota, but may count toward a registry-wide limit."""
-    owners = catalog.owners
-    name = acts_for.name
-    set_operations = _set_operations_of(command)
-    if acts_for.quota is not None:
-        if set_operations:
-            refused = owners.overrun(name, acts_for.quota)
-            if refused:
-                return refused
-        refused = _refusal_of_registry_limits(catalog, tenant_of(name), charges, set_operations)
+    """Check any command against the limits, run it, and record the owners."""
+    charges = charges_of(catalog, acts_for.name, command)
+    measured_writes = _measured_writes_of(command)
+
+    if acts_for.quota is None:  # The writer is an admin.
+        charges = without_takeovers(catalog, charges)
+    elif charges or measured_writes:
+        refused = _refusal(catalog, acts_for.name, acts_for.quota, charges, measured_writes)
         if refused:
             return refused
 
@@ -125,43 +125,53 @@ def _run_within_registry_limits(
     if isinstance(outcome, Refused):
         return outcome
 
-    for resource, share in charges.items():
-        if not share.bytes:  # The command has removed the resource.
-            continue
-        # A conditional key write that fails is not reported as a refusal. Update the owner of a
-        # key only if the key actually changed.
-        kind, key = resource
-        if kind != KEY or catalog.keys.find(key) is not keys_before[key]:
-            owners.put(resource, share)
-
-    for operation in set_operations:
-        _charge_set_operation(catalog, acts_for, operation)
-    if isinstance(command, DropCheck):
+    if charges:
+        _record_charges(catalog, charges, keys_before)
+    for operation in measured_writes:
+        _record_measured_write(catalog, acts_for, operation)
+    if isinstance(command, DropCheck):  # If the check was a node's, that node now uses less.
         _recount(catalog, (NODE, command.node), _CURRENT_OWNER)
     return outcome
+
+
+def _refusal(
+    catalog: Catalog,
+    writer: str,
+    quota: Quota,
+    charges: dict[Resource, Share],
+    measured_writes: Sequence[_MeasuredWrite],
+) -> Refused | None:
+    """Run the three tests, and return the refusal of the first one that fails."""
+    owners = catalog.owners
+    refused = owners.refusal_of_charges(charges, quota) if charges else None
+    if not refused and measured_writes:
+        refused = owners.refusal_if_over_quota(writer, quota)
+    if refused:
+        return refused
+    return _refusal_of_registry_limits(catalog, tenant_of(writer), charges, measured_writes)
 
 
 def _refusal_of_registry_limits(
     catalog: Catalog,
     tenant: str,
     charges: dict[Resource, Share],
-    set_operations: Sequence[_SetOperation],
+    measured_writes: Sequence[_MeasuredWrite],
 ) -> Refused | None:
-    """Return a refusal if a command adds more than a tenant's share of a registry-wide limit."""
+    """Return a refusal if a command adds more than its tenant's fair part of a limit."""
     owners = catalog.owners
 
     # Count what the command adds.
     checks = 0
     lock_sessions = 0
     nodes = 0
-    for resource, share in charges.items():
+    for resource, usage in charges.items():
         before = owners.owned.get(resource)
-        checks += share.checks - (0 if before is None else before.checks)
+        checks += usage.checks - (0 if before is None else before.checks)
         kind, _ = resource
         if kind == LOCK_SESSION:
             lock_sessions += 1
 
-    for operation in set_operations:
+    for operation in measured_writes:
         if isinstance(operation, OnNode) and operation.entry.name not in catalog.nodes.entries:
             nodes += 1
         if isinstance(operation, OnCheck):
@@ -173,21 +183,21 @@ def _refusal_of_registry_limits(
     if checks > 0:
         used = owners.total_of_tenant(tenant).checks
         if checks > fair_room(CHECKS_MAX - catalog.checks.count, used):
-            return _share_is_used(tenant, "checks", used, CHECKS_MAX)
+            return _fair_part_is_used(tenant, "checks", used, CHECKS_MAX)
 
     if lock_sessions > 0:
         used = owners.held_by_tenant(tenant, LOCK_SESSION)
         if lock_sessions > fair_room(LOCK_SESSIONS_MAX - len(catalog.lock_sessions), used):
-            return _share_is_used(tenant, "lock sessions", used, LOCK_SESSIONS_MAX)
+            return _fair_part_is_used(tenant, "lock sessions", used, LOCK_SESSIONS_MAX)
 
     if nodes > 0:
         used = owners.held_by_tenant(tenant, NODE)
         if nodes > fair_room(NODES_MAX - len(catalog.nodes.entries), used):
-            return _share_is_used(tenant, "nodes", used, NODES_MAX)
+            return _fair_part_is_used(tenant, "nodes", used, NODES_MAX)
     return None
 
 
-def _share_is_used(tenant: str, what: str, used: int, limit: int) -> Refused:
+def _fair_part_is_used(tenant: str, what: str, used: int, limit: int) -> Refused:
     return Refused(
         Rejected.code,
         f"{describe(tenant, 'The')} has {used} {what}, which is its share of the "
@@ -195,8 +205,8 @@ def _share_is_used(tenant: str, what: str, used: int, limit: int) -> Refused:
     )
 
 
-def _set_operations_of(command: Command) -> list[_SetOperation]:
-    """Return the "set" operations of a transaction, or the equivalent for a node or its check."""
+def _measured_writes_of(command: Command) -> list[_MeasuredWrite]:
+    """Return a command's measured writes, each in the form of a transaction's operation."""
     match command:
         case PutNode(entry):
             return [OnNode("set", entry)]
@@ -206,13 +216,27 @@ def _set_operations_of(command: Command) -> list[_SetOperation]:
             return [
                 operation
                 for operation in operations
-                if isinstance(operation, _SetOperation) and operation.verb == "set"
+                if isinstance(operation, _MeasuredWrite) and operation.verb == "set"
             ]
         case _:
             return []
 
 
-def _charge_set_operation(catalog: Catalog, acts_for: ActFor, operation: _SetOperation) -> None:
+def _record_charges(
+    catalog: Catalog, charges: dict[Resource, Share], keys_before: dict[str, Pair | None]
+) -> None:
+    """Store the owner and the usage of each resource that a successful command has written."""
+    for resource, usage in charges.items():
+        if not usage.bytes:  # The command has removed the resource.
+            continue
+        # A conditional key write that fails is not reported as a refusal. Update the owner of a
+        # key only if the key actually changed.
+        kind, key = resource
+        if kind != KEY or catalog.keys.find(key) is not keys_before[key]:
+            catalog.owners.put(resource, usage)
+
+
+def _record_measured_write(catalog: Catalog, acts_for: ActFor, operation: _MeasuredWrite) -> None:
     """Update the usage of the resource that an operation has set, unless the operation failed."""
     # An admin has no quota and takes nothing over.
     writer = _CURRENT_OWNER if acts_for.quota is None else acts_for.name
@@ -220,6 +244,7 @@ def _charge_set_operation(catalog: Catalog, acts_for: ActFor, operation: _SetOpe
     # A resource was written by this log entry if it has the catalog's revision.
     match operation:
         case OnService(instance=Instance() as instance):
+            # If the operation has replaced an instance, that one kept its id, which is in ``ids``.
             for instance_id in (instance.id, *operation.ids):
                 record = catalog.find(instance.service, instance_id)
                 if record is not None and record.revision == catalog.revision:
@@ -248,12 +273,12 @@ def _recount(catalog: Catalog, resource: Resource, owner: str) -> None:
 
     kind, name = resource
     if kind == NODE:
-        share = share_of_node(catalog, owner, name)
-    else:
+        usage = share_of_node(catalog, owner, name)
+    else:  # The resource is an instance's (service, id).
         checks = [state.check for state in catalog.checks.own(resource)]
-        instance = catalog.services.record(resource).instance
-        share = charge_of_instance(owner, instance, checks)[resource]
-    catalog.owners.put(resource, share)
+        usage = share_of_instance(owner, catalog.services.record(resource).instance)
+        add_checks(usage, checks)
+    catalog.owners.put(resource, usage)
 
 
 def release_removed_keys(catalog: Catalog, keys: Iterable[str]) -> None:

@@ -5,6 +5,8 @@ version first runs as a *canary*, which gets a limited share of the calls. The *
 share in steps, and ends with the verdict. A version that is accepted without evidence from its
 calls is labeled "not measured".
 
+A rollout is *started* when it is created, and has *begun* once its canary has registered.
+
 Each function takes a service's routing rule and returns the next one. The catalog calls
 ``after_registration`` in the log entry that registers an instance, so neither a consumer nor a
 readiness probe can see a new version before its rule. Operators and the rollout controller use the
@@ -56,12 +58,13 @@ def after_registration(
     if rollout is not None and rollout.version == version:  # The rollout awaits this version.
         return [begun(rule, running, now_ms)]
 
-    # A version that is already running needs no canary. It only looks new, because it has run for
-    # so long that the rule has forgotten it.
+    # A canary needs automatic rollouts, another version to compare with, and no operator's split.
     can_have_canary = declared.automatic and bool(running) and not rule.shares
-    if not can_have_canary or version in running:
+    # A running version only looks new, because it has run for so long that the rule forgot it.
+    is_already_running = version in running
+    if not can_have_canary or is_already_running:
         rule = accepting(rule, [version])
-        has_skipped_canary = declared.automatic and version not in running
+        has_skipped_canary = declared.automatic and not is_already_running
         return [_mark_unmeasured(rule, version) if has_skipped_canary else rule]
 
     if rollout is not None:  # End the rollout of the other version first.

@@ -4,6 +4,12 @@ A routing rule divides a service's calls among its versions. It contains an oper
 fixed ``shares`` of the versions), the latest *rollout* of a canary version, and the versions that
 were accepted or rejected. ``rollouts`` computes the rules that this module stores.
 
+There are two kinds of ``SetRouting`` command:
+
+- With ``cas`` (compare-and-set), it replaces the whole rule, provided that the stored rule still
+  has the revision ``cas``.
+- Without ``cas``, it only sets the split, or removes the split if the command has no rule.
+
 A rule is independent of its service's instances, so it may precede and outlive them. It also
 outlives the identity that wrote it, because a revocation must not move traffic.
 
@@ -17,7 +23,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.native.commands import ActFor, Outcome, Refused, SetRouting
+from waypost._protocol.native.commands import ActFor, Command, Outcome, Refused, SetRouting
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog import rollouts
 from waypost._server.catalog.history import Author
@@ -39,23 +45,24 @@ Further versions in that entry get no canary. The limit exists because each new 
 scan of the service. No deploy brings this many versions at once. The limit opens no loophole, since
 a provider can also avoid a canary by omitting its version.
 """
-_THE_NODE: Final = ActFor("", 0)
-"""The author of the changes that the registry makes by itself. It has no identity."""
+_REGISTRY: Final = Author()
+"""The author of the changes that the registry makes by itself. Its ``is_node`` is True."""
+_CHANGED: Final = 1
+"""The outcome of a ``SetRouting`` that has stored or removed a rule."""
+_NOTHING_TO_REMOVE: Final = 0
 
 
 def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
-    """Store or remove a rule. The outcome is 1, or 0 if there was nothing to remove."""
+    """Store or remove a service's rule."""
     service = command.service
     rules = catalog.routing_rules
-    author = catalog.services.author
-    before = rules.get(service)
-    rule = rule_after(catalog, command)
-
-    if refused := _refusal_of_write(catalog, command, before):
+    if refused := _refusal_of_write(catalog, command):
         return refused
-    if command.rule is None and rule == before:
-        return 0
-    if before is None and len(rules) >= RULES_MAX and not catalog.isolates_tenants:
+
+    rule = rule_after(catalog, command)
+    if command.rule is None and rule == rules.get(service):
+        return _NOTHING_TO_REMOVE
+    if service not in rules and len(rules) >= RULES_MAX and not catalog.isolates_tenants:
         return Refused(
             Rejected.code,
             f"The registry already has {RULES_MAX} splits and rollouts. Remove those of a retired "
@@ -68,27 +75,25 @@ def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
         running = _running(catalog, service)
         if rollout.version in running:
             rule = rollouts.begun(rule, running, rollout.since_ms)
-    _store(catalog, service, rule, author)
-    return 1
+    _store(catalog, service, rule, catalog.services.author)
+    return _CHANGED
 
 
-def _refusal_of_write(
-    catalog: Catalog, command: SetRouting, before: RoutingRule | None
-) -> Refused | None:
-    """Return a refusal if a command may not replace the stored rule ``before``."""
+def _refusal_of_write(catalog: Catalog, command: SetRouting) -> Refused | None:
+    """Return a refusal if a command may not change the service's current rule."""
     service = command.service
     if catalog.identities.is_enforced and catalog.services.author.is_anonymous_client:
         return Refused(Denied.code, "The registry is secured, so this write requires a token.")
 
-    revision = 0 if before is None else before.revision
-    if command.cas not in (None, revision):
+    current = catalog.rule_of(service)  # A missing rule reads as an empty one with revision 0.
+    if command.cas is not None and command.cas != current.revision:
         return Refused(
             Rejected.code, f"The split of {service!r} has changed in the meantime. Try again."
         )
 
-    # A command without ``cas`` changes the split, which must not happen during a rollout.
-    rollout = before.active_rollout if before else None
-    if command.cas is None and rollout:
+    changes_split = command.cas is None
+    rollout = current.active_rollout
+    if changes_split and rollout:
         return Refused(
             Rejected.code,
             f"Version {rollout.version} of {service!r} is being rolled out. Wait for the verdict, "
@@ -98,42 +103,46 @@ def _refusal_of_write(
 
 
 def rule_after(catalog: Catalog, command: SetRouting) -> RoutingRule | None:
-    """Return the rule that a command would leave, or None if the service would have no rule.
-
-    A command with ``cas``, the expected revision, replaces the whole rule. Any other command only
-    sets or removes the shares.
-    """
-    if command.cas is not None:
+    """Return the rule that a command would leave, or None if the service would have no rule."""
+    replaces_whole_rule = command.cas is not None
+    if replaces_whole_rule:
         return command.rule
 
     service = command.service
-    before = catalog.rule_of(service)
+    current = catalog.rule_of(service)
     if command.rule is not None:
-        return replace(before, shares=command.rule.shares)
+        return replace(current, shares=command.rule.shares)
 
     # The command removes the split. Keep the rest of the rule if it is still needed.
-    keeps_rollout = before.rollout is not None and service in catalog.services.by_name
+    keeps_rollout = current.rollout is not None and service in catalog.services.by_name
     if keeps_rollout or catalog.declarations.of(service).automatic:
-        return replace(before, shares={})
+        return replace(current, shares={})
     return None
 
 
 def note_declared(catalog: Catalog, service: ServiceName) -> None:
     """Update a service's rule after the current write has changed or removed its declaration."""
-    rule = catalog.routing_rules.get(service)
     if catalog.declarations.of(service).automatic:
-        # Remember the running versions as accepted, so that only later ones become canaries.
-        rule = catalog.rule_of(service)
-        versions = list(filter(rule.accepts, _running(catalog, service)))
-        _store(catalog, service, rollouts.accepting(rule, versions), Author())
+        _prepare_automatic_rollouts(catalog, service)
+        return
 
-        # If the rule has no owner yet, it counts toward the quota of the declaration's author.
-        resource = (ROUTING, service)
-        author = catalog.services.author.name
-        if not catalog.owners.owner_of(resource) and author in catalog.identities.by_name:
-            catalog.owners.put(resource, Share(author, bytes=_AUTOMATIC_BYTES))
-    elif rule is not None and not (rule.shares or rule.rollout):
-        _store(catalog, service, None, Author())
+    # Without automatic rollouts, a rule is needed only for a split or a rollout.
+    rule = catalog.routing_rules.get(service)
+    if rule is not None and not (rule.shares or rule.rollout):
+        _store(catalog, service, None, _REGISTRY)
+
+
+def _prepare_automatic_rollouts(catalog: Catalog, service: ServiceName) -> None:
+    """Store a rule that accepts the running versions, so that only later ones become canaries."""
+    rule = catalog.rule_of(service)
+    versions = list(filter(rule.accepts, _running(catalog, service)))
+    _store(catalog, service, rollouts.accepting(rule, versions), _REGISTRY)
+
+    # If the rule has no owner yet, it counts toward the quota of the declaration's author.
+    resource = (ROUTING, service)
+    author = catalog.services.author.name
+    if not catalog.owners.owner_of(resource) and author in catalog.identities.by_name:
+        catalog.owners.put(resource, Share(author, bytes=_AUTOMATIC_BYTES))
 
 
 def note_version(catalog: Catalog, instance: Instance) -> None:
@@ -150,34 +159,42 @@ def note_version(catalog: Catalog, instance: Instance) -> None:
 
     running = _running(catalog, service, without=instance.id)
     for next_rule in rollouts.after_registration(rule, version, running, declared, catalog.now_ms):
-        _store(catalog, service, next_rule, Author())
+        _store(catalog, service, next_rule, _REGISTRY)
 
 
 def review_canaries(catalog: Catalog) -> None:
     """Judge the automatic canaries that the current log entry has made healthy for the first time.
 
-    Call this after ``timeouts.review``. A healthy canary makes that function fail the timed-out
-    checks of the other instances, which then no longer count as usable here.
+    Such a canary is accepted at once if no other version has a usable instance. Call this after
+    ``timeouts.review``, which decides whether the instances with timed-out checks are still usable.
     """
     rules = catalog.routing_rules
-    waiting: dict[ServiceName, str] = {}  # The canary versions that have not been healthy yet.
+    canaries: dict[ServiceName, str] = {}  # The canary version of each service to examine.
     for service in catalog.applied.changed:
         rollout = rules[service].active_rollout if service in rules else None
+        # An automatic rollout may be skipped until its canary has been healthy once.
         if rollout is not None and rollout.may_skip:
-            waiting[service] = rollout.version
-    if not waiting:
+            canaries[service] = rollout.version
+    if not canaries:
         return
 
-    # Only the changed instances are read, so that a large service is scanned just once.
-    for change in catalog.applied.entry.unpacked(waiting):
+    for service, version in _healthy_canaries(catalog, canaries).items():
+        usable = filter(is_resolvable, catalog.records(service))
+        is_alone = all(record.instance.version == version for record in usable)
+        rule = rollouts.after_first_health(rules[service], catalog.now_ms, is_alone=is_alone)
+        _store(catalog, service, rule, _REGISTRY)
+
+
+def _healthy_canaries(catalog: Catalog, canaries: dict[ServiceName, str]) -> dict[ServiceName, str]:
+    """Return those canaries of which the current log entry has left a changed instance healthy."""
+    healthy: dict[ServiceName, str] = {}
+    # Decode only the entry's changes to these services, instead of scanning all their instances.
+    for change in catalog.applied.entry.unpacked(services=canaries):
         service = change.record.instance.service
         record = catalog.find(service, change.record.instance.id)
-        if record and is_pickable(record) and record.instance.version == waiting.get(service):
-            version = waiting.pop(service)
-            usable = filter(is_resolvable, catalog.records(service))
-            is_alone = all(other.instance.version == version for other in usable)
-            rule = rollouts.after_first_health(rules[service], catalog.now_ms, is_alone=is_alone)
-            _store(catalog, service, rule, Author())
+        if record and is_pickable(record) and record.instance.version == canaries[service]:
+            healthy[service] = canaries[service]
+    return healthy
 
 
 def _running(catalog: Catalog, service: ServiceName, without: InstanceId = "") -> rollouts.Running:
@@ -191,12 +208,9 @@ def _running(catalog: Catalog, service: ServiceName, without: InstanceId = "") -
 
 
 def _store(catalog: Catalog, service: ServiceName, rule: RoutingRule | None, by: Author) -> None:
-    """Store a rule, or remove it if ``rule`` is None. Announce the change and record it.
-
-    An empty ``Author()`` means that the registry has made the change by itself.
-    """
+    """Store a rule, or remove it if ``rule`` is None. Announce the change and record it."""
     rules = catalog.routing_rules
-    before = catalog.rule_of(service).for_history()
+    shown_before = catalog.rule_of(service).for_history()
     if rule is None:
         del rules[service]
         catalog.owners.release((ROUTING, service))
@@ -204,31 +218,35 @@ def _store(catalog: Catalog, service: ServiceName, rule: RoutingRule | None, by:
         rule = replace(rule, revision=catalog.revision)
         rules[service] = rule
     announce(catalog, service)
-    _record_change(catalog, service, before, rule, by)
+
+    # The history leaves out some fields. Skip the registry's own changes to only those fields.
+    shown = (rule or RoutingRule()).for_history()
+    if by.is_node and replace(shown_before, revision=shown.revision) == shown:
+        return
+    recorded = None if rule is None else _without_past_rollout(shown, shown_before)
+    _record_change(catalog, service, recorded, by)
+
+
+def _without_past_rollout(rule: RoutingRule, before: RoutingRule) -> RoutingRule:
+    """Leave out a rollout that had already ended, because the change is not about that rollout."""
+    had_ended = rule.rollout == before.rollout and not rule.active_rollout
+    return replace(rule, rollout=None) if had_ended else rule
 
 
 def _record_change(
-    catalog: Catalog,
-    service: ServiceName,
-    before: RoutingRule,
-    rule: RoutingRule | None,
-    by: Author,
+    catalog: Catalog, service: ServiceName, rule: RoutingRule | None, by: Author
 ) -> None:
-    """Add a change to the rule history. ``before`` is the old rule in its form for the history."""
+    """Add a new rule to the history, or its removal if ``rule`` is None."""
     applied = catalog.applied
-    after = (rule or RoutingRule()).for_history()
-    looks_unchanged = by.is_node and replace(before, revision=after.revision) == after
-    if looks_unchanged:
-        return  # The registry has only changed fields that the history does not show.
-    if after.rollout == before.rollout and not after.active_rollout:
-        after = replace(after, rollout=None)  # The change is not about that earlier rollout.
-
     time_ms = applied.entry.wall_ms or catalog.now_ms
-    recorded = None if rule is None else after
-    catalog.rule_history.add(RuleChange(catalog.revision, time_ms, service, by, recorded))
+    catalog.rule_history.add(RuleChange(catalog.revision, time_ms, service, by, rule))
+
     if by.is_node:
-        # Report the change like a write of one command, whose outcome 1 means "changed".
-        applied.attributed.append((_THE_NODE, [SetRouting(service, recorded)], [1]))
+        # No client's write reports this change, so report it as a write without an identity.
+        writer = ActFor(name="", generation=0)
+        commands: list[Command] = [SetRouting(service, rule)]
+        outcomes: list[Outcome] = [_CHANGED]
+        applied.attributed.append((writer, commands, outcomes))
 
 
 @contextmanager

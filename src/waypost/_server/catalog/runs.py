@@ -40,6 +40,7 @@ def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
         message = f"No worker or job {name!r} is declared. Run 'waypost apply' with its file."
         return Refused(Rejected.code, message)
 
+    is_start = bool(command.session)
     running, ended = split_runs(catalog, name)
     if any((other.id, other.session) == (command.id, command.session) for other in running):
         return 0  # This start has already been recorded.
@@ -47,7 +48,7 @@ def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
     # Drop the earlier record of this run. Clearing the sessions turns lost runs into ended ones.
     ended = [replace(other, session="") for other in ended if other.id != command.id]
     running = [other for other in running if other.id != command.id]
-    if command.session and len(running) >= REPLICAS_MAX:
+    if is_start and len(running) >= REPLICAS_MAX:
         message = f"The registry records only {REPLICAS_MAX} running copies of {name!r}."
         return Refused(Rejected.code, message)
 
@@ -56,8 +57,8 @@ def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
         host=command.host,
         version=command.version,
         session=command.session,
-        exit_code=None if command.session else command.exit_code,
-        failure="" if command.session else command.failure,
+        exit_code=None if is_start else command.exit_code,
+        failure="" if is_start else command.failure,
         since_ms=catalog.now_ms,
         time_ms=catalog.wall_ms or catalog.now_ms,
         due_in_ms=command.due_in_ms,
@@ -65,7 +66,7 @@ def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
     if name in table.workers:
         run = _with_crashes(run, table.runs.get(name, ()))
 
-    if command.session:
+    if is_start:
         running.append(run)
     else:
         ended.append(run)
@@ -75,7 +76,11 @@ def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
 
 
 def _with_crashes(run: Run, records: Sequence[Run]) -> Run:
-    """Return a worker's run with its count of consecutive crashes, given the stored ``records``."""
+    """Return a worker's run with its count of consecutive crashes, given the stored ``records``.
+
+    For example, two replicas start after a crash with the count 1, and both start records get that
+    count. If both crash soon, each end record gets the count 2.
+    """
     same_run = next((record for record in records if record.id == run.id), None)
     if same_run is not None and same_run.failure:  # The write was repeated.
         return replace(run, crashes=same_run.crashes, first_crash_ms=same_run.first_crash_ms)

@@ -53,8 +53,8 @@ from waypost.model import (
 MAGIC: Final = "waypost catalog"
 ROWS_PER_FRAME: Final = 256
 """The maximum number of rows per frame. Small frames are quick to encode and decode."""
-CHECKED_PER_FRAME: Final = 64
-"""The maximum number of instances or nodes per frame of checks, whose rows are slower to decode."""
+LARGE_ROWS_PER_FRAME: Final = 64
+"""The maximum number of rows per frame for tables that are slower to decode, such as checks."""
 _PROGRAMS_PER_FRAME: Final = 4
 """The maximum number of workers or jobs per frame of runs. Each may have over a hundred."""
 
@@ -112,7 +112,11 @@ class Records(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
 
 class Windows(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """Each client's recent writes, for detecting retries, as [seq, index, outcome or nil, ...]."""
+    """Each client's id and its *window* of recent writes, which is used to detect retries.
+
+    A window is a flat list with three items per write: its sequence number, its revision, and its
+    outcome or None. For example, ``[7, 120, 0, 8, 125, None]`` describes the writes 7 and 8.
+    """
 
     windows: list[tuple[str, list[int | None]]]
 
@@ -344,20 +348,20 @@ class PlainTable(NamedTuple):
 
 
 PLAIN_TABLES: Final[dict[type[TableFrame], PlainTable]] = {
-    CheckRevisions: PlainTable(lambda catalog: catalog.checks.revisions, CHECKED_PER_FRAME),
+    CheckRevisions: PlainTable(lambda catalog: catalog.checks.revisions, LARGE_ROWS_PER_FRAME),
     Arrivals: PlainTable(lambda catalog: catalog.nodes.arrivals, ROWS_PER_FRAME),
-    Layers: PlainTable(lambda catalog: catalog.overrides.layers, CHECKED_PER_FRAME),
+    Layers: PlainTable(lambda catalog: catalog.overrides.layers, LARGE_ROWS_PER_FRAME),
     Gone: PlainTable(lambda catalog: catalog.overrides.gone, ROWS_PER_FRAME),
-    Hosts: PlainTable(lambda catalog: catalog.overrides.hosts, CHECKED_PER_FRAME),
-    Rules: PlainTable(lambda catalog: catalog.routing_rules, CHECKED_PER_FRAME),
-    Declared: PlainTable(lambda catalog: catalog.declarations.services, CHECKED_PER_FRAME),
+    Hosts: PlainTable(lambda catalog: catalog.overrides.hosts, LARGE_ROWS_PER_FRAME),
+    Rules: PlainTable(lambda catalog: catalog.routing_rules, LARGE_ROWS_PER_FRAME),
+    Declared: PlainTable(lambda catalog: catalog.declarations.services, LARGE_ROWS_PER_FRAME),
     Sources: PlainTable(lambda catalog: catalog.declarations.sources, ROWS_PER_FRAME),
     Crashes: PlainTable(lambda catalog: catalog.crashes, ROWS_PER_FRAME),
     Enforced: PlainTable(lambda catalog: catalog.enforced, ROWS_PER_FRAME),
     Workers: PlainTable(lambda catalog: catalog.declarations.workers, ROWS_PER_FRAME),
     Jobs: PlainTable(lambda catalog: catalog.declarations.jobs, ROWS_PER_FRAME),
     Runs: PlainTable(lambda catalog: catalog.declarations.runs, _PROGRAMS_PER_FRAME),
-    # The record of a single application can be larger than a chunk.
+    # The record of a single application can be very large.
     Applications: PlainTable(lambda catalog: catalog.applications, rows_per_frame=1),
 }
 """The tables that are plain dicts without a derived index, in the order of a snapshot."""

@@ -107,7 +107,7 @@ class SnapshotLoader:
 
         services.silent = self._silent
         self._check_keyspace(is_declared=head.has_keyspace)
-        self._check_access()
+        self._finish_access()
         if not self._has_history:
             raise damaged("the end of its history is missing")
         return catalog
@@ -252,7 +252,8 @@ class SnapshotLoader:
                 f"declares {(keyspace.pairs, keyspace.rows)}"
             )
 
-    def _check_access(self) -> None:
+    def _finish_access(self) -> None:
+        """Check that no identity or owner is missing, and install the access settings."""
         table = self._catalog.identities
         access = self._access
         if access is None or access.identities != len(table.by_name):

@@ -30,7 +30,7 @@ from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import PackedOutcomes, Window
 from waypost._server.catalog.history import History
 from waypost._server.catalog.snapshot_frames import (
-    CHECKED_PER_FRAME,
+    LARGE_ROWS_PER_FRAME,
     MAGIC,
     PLAIN_TABLES,
     ROWS_PER_FRAME,
@@ -69,7 +69,9 @@ def capture_frames(
     """Return a lazy iterable of the frames that make up a snapshot of the current state.
 
     The caller has already captured the services and sessions. All other tables are copied here, so
-    that later changes do not affect the frames.
+    that later changes do not affect the frames. A helper that receives the catalog or a history
+    copies it when called, and must therefore not become a generator. The helpers that are
+    generators receive only copies.
     """
     checks = catalog.checks
     nodes = catalog.nodes
@@ -83,6 +85,7 @@ def capture_frames(
     node_checks = checks.nodes.copy()
     entries = nodes.entries.copy()
     restores = [(catalog.restored_as, catalog.restored_ms)] if catalog.restored_as else []
+    # The loader compares this total with the rows that it has read from these tables.
     table_rows = len(checked) + len(node_checks) + len(entries) + len(restores)
 
     plain_tables: list[Iterable[Frame]] = []
@@ -107,7 +110,7 @@ def capture_frames(
         table_rows=table_rows,
         checks_revision=checks.revision,
         nodes_revision=nodes.revision,
-        expiry_revision=origins.mark,
+        expiry_revision=origins.mark,  # The revision at which old writes last expired.
     )
 
     return chain(
@@ -206,6 +209,7 @@ def _session_frames(shards: Iterable[list[Session]]) -> Iterator[Frame]:
 def _recent_write_frames(
     windows: Iterable[tuple[str, Window]], bulk: Iterable[tuple[tuple[str, int], PackedOutcomes]]
 ) -> Iterator[Frame]:
+    """Yield each client's recent writes, and then the ``bulk`` outcomes that are not one number."""
     yield from map(
         frames.Windows, _encode_batches((client, list(window)) for client, window in windows)
     )
@@ -232,9 +236,9 @@ def _check_frames(
         (*key, entry.declared, entry.why, entry.checks, entry.is_evicted)
         for key, entry in instances.items()
     )
-    yield from map(frames.Checked, _encode_batches(checked, CHECKED_PER_FRAME))
-    yield from map(frames.NodeChecks, _encode_batches(node_checks.items(), CHECKED_PER_FRAME))
-    yield from map(frames.Nodes, _encode_batches(nodes.values(), CHECKED_PER_FRAME))
+    yield from map(frames.Checked, _encode_batches(checked, LARGE_ROWS_PER_FRAME))
+    yield from map(frames.NodeChecks, _encode_batches(node_checks.items(), LARGE_ROWS_PER_FRAME))
+    yield from map(frames.Nodes, _encode_batches(nodes.values(), LARGE_ROWS_PER_FRAME))
 
 
 def _encode_batches(rows: Iterable[object], count: int = ROWS_PER_FRAME) -> Iterator[Any]:

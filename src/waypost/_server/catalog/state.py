@@ -3,6 +3,9 @@
 The catalog is the replicated state of the registry. Every node builds it by applying the same log
 entries, and a *revision* is the index of such an entry. *Cluster time* is the time in those
 entries, so it is the same on every node.
+
+An *incarnation* is a number that tells the registrations of one instance id apart. An *attachment*
+is a number that a session gets each time that it is attached to a node.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -327,16 +330,17 @@ class Catalog:
         if of_node is not None and (among is None or among("")):
             return of_node
 
-        keys = self.checks.owners(node, check_id)
-        services = {service for service, _ in keys}
+        owners = self.checks.owners(node, check_id)
+        services = {service for service, _ in owners}
         ranks = {
             service: self.nodes.rank(node, service)
             for service in services
             if among is None or among(service)
         }
-        candidates = [(service, instance_id) for service, instance_id in keys if service in ranks]
         ranked = sorted(
-            (ranks[service], service, instance_id) for service, instance_id in candidates
+            (ranks[service], service, instance_id)
+            for service, instance_id in owners
+            if service in ranks
         )
 
         for _, service, instance_id in ranked:
@@ -369,8 +373,8 @@ class Catalog:
     def capture(self) -> tuple[Capture[ServiceName, ServiceEntry], Capture[int, list[Session]]]:
         """Start a point-in-time capture of the services and sessions for a snapshot.
 
-        The deduplication table and the key-value table also use copy-on-write until ``release`` is
-        called.
+        The deduplication table and the key-value table need no capture. While their flag
+        ``is_read`` is set, they copy any data before they change it. ``release`` clears the flag.
         """
         services = Capture(self.services.by_name, ServiceEntry.copy)
         shards = {number: shard for number, shard in enumerate(self.sessions.shards) if shard}

@@ -46,8 +46,9 @@ def _has_replacement(catalog: Catalog, name: ServiceName) -> bool:
             continue
 
         # After a restore from a backup, the healthy instances are *unconfirmed* until their
-        # providers return. They count as replacements too. Otherwise, the timed-out instance would
-        # become an ordinary suspect, which consumers prefer, and would get all of their calls.
+        # providers return. Consumers prefer a suspect instance to an unconfirmed one, so a
+        # timed-out instance that stayed suspect would get all calls. An unconfirmed instance
+        # therefore counts as a replacement too.
         if is_pickable(record) or is_unconfirmed(record):
             return True
     return False

@@ -71,7 +71,7 @@ def with_expiry(catalog: Catalog, identity: Identity) -> Identity:
         limit = 1
     elif valid:
         limit = EXPIRED_MAX
-    else:
+    else:  # No client has a newer token, so each of the expired ones may still be presented.
         limit = workloads.WORKLOAD_TOKENS_MAX
     expired = _retained(identity.name, [*identity.expired, *due], limit, now_ms)
 
@@ -84,8 +84,8 @@ def _retained(
 ) -> tuple[Credential, ...]:
     """Return the expired tokens to retain, which are the ``limit`` latest of the recent ones.
 
-    An older token is also retained if a correction of the wall clock could make it valid again (see
-    ``Credential.latest_ms``).
+    A token expires at ``until_ms``, but a correction of the wall clock can move that time up to
+    ``latest_ms``. An older token is therefore also retained if it could become valid again.
     """
     since_ms = now_ms - retained_ms(name)
     recent = [token for token in expired if not token.is_logged_out and since_ms < token.latest_ms]

@@ -37,9 +37,11 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
     latest = before.credentials[-1] if before.credentials else None
     if latest is not None and latest.sha256 == command.sha256 and not latest.holder:
         return 0  # The token has already been added.
+    # The new token must be unknown, or be one of this identity's own expired tokens.
     if refused := refusal_of_duplicate(catalog, command.sha256, expired_of=command.name):
         return refused
 
+    # Expired tokens are still recognized for a while, so the rotation applies to them too.
     older = _after_rotation(catalog, command, before.credentials)
     expired = _after_rotation(catalog, command, before.expired)
 
@@ -57,6 +59,8 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
             before, generation=generation, credentials=credentials, expired=expired, stamp=stamp
         )
     )
+    # A rotation that ends the earlier tokens at once is taken as a sign that they have leaked. That
+    # also ends the tokens that this identity has obtained for other identities.
     review_holders(catalog, before, has_leaked=not command.others_live_ms)
     access_changed(catalog)
     return 0

@@ -75,7 +75,7 @@ class Transacted(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class _CheckOwner(NamedTuple):
-    """The instance or the node that a check belongs to. The fields of the other are empty."""
+    """The owner of a check: either ``service`` and ``instance_id`` are set, or ``node`` is."""
 
     service: ServiceName = ""
     instance_id: InstanceId = ""
@@ -263,12 +263,15 @@ def _on_check(catalog: Catalog, operation: OnCheck) -> CheckState | Miss | None:
     if before is not None and before.check.kind != "manual":
         check = msgspec.structs.replace(before.check, name=check.name, notes=check.notes)
 
-    put = PutCheck(*owner, check, operation.status, operation.output)
+    put = PutCheck(
+        owner.service, owner.instance_id, owner.node, check, operation.status, operation.output
+    )
     return _as_miss(put_check(catalog, put)) or catalog.check_on(node, check.id)
 
 
 def _drop_check(catalog: Catalog, state: CheckState) -> None:
-    drop_check(catalog, DropCheck(state.service, state.id, state.node, state.check.id))
+    instance_id = state.id
+    drop_check(catalog, DropCheck(state.service, instance_id, state.node, check_id=state.check.id))
 
 
 def _has_node(catalog: Catalog, name: NodeName, *, is_server: bool) -> bool:

@@ -55,7 +55,10 @@ def reopen(catalog: Catalog, _: Reopen) -> Outcome:
 def rotate_secret(catalog: Catalog, command: RotateSecret) -> Outcome:
     """Switch to a new secret, cancel all invites, and dismiss the nodes that lack the secret."""
     trust = catalog.trust
-    if trust.previous or trust.fingerprint not in ("", command.previous):
+    is_still_rotating = bool(trust.previous)
+    # The stored fingerprint is empty while the cluster uses its original secret.
+    replaces_current_secret = trust.fingerprint in ("", command.previous)
+    if is_still_rotating or not replaces_current_secret:
         return _OTHER_SECRET
 
     for key, node in trust.admitted.items():

@@ -1,13 +1,17 @@
 """Apply the commands that add, change and remove trust rules.
 
 A trust rule lets a program log in with a JWT whose claims match the rule. Each such program gets an
-identity named ``NAME@RULE``, which is called a *workload* or a *subject* of the rule.
+identity named ``SUBJECT@RULE``, where the *subject* is a name that the rule takes from the claims.
+
+An identity has two version markers. A new *generation* makes its writes in progress fail, because
+they were authorized with the old grants. Its *stamp* is copied into its certificates for mutual
+TLS, so a new stamp invalidates all of them.
 
 A rule can have thousands of identities, which own too much to remove in one log entry. A command
 therefore ends all of their tokens at once, marks them as revoked, and leaves most of their
 resources to ``PurgeRevoked``.
 
-Invariant: every valid token of a workload has claims that its current rule accepts.
+Invariant: every valid token of such an identity has claims that its current rule accepts.
 """
 
 from itertools import chain, islice
@@ -16,7 +20,7 @@ from typing import Final, Literal
 from msgspec.structs import replace
 
 from waypost._protocol.access.claims import Claims
-from waypost._protocol.access.identities import Credential, Identity
+from waypost._protocol.access.identities import Credential, Grants, Identity
 from waypost._protocol.access.trust_rules import (
     RULES_MAX,
     Match,
@@ -44,6 +48,8 @@ from waypost.errors import Invalid, Rejected
 
 PURGE_MAX: Final = 500
 """The number of resources and identities that one command removes, in about 10 ms."""
+
+_Verdict = Literal["accepted", "refused", "unknown"]
 
 
 def put_trust_rule(catalog: Catalog, command: PutTrustRule) -> Outcome:
@@ -94,7 +100,9 @@ def store_rule(catalog: Catalog, rule: TrustRule) -> None:
     # If several rules match a login, the one with the lowest ``since`` gets it. A rule that may
     # match more JWTs than before counts as new, so that it cannot take logins from other rules.
     since = serial if before is None or may_widen(before, rule) else before.since
-    precedents = before.precedents if before else ()  # Logins record these, so keep them.
+    # The precedents record which older rules this one has won logins from. The command does not
+    # contain them, so keep the stored ones.
+    precedents = before.precedents if before else ()
     rules[rule.name] = replace(rule, serial=serial, since=since, precedents=precedents)
     if before is not None:
         for identity in _identities_of(catalog, rule.name):
@@ -115,10 +123,10 @@ def drop_trust_rule(catalog: Catalog, command: DropTrustRule) -> Outcome:
     return 0
 
 
-def remove_rule(catalog: Catalog, name: str) -> None:
+def remove_rule(catalog: Catalog, rule_name: str) -> None:
     """Delete a rule, and revoke its identities."""
-    del catalog.identities.rules[name]
-    for identity in _identities_of(catalog, name):
+    del catalog.identities.rules[rule_name]
+    for identity in _identities_of(catalog, rule_name):
         catalog.identities.put(_revoked(catalog, identity))
 
 
@@ -155,12 +163,12 @@ def _is_session(resource: Resource) -> bool:
     return kind == SESSION
 
 
-def _identities_of(catalog: Catalog, rule: str) -> list[Identity]:
+def _identities_of(catalog: Catalog, rule_name: str) -> list[Identity]:
     identities = catalog.identities.by_name.values()
     return [
         identity
         for identity in identities
-        if rule_name_of(identity.name) == rule and not identity.is_revoked
+        if rule_name_of(identity.name) == rule_name and not identity.is_revoked
     ]
 
 
@@ -168,86 +176,107 @@ def _revoked(catalog: Catalog, identity: Identity) -> Identity:
     return Identity(identity.name, identity.grants, catalog.next_serial(), is_revoked=True)
 
 
+def _under_new_rule(
+    catalog: Catalog, identity: Identity, before: TrustRule, rule: TrustRule
+) -> Identity:
+    """Return an identity as it is after its rule has changed from ``before`` to ``rule``."""
+    grants = _new_grants(identity, before, rule)
+    if grants is None:
+        return _revoked(catalog, identity)
+
+    valid = identity.credentials
+    expired = identity.expired
+    if (valid or expired) and _conditions(before) != _conditions(rule):
+        review = _TokenReview(before, rule, _subject_of(identity), catalog.now_ms)
+        valid = review.surviving(valid)
+        expired = review.surviving(expired)
+        if not (valid or expired):  # The rule refuses all tokens.
+            return _revoked(catalog, identity)
+
+    generation = catalog.next_serial()
+    # A certificate can outlive the token with which it was obtained, so the review of the tokens
+    # does not show whether the rule still accepts the certificate's holder.
+    stamp = catalog.stamp() if _may_narrow(before, rule) else identity.stamp
+    changed = Identity(identity.name, grants, generation, valid, expired, stamp=stamp)
+    return _with_overdue_tokens_expired(catalog, changed)
+
+
+def _subject_of(identity: Identity) -> str:
+    subject, _, _ = identity.name.partition("@")
+    return subject
+
+
+def _new_grants(identity: Identity, before: TrustRule, rule: TrustRule) -> Grants | None:
+    """Return an identity's grants under its changed rule, or None if it can no longer exist."""
+    subject = _subject_of(identity)
+    if rule.issuer != before.issuer or not can_have_name(rule, subject):
+        return None
+    if rule.grants == before.grants:
+        return identity.grants
+    try:
+        return grants_for(rule, subject)
+    except Invalid:  # The subject makes a grant too long.
+        return None
+
+
 def _conditions(rule: TrustRule) -> object:
     """Return the fields, other than the issuer, that decide whether claims match a rule."""
     return rule.audience, rule.globs, rule.lowercases_name
 
 
-def _under_new_rule(
-    catalog: Catalog, identity: Identity, before: TrustRule, rule: TrustRule
-) -> Identity:
-    """Return an identity with the grants of its changed rule, and the tokens that it still accepts.
+def _may_narrow(old: TrustRule, new: TrustRule) -> bool:
+    """Return True if the new rule may refuse a JWT that the old one accepts."""
+    return may_widen(new, old)  # A change narrows a rule if undoing it would widen the rule.
 
-    If a token's claims do not suffice to decide, the token expires, so that its holder logs in
-    again and keeps its instances. An identity is revoked if the rule refuses all of its tokens.
-    """
-    name, _, _ = identity.name.partition("@")
-    if rule.issuer != before.issuer or not can_have_name(rule, name):
-        return _revoked(catalog, identity)
-    try:
-        grants = identity.grants if rule.grants == before.grants else grants_for(rule, name)
-    except Invalid:  # The name makes a grant too long.
-        return _revoked(catalog, identity)
 
-    valid = identity.credentials
-    expired = identity.expired
-    if _conditions(before) != _conditions(rule) and (valid or expired):
-        review = _TokenReview(before, rule, name, catalog.now_ms)
-        valid = review.surviving(valid)
-        expired = review.surviving(expired)
-        if not (valid or expired):
-            return _revoked(catalog, identity)
-
-    generation = catalog.next_serial()
-    # A new stamp invalidates the identity's certificates. That is necessary whenever the rule has
-    # become narrower, because a subject may have a certificate even without a stored token.
-    may_have_narrowed = may_widen(before=rule, rule=before)  # The reverse change would widen.
-    stamp = catalog.stamp() if may_have_narrowed else identity.stamp
-    changed = Identity(identity.name, grants, generation, valid, expired, stamp=stamp)
-    has_overdue_token = any(token.until_ms <= catalog.now_ms for token in valid)
-    return with_expiry(catalog, changed) if has_overdue_token else changed
+def _with_overdue_tokens_expired(catalog: Catalog, identity: Identity) -> Identity:
+    has_overdue_token = any(token.until_ms <= catalog.now_ms for token in identity.credentials)
+    return with_expiry(catalog, identity) if has_overdue_token else identity
 
 
 class _TokenReview:
-    """Checks the tokens of the subject ``name`` against a trust rule that has changed."""
+    """Checks the tokens of one subject against a trust rule that has changed.
 
-    def __init__(self, before: TrustRule, rule: TrustRule, name: str, now_ms: int) -> None:
+    A token stores only those claims of its JWT that the old rule has matched, and of a list only
+    the matched items. If that is too little to decide, the verdict is "unknown". The token then
+    expires, so that its holder logs in again and keeps its instances.
+    """
+
+    def __init__(self, before: TrustRule, rule: TrustRule, subject: str, now_ms: int) -> None:
         self._rule = rule
-        self._name = name
+        self._subject = subject
         self._now_ms = now_ms
         self._has_same_audience = rule.audience == before.audience
-        self._verdicts: dict[object, str] = {}
+        self._verdicts: dict[object, _Verdict] = {}
         """A cache by claims, because the tokens of one subject usually have equal claims."""
 
     def surviving(self, tokens: tuple[Credential, ...]) -> tuple[Credential, ...]:
-        """Keep the accepted tokens, drop the refused ones, and make all others expire now."""
+        """Keep the accepted tokens, make the unknown ones expire now, and drop the refused ones."""
         remaining = list[Credential]()
         for token in tokens:
-            verdict = self._verdict_for(token.claims)
-            if verdict == "accepted" and self._has_same_audience:
+            verdict = self._cached_verdict(token.claims)
+            if verdict == "accepted":
                 remaining.append(token)
-            elif verdict != "refused":
+            elif verdict == "unknown":
                 remaining.append(ending_by(token, self._now_ms))
         return tuple(remaining)
 
-    def _verdict_for(self, claims: Claims) -> str:
+    def _cached_verdict(self, claims: Claims) -> _Verdict:
         key = tuple(claims.items())
         if key not in self._verdicts:
-            self._verdicts[key] = _verdict(self._rule, self._name, claims)
+            self._verdicts[key] = self._verdict(claims)
         return self._verdicts[key]
 
-
-def _verdict(
-    rule: TrustRule, name: str, claims: Claims
-) -> Literal["accepted", "refused", "unknown"]:
-    """Decide whether a changed rule accepts a token's stored claims for the subject ``name``.
-
-    A token stores only the claims and list items that the earlier rule has accepted. A mismatch is
-    therefore certain only if the claim is stored as a single string, and is otherwise "unknown".
-    """
-    match match_claims(rule, claims):
-        case Match(new_name):
-            return "accepted" if new_name == name else "refused"
-        case Mismatch(unmet):
-            is_known = any(isinstance(claims.get(claim), str) for claim, _ in unmet)
-            return "refused" if is_known else "unknown"
+    def _verdict(self, claims: Claims) -> _Verdict:
+        match match_claims(self._rule, claims):
+            case Match(subject):
+                if subject != self._subject:
+                    return "refused"
+                # The token does not show whether its JWT was also meant for another audience.
+                return "accepted" if self._has_same_audience else "unknown"
+            case Mismatch(unmet):
+                # Only a claim that is stored as a string is known in full. For example, a JWT with
+                # the groups ["dev", "ops"] may be stored with just ["dev"], but would still pass a
+                # rule that now requires "ops".
+                is_certain = any(isinstance(claims.get(claim), str) for claim, _ in unmet)
+                return "refused" if is_certain else "unknown"

@@ -4,8 +4,9 @@ A *trust rule* lets programs log in with a JWT from an issuer such as Kubernetes
 identity that such a login has created. It is named ``NAME@RULE``. A *shared* token may have been
 given to several logins of one workload, and an *unshared* token belongs to a single login.
 
-The numbers of identities and tokens are limited. Each rule gets a *share* of them, which
-``tenants.fair_room`` computes: a rule may hold no more than it leaves free for the others.
+All rules together have a limited number of identities and tokens. A rule has used up its *share*
+once it holds as many as are still free, which ``fair_room`` computes. For example, one rule can
+take 500 of 1,000 identities, and a second rule can then take 250.
 
 The commands have the outcome 0 on success.
 """
@@ -20,7 +21,7 @@ from waypost._protocol.access.identities import (
     Credential,
     Identity,
 )
-from waypost._protocol.access.trust_rules import PRECEDENTS_MAX, rule_name_of
+from waypost._protocol.access.trust_rules import PRECEDENTS_MAX, TrustRule, rule_name_of
 from waypost._protocol.native.commands import ActFor, EndLogin, LogIn, Outcome, Refused
 from waypost._server.catalog.identities import ending_by, refusal_of_duplicate
 from waypost._server.catalog.state import Catalog
@@ -31,12 +32,12 @@ from waypost.errors import Rejected, Unavailable
 _RESERVED_IDENTITIES: Final = 1_000
 """The number of identities that logins leave free, so that admins can still create some."""
 WORKLOAD_TOKENS_MAX: Final = 256
-"""The maximum number of tokens per workload identity, for shared and for unshared tokens each.
+"""The maximum number of tokens per workload. It applies separately to shared and unshared tokens.
 
 Each Nomad task and service has its own token, so the limit covers a job with many allocations.
 """
 _TOKENS_MAX: Final = 50_000
-"""The number of tokens that the trust rules share, for valid and for expired tokens each."""
+"""The limit on the tokens of all rules. It applies separately to valid and expired tokens."""
 _LOGOUT_MS: Final = 1_000
 """The delay of a logout. An immediate one would cancel its own request before the response."""
 
@@ -46,6 +47,7 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
     table = catalog.identities
     name = command.name
     rule = table.rules.get(command.rule.name)
+    # ``as_issued`` leaves out the part of the rule that logins themselves change.
     if rule is None or rule.as_issued != command.rule:
         return Refused(Unavailable.code, "The trust rule changed during the login. Try again.")
     if name in table.revoked:
@@ -64,25 +66,48 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
         return Refused(Rejected.code, why)
 
     if command.precedents:
-        precedents = tuple(dict.fromkeys(rule.precedents + command.precedents))
-        table.rules[rule.name] = replace(rule, precedents=precedents[-PRECEDENTS_MAX:])
+        table.rules[rule.name] = _with_precedents(rule, command.precedents)
 
-    before = table.by_name.get(name)
-    older = () if before is None else before.credentials
-    expired = () if before is None else before.expired
-    # A renewal keeps the generation, so that it does not disturb the identity's other writes.
-    generation = before.generation if before and older else catalog.next_serial()
-    credentials = (*older, token)
-    stamp = before.stamp if before else catalog.stamp()
-    table.put(Identity(name, command.grants, generation, credentials, expired, stamp=stamp))
+    if name in table.by_name:
+        workload = _renewed_workload(catalog, command, token)
+    else:
+        workload = _new_workload(catalog, command, token)
+    table.put(workload)
     table.revision = catalog.revision
     # ``next_end_ms`` is the earliest expiry of any token, or 0 if no token expires.
     table.next_end_ms = min(table.next_end_ms or command.until_ms, command.until_ms)
 
     # Attribute the login, with its outcome 0, to the identity that it has created or renewed.
-    author = ActFor(name, generation, catalog.services.author.protocol, command.address)
+    author = ActFor(name, workload.generation, catalog.services.author.protocol, command.address)
     catalog.applied.attributed.append((author, [command], [0]))
     return 0
+
+
+def _with_precedents(rule: TrustRule, added: tuple[str, ...]) -> TrustRule:
+    """Return the rule with more precedents, dropping the oldest ones beyond the limit.
+
+    A *precedent* records that this rule got a login because an older rule lacked the JWT's signing
+    key. The rule then keeps the logins with that key, even if the older rule obtains the key.
+    """
+    distinct = tuple(dict.fromkeys(rule.precedents + added))
+    return replace(rule, precedents=distinct[-PRECEDENTS_MAX:])
+
+
+def _new_workload(catalog: Catalog, command: LogIn, token: Credential) -> Identity:
+    generation = catalog.next_serial()
+    return Identity(command.name, command.grants, generation, (token,), stamp=catalog.stamp())
+
+
+def _renewed_workload(catalog: Catalog, command: LogIn, token: Credential) -> Identity:
+    """Return the command's existing workload with one more token."""
+    before = catalog.identities.by_name[command.name]
+    # A new generation makes the identity's writes in progress fail. Avoid that while other tokens
+    # are valid.
+    generation = before.generation if before.credentials else catalog.next_serial()
+    credentials = (*before.credentials, token)
+    return Identity(
+        command.name, command.grants, generation, credentials, before.expired, stamp=before.stamp
+    )
 
 
 def login_shortage(table: IdentityTable, name: str, token: Credential) -> str:
@@ -101,13 +126,23 @@ def login_shortage(table: IdentityTable, name: str, token: Credential) -> str:
             "revoke the identity."
         )
 
-    # An identity with few shared tokens may renew even if its rule has used up its share of tokens.
-    # Otherwise, the rule's other identities could lock it out. Tokens with claims and tokens
-    # without claims are counted separately.
-    alike = [stored for stored in same_kind if bool(stored.claims) == bool(token.claims)]
-    if token.is_shared and len(alike) < CREDENTIALS_MAX:
+    if token.is_shared and _may_always_renew(same_kind, token):
         return ""
     return token_shortage(table, rule)
+
+
+def _may_always_renew(shared_tokens: list[Credential], token: Credential) -> bool:
+    """Return True if a workload gets a shared token even when its rule's share is used up.
+
+    Each workload is guaranteed ``CREDENTIALS_MAX`` shared tokens, so that the rule's other
+    workloads cannot lock it out.
+
+    A token normally stores the claims of its JWT. If a workload has too many logins, they fall back
+    to a token without claims. Such tokens have their own guarantee, so that the fallback works.
+    """
+    has_claims = bool(token.claims)
+    count = sum(1 for stored in shared_tokens if bool(stored.claims) == has_claims)
+    return count < CREDENTIALS_MAX
 
 
 def identity_shortage(table: IdentityTable, rule: str) -> str:
@@ -165,8 +200,9 @@ def end_login(catalog: Catalog, command: EndLogin) -> Outcome:
 def drop_idle(catalog: Catalog) -> bool:
     """Delete the workloads that have no token left and own nothing. Return True if there were any.
 
-    An expired token keeps its identity only while the rule uses less than half of its share, so
-    that finished jobs cannot lock out new ones.
+    A workload that still has an expired token is kept, but only while there is spare room: more
+    than twice as many identities are free as its rule has. Finished jobs thus cannot lock out new
+    ones.
     """
     table = catalog.identities
     before = len(table.by_name)

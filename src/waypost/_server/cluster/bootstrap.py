@@ -86,7 +86,10 @@ class BootstrapResult(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str
     epoch: Epoch
     released: bool
-    """True if a majority of the epoch's members has stored the entries of the earlier epochs."""
+    """True if the epoch no longer depends on the members of the previous epoch.
+
+    This is the case once a majority of its own members has stored all earlier entries.
+    """
     addresses: dict[int, str] = {}
     """The node addresses that the responding peer reported, by node id."""
     bootstraps_secured: bool

@@ -38,15 +38,15 @@ class ClientCounts:
         self._rebalance = ClientRebalance(random)
         self._learners = Learners()
 
-    def share(self, own: int) -> list[str]:
+    def report_and_rebalance(self, own: int) -> list[str]:
         """Send this node's client count to the peers.
 
         Return one target address for each client that should be redirected to another node.
         """
         me = self._me
         members = self._engine.members
-        # The sources of an epoch are the members of the previous epoch.
-        was_removed = me.nid not in members and me.nid in self._engine.member_status.epoch.sources
+        previous_members = self._engine.member_status.epoch.sources
+        was_removed = me.nid in previous_members and me.nid not in members
         if not was_removed:  # The peers redirect clients only to the nodes that report a count.
             self.report(own)
         return self._rebalance.due(own, self._clock())

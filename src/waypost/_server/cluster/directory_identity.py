@@ -44,7 +44,10 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     has_peers: bool = False
     """Whether the node has peers. If so, a damaged log can be repaired from the peers' logs."""
     bootstraps_secured: bool = False
-    """True if this node created a secured registry, or joined it before it was secured."""
+    """True if the node must not serve clients until the new registry has enabled authentication.
+
+    The flag is set if this node created a secured registry, or joined it before that first step.
+    """
     initial_version: int = 0
     """The first cluster version if this node created the cluster, and otherwise 0."""
     is_restored: bool = False
@@ -52,7 +55,10 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     fingerprint: str = ""
     """The fingerprint of the cluster secret at the last start, or empty if there was no secret."""
     claimed_by: str = ""
-    """The host whose claim this node has accepted (see ``second_registry``), or else empty."""
+    """The host of another cluster that expects its own member at this address, or else empty.
+
+    If it is set, the node refuses to start, because it would be a second registry.
+    """
 
 
 def generate_nid() -> int:

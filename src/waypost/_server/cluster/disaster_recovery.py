@@ -111,6 +111,7 @@ def plan(paths: Sequence[Path]) -> Recovery:
     )
 
     commits = [inspection.boot.hard.commit for inspection in inspections]
+    # A single member is its own majority, so its whole log is committed.
     known_committed = last if is_alone(current) else min(max(commits), last)
 
     failure = _describe_failed_entry(best, last)
@@ -155,7 +156,7 @@ def force(recovery: Recovery) -> None:
 
             _, last = end_of_log(boot)
             cut = recovery.last + 1 if last > recovery.last else None
-            wal.write([Write(1, hard=hard, truncate=cut, epoch=epoch)])
+            wal.write([Write(seq=1, hard=hard, truncate=cut, epoch=epoch)])
             wal.close()
         finally:
             disk.shut()

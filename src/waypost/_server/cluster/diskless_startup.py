@@ -36,11 +36,17 @@ from waypost.errors import Invalid
 class _Registry(NamedTuple):
     """A registry that is stored in etcd."""
 
-    cluster: str
+    peer_cluster_id: str
+    """The cluster id that the nodes use among themselves, and that names their keys in etcd."""
     epoch: Epoch
     """The newest epoch."""
-    registry_id: str | None
-    """If a restore of etcd was accepted, the cluster id that clients see since then."""
+    restored_id: str | None
+    """The id that the registry got when a restore of etcd was accepted, if that has happened."""
+
+    @property
+    def client_cluster_id(self) -> str:
+        """The cluster id that clients see. Until a restore, it is the log's random ``lineage``."""
+        return self.restored_id or f"{self.epoch.lineage:016x}"
 
 
 async def open_diskless_node(
@@ -55,21 +61,24 @@ async def open_diskless_node(
     ``new_node`` creates the node from the cluster id that clients see and a catalog. ``shut_out``
     has the identities, addresses and commands whose writes the node refuses.
     """
-    from waypost._server.engine.etcd.admission import require_secret
+    registry = await _find_registry(config, shut_out)
+    epoch = registry.epoch
+    # The catalog starts at the first version. Replaying the log raises it to the current one.
+    node = new_node(registry.client_cluster_id, Catalog(version=V1))
 
-    cluster, epoch, registry_id = await _find_registry(config, shut_out)
-    node = new_node(registry_id or f"{epoch.lineage:016x}", Catalog(version=V1))
-    # A new id for every process lets the peers distinguish it from an earlier one with this name.
-    hello = own_hello(config, node, cluster, generate_nid(), has_disk=False)
-    # The epoch does not list diskless nodes, so the engine runs under the id of a listed member.
-    me = Participant(min(epoch.members), node, hello)
-    external_logs = EtcdOnDemand(me, config.etcd, config.settings)
-
-    boot = Boot(epoch=epoch)
+    # The node has two ids. Its peers know it by a random one, which distinguishes it from an
+    # earlier process with this name. Its engine borrows the id of a member of the epoch, because
+    # an epoch does not list diskless nodes.
+    own_nid = generate_nid()
+    borrowed_nid = min(epoch.members)
+    hello = own_hello(config, node, registry.peer_cluster_id, own_nid, has_disk=False)
+    external_logs = EtcdOnDemand(
+        Participant(borrowed_nid, node, hello), config.etcd, config.settings
+    )
     engine = create_engine(
         config,
-        boot,
-        me=me.nid,
+        Boot(epoch=epoch),
+        me=borrowed_nid,
         lineage=epoch.lineage,
         applied=0,
         storage=None,
@@ -78,15 +87,7 @@ async def open_diskless_node(
         on_fatal=on_fatal,
     )
 
-    try:
-        assert external_logs.present is not None
-        await external_logs.present.enter(engine)
-        # The registry is new if nothing was written to it and no node is running.
-        is_new = not node.revision and not await external_logs.present.node_leases.read_alive()
-        require_secret(node)  # Another node may have secured the registry in the meantime.
-    except BaseException:
-        await engine.stop()
-        raise
+    is_new = await _replay_log(node, engine, external_logs)
 
     peers = Cluster(
         hello,
@@ -100,22 +101,59 @@ async def open_diskless_node(
         random=random,
     )
 
+    _start_serving(config, node, engine, peers, external_logs)
+
+    if is_new:  # A new registry has no older nodes, so it can use the newest version at once.
+        InitialVersion(node, NEWEST).start()
+    if registry.restored_id:
+        # Record the restore in the log, unless that has been done. The record marks the restored
+        # instances as unconfirmed.
+        node.restore.begin(node.cluster)
+        await node.restore.recorded()
+    return node
+
+
+async def _replay_log(node: Node, engine: MemberEngine, external_logs: EtcdOnDemand) -> bool:
+    """Apply the log in etcd to the node's catalog, or stop the engine if that fails.
+
+    Returns:
+        True if the registry is new, which means that its log is empty and no node is running.
+    """
+    from waypost._server.engine.etcd.admission import require_secret
+
+    try:
+        # ``present`` is the connection to the current epoch. It was created with the engine.
+        assert external_logs.present is not None
+        await external_logs.present.enter(engine)
+        is_new = not node.revision and not await external_logs.present.node_leases.read_alive()
+        require_secret(node)  # Another node may have secured the registry in the meantime.
+    except BaseException:
+        await engine.stop()
+        raise
+    return is_new
+
+
+def _start_serving(
+    config: NodeConfig,
+    node: Node,
+    engine: MemberEngine,
+    peers: Cluster,
+    external_logs: EtcdOnDemand,
+) -> None:
+    """Start the engine, then the delivery of new log entries to it, and then the node."""
     node.on_new_access.append(partial(_stop_without_secret, node, engine))
     engine.start()
     external_logs.attach(engine)
+
+    # Every instance, session and identity takes a serial number. A node secures the registry by
+    # itself only if the registry has never had any of them.
+    is_unused = node.catalog.serial == 0
     node.start(
         engine,
         peers,
         waits_until_secured=config.must_be_secured,
-        bootstraps_secured=config.must_be_secured and not node.catalog.serial,
+        bootstraps_secured=config.must_be_secured and is_unused,
     )
-
-    if is_new:
-        InitialVersion(node, NEWEST).start()
-    if registry_id:
-        node.restore.begin(node.cluster)
-        await node.restore.recorded()
-    return node
 
 
 async def _find_registry(config: NodeConfig, shut_out: tuple[str, ...]) -> _Registry:
@@ -139,11 +177,13 @@ async def _find_registry(config: NodeConfig, shut_out: tuple[str, ...]) -> _Regi
         may_create = not (config.must_be_secured or config.secret_file)
         find = partial(find_epoch, client, etcd.prefix, may_create=may_create)
         if config.accept_data_loss:
+            # Discard any log entry that cannot be applied. That starts a new epoch, so the newest
+            # epoch must be read again below. Only that epoch accepts a restore of etcd.
             cluster, epoch = await find()
             await discard_failed_entry(client, etcd.prefix, cluster, epoch, config.name, shut_out)
         cluster, epoch = await find(accept_restored=config.accept_data_loss)
-        registry_id = await read_registry_id(client, keys_of(etcd.prefix, cluster, epoch))
-    return _Registry(cluster, epoch, registry_id)
+        restored_id = await read_registry_id(client, keys_of(etcd.prefix, cluster, epoch))
+    return _Registry(cluster, epoch, restored_id)
 
 
 def _stop_without_secret(node: Node, engine: MemberEngine) -> None:

@@ -52,6 +52,8 @@ The timeout is long because the peer has to import gRPC, connect to etcd and sen
 """
 
 _decode_settings = msgspec.msgpack.Decoder(dict[str, str]).decode
+_ETCD_CLUSTER_ID: Final = ETCD
+"""The key in an epoch's settings that has the id of the etcd cluster."""
 
 
 class EpochChanges:
@@ -124,6 +126,7 @@ class EpochChanges:
 
         # Let the previous change take effect first.
         await poll_until(lambda: self._engine.member_status.released, RELEASE_S, self._clock)
+        # Revoke the keys of the nodes that it removed, because the next epoch will not list them.
         await self._security.record_nodes()
 
         while self._engine.member_status.epoch.number == after_epoch:
@@ -180,7 +183,7 @@ class EpochChanges:
                 "endpoints that refer to the same cluster on every node.",
                 field="etcd",
             )
-        return {**settings, ETCD: ids[0]}
+        return {**settings, _ETCD_CLUSTER_ID: ids[0]}
 
     async def _handle_preflight(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         require_disk(self._me)

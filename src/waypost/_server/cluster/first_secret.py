@@ -1,7 +1,15 @@
 """Load or create the cluster secret when a node starts.
 
-The secret comes from the data directory, a secret file or an invite. Otherwise, a new secret is
-generated.
+The first of these cases that applies gives the node its secret:
+
+1. The data directory has a secret. Any secret in the options must agree with it.
+2. ``--secret-file`` has a secret. A new node uses it, and an existing member only stages it.
+3. ``--join`` has an invite, which the node exchanges for the secret.
+4. The node is new and must be secured, so it generates a secret.
+5. Otherwise, the node runs without a secret.
+
+The *present* secret is the one in use. A *staged* secret is stored but not in use yet, and a
+*retired* secret has been replaced by a rotation. A *fingerprint* identifies a secret.
 """
 
 import asyncio
@@ -41,21 +49,34 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
         check_data_files(data_dir)
 
     identity = member_identity(data_dir)
-    # If a member has lost its key, fail instead of creating a new one. The other members accept
-    # only the key that they know.
-    had_secret = identity is not None and (identity.fingerprint or secret_path(data_dir).exists())
-    needs_known_key = identity and identity.has_peers and had_secret
-    if needs_known_key and not key_path(data_dir).exists():
-        raise lost_key(key_path(data_dir), "is missing")
+    if identity is not None:
+        _require_known_key(identity, data_dir)
 
     keys = NodeKeys(data_dir, config.name)
-    is_new = identity is None
     from_file = read_cluster_secret(config.secret_file) if config.secret_file else None
     if identity is not None and identity.fingerprint:
-        _verify_secret(keys, identity, from_file, data_dir)
+        _verify_or_repair_secret(keys, identity.fingerprint, from_file, data_dir)
 
+    await _choose_secret(config, keys, from_file, is_new=identity is None)
+    return keys
+
+
+def _require_known_key(identity: DirectoryIdentity, data_dir: str) -> None:
+    """Raise an error if a member has lost the private key by which its peers know it.
+
+    Nodes authenticate with their keys once the cluster has a secret. From then on, the peers would
+    reject a newly generated key.
+    """
+    has_had_secret = bool(identity.fingerprint) or secret_path(data_dir).exists()
+    if identity.has_peers and has_had_secret and not key_path(data_dir).exists():
+        raise lost_key(key_path(data_dir), "is missing")
+
+
+async def _choose_secret(
+    config: NodeConfig, keys: NodeKeys, from_file: ClusterSecret | None, *, is_new: bool
+) -> None:
+    """Apply the first matching case of the module docstring."""
     if keys.present is not None:
-        # The data directory has a secret, so the options must agree with it.
         if from_file is not None:
             _require_same(keys, from_file.fingerprint, config.data_dir, "--secret-file")
         if config.invite is not None:
@@ -65,48 +86,43 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
     elif from_file is not None:
         # The other nodes of this existing cluster may not have the secret yet. Store the secret
         # now, but don't use it until an operator runs 'waypost secure'.
-        await keys.stage(from_file)
-        keys.given = from_file
+        await keys.stage_given(from_file)
     elif config.invite is not None:
         await _obtain_secret_by_invite(config.invite, config.name, keys)
     elif config.must_be_secured and is_new:
         keys.use(ClusterSecret(generate_cluster_secret()))
 
-    return keys
 
-
-def _verify_secret(
-    keys: NodeKeys, identity: DirectoryIdentity, given: ClusterSecret | None, data_dir: str
+def _verify_or_repair_secret(
+    keys: NodeKeys, last_fingerprint: str, from_file: ClusterSecret | None, data_dir: str
 ) -> None:
-    """Check that the stored secret is the one that the node last used, or repair it.
+    """Check the stored secret against the fingerprint that the node had at its last start.
 
-    ``keys.present`` is the stored secret, and ``identity.fingerprint`` identifies the last used
-    one. ``given`` is from ``--secret-file``, and replaces a missing or wrong stored secret.
+    The secret from ``--secret-file`` can replace a missing or wrong stored secret.
     """
-    was_rotated = keys.was_used(identity.fingerprint)  # A newer secret has replaced the last one.
-    if keys.present is not None and (was_rotated or keys.fingerprint == identity.fingerprint):
+    has_rotated_since = keys.is_retired(last_fingerprint)
+    if keys.present is not None and (has_rotated_since or keys.fingerprint == last_fingerprint):
         return
 
-    if given is None or not _may_be_current(given.fingerprint, keys, identity):
+    if from_file is None or not _may_be_current(from_file.fingerprint, last_fingerprint, keys):
         what = "is missing" if keys.present is None else "is not the secret of this cluster"
         raise lost_secret(secret_path(data_dir), what)
 
     log.warning("Restoring %s from --secret-file.", secret_path(data_dir))
-    keys.present = None
-    keys.use(given, keys.previous)
+    keys.repair(from_file)
 
 
-def _may_be_current(fingerprint: str, keys: NodeKeys, identity: DirectoryIdentity) -> bool:
+def _may_be_current(fingerprint: str, last_fingerprint: str, keys: NodeKeys) -> bool:
     """Return True if a fingerprint can be that of the cluster's current secret."""
-    if keys.was_used(identity.fingerprint):
-        # The fingerprint after the rotation is unknown, so accept any that was not rotated out.
-        return not keys.was_used(fingerprint)
-    return fingerprint == identity.fingerprint
+    if keys.is_retired(last_fingerprint):
+        # The fingerprint after the rotation is unknown, so accept any that is not retired.
+        return not keys.is_retired(fingerprint)
+    return fingerprint == last_fingerprint
 
 
 def _require_same(keys: NodeKeys, fingerprint: str, data_dir: str, option: str) -> None:
-    """Raise ``Invalid`` unless an option names the current, a staged or a former secret."""
-    if keys.was_used(fingerprint):
+    """Raise ``Invalid`` unless an option names the present, a staged or a retired secret."""
+    if keys.is_retired(fingerprint):
         log.warning(
             "The secret in %s predates a rotation. The current secret is in %s.",
             option,

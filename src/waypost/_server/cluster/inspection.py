@@ -243,10 +243,11 @@ def _read_log(
             node=node,
             snap=snap,
             snap_epoch=epoch,
-            has_peers=True,
+            has_peers=True,  # Without peers, damage would be raised instead of listed.
             accept_data_loss=False,
         )
     except CorruptData as error:
+        # Without a log, the snapshot's epoch counts as known but not started, which is ``left``.
         return Boot(snap=snap, left=epoch), [error.message]
     return recovered.boot, list(recovered.notes)
 

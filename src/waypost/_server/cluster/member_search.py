@@ -15,7 +15,7 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Callable, Iterable
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from waypost._consensus.core.epoch import Peer
 from waypost._protocol.native.frames import encode_frame
@@ -115,7 +115,7 @@ class MemberSearch:
 
         while True:
             if is_due:
-                is_foreign = await self._identify(address)
+                is_foreign = await self._look_for_member(address) == "foreign"
                 if is_foreign and not was_foreign:
                     log.warning(
                         "The node at %s is not part of the cluster in this node's data directory. "
@@ -129,8 +129,12 @@ class MemberSearch:
             is_connected = any(hello.address == address for hello in self._peers.present)
             is_due = bool(self._missing()) and not is_connected
 
-    async def _identify(self, address: str) -> bool:
-        """Record which member is at an address. Return True if it belongs to another cluster."""
+    async def _look_for_member(self, address: str) -> Literal["ours", "foreign", "unknown"]:
+        """Record the missing member that is at an address, if there is one.
+
+        Return whose cluster the node at the address belongs to. The result is "unknown" if the node
+        is unreachable or has no cluster yet.
+        """
         me = self._peers.me
         request = BootstrapRequest(
             PEER_VERSION, me.nid, me.name, me.address, names=[], has_cluster=True
@@ -141,10 +145,11 @@ class MemberSearch:
             response, key = await send_request(address, frame, self._peers.keys)
         except (OSError, ValueError, WaypostError) as error:
             has_other_secret = isinstance(error, Invalid) and error.field == "secret"
-            return has_other_secret or isinstance(error, ssl.SSLCertVerificationError)
+            is_untrusted = isinstance(error, ssl.SSLCertVerificationError)
+            return "foreign" if has_other_secret or is_untrusted else "unknown"
 
         if response.cluster != me.cluster:
-            return bool(response.cluster)  # A node without any cluster is not foreign.
+            return "foreign" if response.cluster else "unknown"
 
         member = self._missing().get(response.nid)
         # A member without a recorded key is accepted with any key.
@@ -152,4 +157,4 @@ class MemberSearch:
             actual = response.addresses.get(response.nid, address)
             self._moves[response.nid] = _Move(member.address, actual)
             self._on_found()
-        return False
+        return "ours"

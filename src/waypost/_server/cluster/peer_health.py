@@ -89,7 +89,9 @@ def missing_members(listed: Collection[str], epoch: Epoch, me: int) -> Iterator[
     This is the case after a restore or a recovery, until the other nodes have joined.
     """
     members = epoch.members
-    was_shrunk = len(members) < len(epoch.sources)  # The sources are the previous members.
+    # Do not warn if an operator has just removed a member. ``sources`` has the members before that
+    # change. It is empty after a recovery, so a recovery does cause the warning.
+    was_shrunk = len(members) < len(epoch.sources)
     # A node that is still joining knows only the members that preceded it.
     if len(members) < len(listed) and me in members and not was_shrunk:
         missing = ", ".join(sorted(set(listed) - {peer.name for peer in members.values()}))

@@ -149,12 +149,12 @@ class Cluster:
     def _reconnect(self) -> None:
         """Tell the transport which nodes to stay connected to, and at which addresses."""
         address_of = self._search.address_of
-        peers = self._engine.peers
+        wanted = self._engine.peers
         if self._me.nid not in self._engine.members:
             # A learner also connects to the other learners, which the members introduce to it. A
             # member does not need to, because the learners connect to the members.
-            peers = self._health.introduced() | peers
-        self.peers.want({nid: address_of(nid, peer.address) for nid, peer in peers.items()})
+            wanted = self._health.introduced() | wanted
+        self.peers.want({nid: address_of(nid, peer.address) for nid, peer in wanted.items()})
 
     def _start(self, work: Coroutine[object, None, None], name: str) -> None:
         self._tasks.append(self._node.problems.watch(asyncio.create_task(work), name))
@@ -241,12 +241,11 @@ class Cluster:
 
     def last_contact_ns(self, name: str) -> int:
         """Return the time of the last message from the named node, or 0 if there was none."""
-        peers = self.peers
         nids = [nid for nid, peer in self._engine.members.items() if peer.name == name]
-        nids += [hello.nid for hello in peers.present if hello.name == name]
+        nids += [hello.nid for hello in self.peers.present if hello.name == name]
 
-        times_ns = [peers.departed_ns.get(name, 0)]
-        times_ns += [peers.last_contact_ns(nid) for nid in nids]
+        times_ns = [self.peers.departed_ns.get(name, 0)]
+        times_ns += [self.peers.last_contact_ns(nid) for nid in nids]
         return max(times_ns)
 
     @property
@@ -271,7 +270,7 @@ class Cluster:
 
         Return one target address for each client that should be redirected to another node.
         """
-        return self._client_counts.share(own)
+        return self._client_counts.report_and_rebalance(own)
 
     # New connections
 
@@ -281,7 +280,11 @@ class Cluster:
 
     @property
     def takes_plain(self) -> bool:
-        """True if this node accepts plaintext peers, which do not have the cluster secret."""
+        """True if this node accepts plaintext peers, which do not have the cluster secret.
+
+        An operator must have switched the secured registry back to open mode, and this node must
+        have stored that setting with its keys.
+        """
         return self._node.catalog.trust.is_reopened and self._node.keys.is_optional
 
     def validate_peer(self, nid: int, key: bytes) -> None:
@@ -327,8 +330,9 @@ class Cluster:
             name=self._me.name,
             cluster=cluster,
             epoch=epoch,
-            released=status.released,
+            released=status.released,  # Whether the epoch no longer needs the previous members.
             addresses=addresses,
+            # If this new registry has yet to enable authentication, the sender must also wait.
             bootstraps_secured=startup.bootstraps_secured and startup.waits_until_secured,
         )
         return peer_frames.encode(response)
@@ -377,7 +381,7 @@ class Cluster:
         self._health.send_report(src)
         self._engine.peer_connected(src)
 
-    def peer_left(self, src: int) -> None:
+    def peer_disconnected(self, src: int) -> None:
         """Fail the pending calls and any snapshot transfer to a peer that has disconnected."""
         self.calls.lost(src)
         self._health.round_trips.forget(src)
@@ -385,7 +389,7 @@ class Cluster:
         if self._replication is not None:
             self._replication.lost(src)
 
-    def peer_gone(self, src: int) -> None:
+    def peer_exited(self, src: int) -> None:
         """Notify the engine that a peer's process appears to have exited."""
         self._engine.peer_ended(src)
 

@@ -3,8 +3,9 @@
 Old backups are deleted only after a new one has been verified. Backups of other clusters or nodes
 are never deleted.
 
-Backups that are dated in the future are pruned separately. They must not displace new backups, but
-they cannot be deleted either, because the clock may be wrong now instead of when they were saved.
+Backups that are dated in the future form a second group, to which the retention policy applies
+separately. They thus cannot displace new backups. Nor are they all deleted, because the clock may
+be wrong now instead of when they were saved.
 """
 
 import asyncio
@@ -14,7 +15,7 @@ import time
 from collections.abc import Collection
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._consensus.storage.files import sync_to_disk
 from waypost._protocol.native.diagnostics import BackupSchedule
@@ -33,14 +34,23 @@ RETRY_S: Final = 60.0
 One minute is short enough to recover quickly and long enough not to flood the log with errors.
 """
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
-_DAY: Final = "%F"
-_WEEK: Final = "%G-%V"
-RETENTION: Final = {_STAMP: 12, _DAY: 7, _WEEK: 8}
-"""The number of backups to retain: the 12 most recent, 7 daily and 8 weekly backups.
+"""The format of the time in a backup's file name."""
 
-Each key is a ``strftime`` format that identifies a period. This policy covers about two months with
-at most 27 files.
-"""
+
+class _Retention(NamedTuple):
+    """Keep the newest backup of each of the latest ``periods`` periods that have one."""
+
+    period_format: str
+    """A ``strftime`` format that gives the same text for all times in one period."""
+    periods: int
+
+
+RETENTION: Final = (
+    _Retention(_STAMP, periods=12),  # Each backup is a period of its own.
+    _Retention("%F", periods=7),  # Days
+    _Retention("%G-%V", periods=8),  # Weeks
+)
+"""The 12 most recent, 7 daily and 8 weekly backups. At most 27 files cover about two months."""
 
 
 def worth_keeping(times: Collection[datetime], now: datetime) -> set[datetime]:
@@ -48,10 +58,10 @@ def worth_keeping(times: Collection[datetime], now: datetime) -> set[datetime]:
     past = {saved_at for saved_at in times if saved_at <= now}
     retained: set[datetime] = set()
     for group in (past, set(times) - past):
-        for period, count in RETENTION.items():
+        for period_format, periods in RETENTION:
             # A later backup replaces an earlier one of the same period.
-            newest = {saved_at.strftime(period): saved_at for saved_at in sorted(group)}
-            retained.update(list(newest.values())[-count:])
+            newest = {saved_at.strftime(period_format): saved_at for saved_at in sorted(group)}
+            retained.update(list(newest.values())[-periods:])
     return retained
 
 

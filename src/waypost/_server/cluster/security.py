@@ -119,7 +119,7 @@ class ClusterSecurity:
 
         if secret.fingerprint == previous:
             return []
-        if self._keys.was_used(secret.fingerprint):
+        if self._keys.is_retired(secret.fingerprint):
             raise Invalid(
                 "The cluster has used this secret before. Generate a new secret.", field="secret"
             )

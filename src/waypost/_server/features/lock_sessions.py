@@ -26,7 +26,7 @@ from waypost._server.catalog.lock_sessions import (
     session_of,
     unknown_lock_session,
 )
-from waypost._server.catalog.permissions import lock_session_id_of
+from waypost._server.catalog.session_ids import lock_session_id_of
 from waypost._server.catalog.tables.lock_sessions import LockSession, bound_check
 from waypost._server.registry.auth.principals import PRINCIPAL, require
 from waypost._server.registry.operations.services import NodeRegistry

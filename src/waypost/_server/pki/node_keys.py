@@ -125,7 +125,7 @@ class NodeKeys:
         """The secrets that peers may authenticate with, starting with the current secret."""
         return [secret for secret in (self.present, *self.staged.values()) if secret is not None]
 
-    def was_used(self, fingerprint: str) -> bool:
+    def is_retired(self, fingerprint: str) -> bool:
         """Return True if the fingerprint belongs to a secret that has been rotated out."""
         return fingerprint in self._retired
 
@@ -158,6 +158,16 @@ class NodeKeys:
         """
         self._store_switch(secret, previous or self.present)
         self._switch(secret, previous or self.present)
+
+    def repair(self, secret: ClusterSecret) -> None:
+        """Replace a missing or wrong present secret. Unlike ``use``, do not retire a wrong one."""
+        self.present = None
+        self.use(secret, self.previous)
+
+    async def stage_given(self, secret: ClusterSecret) -> None:
+        """Stage the secret from ``--secret-file``, and remember it for ``waypost secure``."""
+        await self.stage(secret)
+        self.given = secret
 
     def use_staged(self, fingerprint: str) -> None:
         """Switch to the staged secret with this fingerprint, if there is one.

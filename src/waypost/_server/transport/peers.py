@@ -61,11 +61,11 @@ class PeerListener(FrameListener, Protocol):
         """Handle a peer becoming reachable."""
         ...
 
-    def peer_left(self, src: int) -> None:
+    def peer_disconnected(self, src: int) -> None:
         """Handle the loss of the incoming connection from a peer. The peer may be down."""
         ...
 
-    def peer_gone(self, src: int) -> None:
+    def peer_exited(self, src: int) -> None:
         """Handle a peer that refuses connections, which indicates that its process has exited."""
         ...
 
@@ -338,7 +338,7 @@ class Peers:
             # The peer is not a known member, so close the outgoing connection too. The peer sends
             # its address again if it reconnects.
             self._update_links()
-        self._listener.peer_left(nid)
+        self._listener.peer_disconnected(nid)
 
     def link_up(self, link: PeerLink) -> None:
         """Notify the listener of a working link. A successor first replaces the old link."""
@@ -354,7 +354,7 @@ class Peers:
     def link_refused(self, link: PeerLink) -> None:
         """Notify the listener that the peer's address refuses connections."""
         if self._links.get(link.nid) is link:
-            self._listener.peer_gone(link.nid)
+            self._listener.peer_exited(link.nid)
 
     def random(self) -> float:
         """Return a random number for backoff jitter."""

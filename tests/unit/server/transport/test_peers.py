@@ -93,10 +93,10 @@ class PeerHarness:
     def peer_came(self, src: int) -> None:
         self.connected.append(src)
 
-    def peer_left(self, src: int) -> None:
+    def peer_disconnected(self, src: int) -> None:
         self.left.append(src)
 
-    def peer_gone(self, src: int) -> None:
+    def peer_exited(self, src: int) -> None:
         self.gone.append(src)
 
     def peer_out_of_reach(self, src: int) -> None:

@@ -12,7 +12,9 @@ from waypost._protocol.reports.traffic import CONSUMER_CHARS_MAX
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.api.native.watch import NativeWatch
-from waypost._server.catalog.permissions import denied_lookup, may_request, may_see_namespace
+from waypost._server.catalog.denials import denied_lookup
+from waypost._server.catalog.request_permissions import may_request
+from waypost._server.catalog.service_access import may_see_namespace
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import (

@@ -80,6 +80,10 @@ class CheckTable:
 
         The inner dicts are used as sets, here and in ``_owners``. Their values are always True.
         """
+        self._owners: dict[tuple[NodeName, str], dict[InstanceKey, bool]] = {}
+        """A derived index from (node, check id) to the instances that have such a check."""
+
+        # The remaining attributes only inform other modules of changes.
         self.changed: dict[InstanceKey | NodeName, None] | None = None
         """The instances and nodes whose checks have changed, or None if tracking is disabled.
 
@@ -92,8 +96,6 @@ class CheckTable:
         The table only invalidates the cache. It removes a node's version when the node's checks,
         its instances or their checks change. The cache is not replicated.
         """
-        self._owners: dict[tuple[NodeName, str], dict[InstanceKey, bool]] = {}
-        """A derived index from (node, check id) to the instances that have such a check."""
         self._reported: dict[CheckKey, bool] = {}
         """The dict that ``reported_at`` returns for the revision ``_reported_revision``."""
         self._reported_revision: Revision = 0
@@ -211,7 +213,10 @@ class CheckTable:
         return Silence("ttl" if is_instance_ttl else "check", heard_ms, lease_ms)
 
     def store(self, key: InstanceKey, checked: CheckedInstance | None) -> None:
-        """Replace an instance's entry, or remove it if ``checked`` is None."""
+        """Replace an instance's entry, or remove it if ``checked`` is None.
+
+        This method only updates the indexes. Use ``put`` to also compute the instance's health.
+        """
         states = () if checked is None else checked.checks
         if self.changed is not None and self.own(key) != states:
             self.changed[key] = None

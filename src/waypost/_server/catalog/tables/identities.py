@@ -5,6 +5,9 @@ authenticates nobody. Finally, it is *forgotten*.
 
 A *trust rule* lets programs log in with a JWT. The identities that it creates for them are called
 *workloads*.
+
+An identity's *stamp* is copied into its certificates for mutual TLS, and a new stamp invalidates
+them. An identity with an empty stamp, such as a revoked workload, may call no service.
 """
 
 import copy
@@ -120,10 +123,10 @@ class IdentityTable:
     def put(self, identity: Identity) -> None:
         """Add an identity, replacing any identity with the same name."""
         before = self.by_name.get(identity.name)
-        old_version = self.callers_version
+        old_version = self.callers_version  # Save it, because ``drop`` replaces it.
         self.drop(identity.name)
 
-        # ``drop`` has replaced ``callers_version``. Undo that if the permitted calls are the same.
+        # Keep the old ``callers_version`` if the permitted calls are the same.
         has_same_calls = (
             before is not None
             and before.stamp == identity.stamp

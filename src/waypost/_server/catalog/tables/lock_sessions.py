@@ -120,9 +120,10 @@ def split_check(reference: str) -> tuple[ServiceName | None, str]:
 def depends_on(lock_session: LockSession | OpenLockSession) -> list[str]:
     """Return references to the node and service checks whose failure ends a lock session.
 
-    ``ALIVE`` is the id of the check that shows whether a machine is alive. The plain id is skipped,
-    because a machine without an agent has no such check. For a machine with an agent, the session
-    stores the result of ``bound_check`` instead, which is not skipped.
+    The check ``ALIVE`` shows whether a machine is alive, and exists only if it has an agent:
+
+    - With an agent, the session refers to it as ``bound_check("", ALIVE)``, which is returned.
+    - Without an agent, the session has the plain id ``ALIVE``, which is left out.
     """
     checks = (*lock_session.node_checks, *lock_session.service_checks)
     return [reference for reference in checks if reference != ALIVE]

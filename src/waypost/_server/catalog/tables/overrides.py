@@ -91,8 +91,11 @@ class OverrideTable:
             enabled=deciding.enabled,
             meta=stored.meta | requested.meta,
             why=deciding.why if is_drained else "",
+            # Whether Eureka clients see the drained instance as DOWN.
             is_down=is_drained and deciding.is_down,
+            # A drain that is to survive a reboot stays so until the drain ends.
             is_lasting=is_drained and (stored.is_lasting or requested.is_lasting),
+            # A drain counts as inherited from the host until a command sets ``enabled`` itself.
             is_inherited=is_drained and stored.is_inherited and requested.enabled is None,
         )
 

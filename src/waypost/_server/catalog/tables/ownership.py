@@ -165,7 +165,7 @@ class OwnerTable:
                 change = 0
             add_count(self._by_kind, (tenant, kind), change)
 
-    def overrun(self, name: str, quota: Quota) -> Refused | None:
+    def refusal_if_over_quota(self, name: str, quota: Quota) -> Refused | None:
         """Return a refusal if an identity or its tenant already uses more than it may."""
         tenant = tenant_of(name)
         own = self.total_of(name)
@@ -180,11 +180,12 @@ class OwnerTable:
             # uses. Test this with that unit moved from its usage back to the free amount.
             if tenant != name:
                 own_used = getattr(own, field)
-                if not fair_room(free=limit - used + 1, held=own_used - 1):
+                room_before_last_unit = fair_room(free=limit - used + 1, held=own_used - 1)
+                if room_before_last_unit == 0:
                     return _refusal(name, f"{own_used} {field}", field, limit)
         return None
 
-    def excess(self, charges: dict[Resource, Share], quota: Quota) -> Refused | None:
+    def refusal_of_charges(self, charges: dict[Resource, Share], quota: Quota) -> Refused | None:
         """Return a refusal if the usage in ``charges`` would exceed the owner's quota or share.
 
         All entries in ``charges`` must have the same owner.

@@ -5,7 +5,7 @@ from typing import Any
 
 from waypost._protocol.native.commands import Refused
 from waypost._server.catalog.capture import Capture
-from waypost._server.catalog.history import Author, EntryChanges
+from waypost._server.catalog.history import Author
 from waypost._server.catalog.overlay import overlay
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost.errors import UnknownInstance, UnknownService
@@ -85,11 +85,11 @@ class ServiceTable:
     def __init__(self, by_name: dict[ServiceName, ServiceEntry] | None = None) -> None:
         self.by_name = {} if by_name is None else by_name
         self.silent: dict[InstanceKey, None] = {}
-        """An index of the suspect instances."""
+        """The instances that have gone silent, which ``Record.suspect`` marks. Used as a set."""
         self.instance_count = sum(map(len, self.by_name.values()))
         self.captures: list[Capture[ServiceName, ServiceEntry]] = []
         """The snapshots in progress, which need a copy of a service before it changes."""
-        self.changes = EntryChanges().changes
+        self.changes: list[tuple[ServiceName, ChangeKind, Author, Row]] = []
         """The changes of the log entry being applied, each as (service, kind, author, row)."""
         self.changed: dict[ServiceName, None] = {}
         """The services affected by ``changes``."""

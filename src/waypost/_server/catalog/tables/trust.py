@@ -1,4 +1,7 @@
-"""The cluster's trust state: secret fingerprints, invites and node keys."""
+"""The cluster's trust state: secret fingerprints, invites and node keys.
+
+In this module, a node's *key* is always the SHA-256 hash of its public key.
+"""
 
 from collections.abc import Mapping
 from typing import Protocol
@@ -16,7 +19,7 @@ class Invite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The name that the joining node must have, or "" to allow any name."""
     until_ms: int
     node_key: bytes = b""
-    """The public key of the node that used the invite.
+    """The key of the node that used the invite.
 
     The key is stored so that this node, but no other, can use the invite again to retry.
     """
@@ -67,13 +70,13 @@ class Trust(msgspec.Struct, frozen=True, array_like=True):
     """A map from each removed node's key to the configuration epoch of the removal."""
 
     def key_of(self, nid: int, members: Mapping[int, _Member]) -> bytes:
-        """Return the key hash that is recorded for a node, or b"" if there is none yet."""
+        """Return the key that is recorded for a node, or b"" if there is none yet."""
         if nid in members and members[nid].key:
             return members[nid].key
         return next((key for key, node in self.admitted.items() if node.nid == nid), b"")
 
     def validate_peer(self, nid: int, key: bytes, members: Mapping[int, _Member]) -> None:
-        """Raise ``Invalid`` unless ``key`` is an accepted public key for the node ``nid``.
+        """Raise ``Invalid`` unless ``key`` is an accepted key for the node ``nid``.
 
         A node without a recorded key is accepted, because it has already proved in the handshake
         that it knows the cluster secret.

@@ -29,7 +29,7 @@ from waypost._protocol.native.commands import (
     PurgeRevoked,
     PutTrustRule,
 )
-from waypost._server.catalog.permissions import denied
+from waypost._server.catalog.denials import denied
 from waypost._server.catalog.tables.ownership import LOCK_SESSION
 from waypost._server.features.access.access_loss import Loss
 from waypost._server.features.access.admin_requests import (

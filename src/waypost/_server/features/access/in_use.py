@@ -20,7 +20,7 @@ import msgspec
 from waypost._protocol.native.commands import Apply, Command
 from waypost._protocol.native.declarations import EntryChange
 from waypost._protocol.native.wire import encode
-from waypost._server.catalog.permissions import session_of
+from waypost._server.catalog.session_ids import session_of
 from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION
 from waypost._server.features.access.access_loss import Loss, loss_of
 from waypost._server.features.access.loss_effects import LossEffects

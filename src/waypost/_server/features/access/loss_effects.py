@@ -16,7 +16,8 @@ from waypost._protocol.access.identities import (
 from waypost._protocol.access.key_names import quoted_key
 from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.native.commands import CloseLockSession, DropKey, ReadKey
-from waypost._server.catalog.permissions import may, may_request
+from waypost._server.catalog.permissions import may
+from waypost._server.catalog.request_permissions import may_request
 from waypost._server.features.access.access_loss import Loss
 from waypost._server.registry.auth import needs
 from waypost._server.registry.auth.needs import Need

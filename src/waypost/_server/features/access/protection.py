@@ -28,7 +28,7 @@ from waypost._protocol.access.mutual_tls import (
 )
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import SetMutualTls
-from waypost._server.catalog.permissions import may_inspect
+from waypost._server.catalog.service_access import may_inspect
 from waypost._server.catalog.tables.identities import calls_of
 from waypost._server.features.access.inbound_reports import RELAY_NS, InboundReports, Reported
 from waypost._server.features.access.protection_problems import ProtectionProblems

@@ -16,7 +16,7 @@ from waypost._protocol.access.certificates import (
 from waypost._protocol.access.credentials import ANYONE
 from waypost._protocol.access.identities import Grants, Identity, may_register
 from waypost._protocol.access.mutual_tls import Signed, SignRequest
-from waypost._server.catalog.permissions import denied
+from waypost._server.catalog.denials import denied
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.node import Node
 from waypost.errors import Rejected, Unavailable

@@ -6,7 +6,7 @@ The *principal* is the sender of the current request.
 from collections.abc import Callable
 
 from waypost._client.settings.variables import NO_NAMESPACE
-from waypost._server.catalog.permissions import may_inspect
+from waypost._server.catalog.service_access import may_inspect
 from waypost._server.registry.auth.principals import PRINCIPAL, effective_identity
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.model import namespace_of

@@ -26,7 +26,8 @@ from waypost._protocol.reports.traffic import (
     TrafficReport,
     TrafficSource,
 )
-from waypost._server.catalog.permissions import denied, may_request
+from waypost._server.catalog.denials import denied
+from waypost._server.catalog.request_permissions import may_request
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.traffic.call_health import CallHealth
 from waypost._server.features.traffic.failing_routes import FailingRoutes

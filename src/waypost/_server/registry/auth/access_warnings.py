@@ -99,7 +99,7 @@ class AccessWarnings:
             return
 
         def is_outdated(_principal: Principal | None, _reason: str, fingerprint: str) -> bool:
-            return keys.was_used(fingerprint)
+            return keys.is_retired(fingerprint)
 
         for client in self._clients.select(is_outdated):
             yield (

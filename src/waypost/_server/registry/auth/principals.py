@@ -40,16 +40,10 @@ from waypost._protocol.native.commands import (
     Refused,
     encode_part,
 )
-from waypost._server.catalog.permissions import (
-    NEEDS_TOKEN,
-    denied,
-    denied_command,
-    may,
-    may_inspect,
-    may_request,
-    sees_one_namespace,
-    subject_of,
-)
+from waypost._server.catalog.denials import NEEDS_TOKEN, denied, denied_command
+from waypost._server.catalog.permissions import may, permission_cache_key
+from waypost._server.catalog.request_permissions import may_request
+from waypost._server.catalog.service_access import may_inspect, sees_one_namespace
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.pki.operator_token import NO_USER, operator_of
 from waypost._server.registry.auth.limits import Usage
@@ -162,7 +156,7 @@ class Principal:
         self._acts_for: ActFor | None = None
         """The cached value of ``acts_for``."""
         self._allowed: set[tuple[str, str]] = set()
-        """A cache of the commands allowed since the last ``refresh``, keyed by ``subject_of``."""
+        """The commands allowed since the last ``refresh``, keyed by ``permission_cache_key``."""
         self.refresh()
 
     @property
@@ -234,7 +228,7 @@ class Principal:
             return
 
         for command in commands:
-            cache_key = subject_of(command)
+            cache_key = permission_cache_key(command)
             if cache_key in self._allowed:
                 continue
             if not may(self.identity, command):

@@ -44,8 +44,9 @@ from waypost._protocol.native.commands import (
 from waypost._protocol.native.provider_wire import Drained, Outcomes
 from waypost._protocol.native.wire import Consistency, Holding, NodeStatus
 from waypost._server.catalog.leases import has_silent_session
-from waypost._server.catalog.permissions import may_inspect, may_request
+from waypost._server.catalog.request_permissions import may_request
 from waypost._server.catalog.rows import has_address_of
+from waypost._server.catalog.service_access import may_inspect
 from waypost._server.catalog.tables.sessions import LEASE_PREFIX
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
