@@ -78,7 +78,7 @@ class Deploy:
 
         source = self._fleet.lead_survey.source
         stored = self._fleet.lead.read_record().record or ApplicationRecord(source=source)
-        copies = [self._fleet.surveys[name].copy for name in self._fleet.trusted]
+        copies = [self._fleet.surveys[name].record_copy for name in self._fleet.trusted]
         record = repaired(stored, filter(None, copies))
 
         if options.is_removal:
@@ -217,13 +217,15 @@ class Deploy:
             beginning = Beginning(
                 deploy=self._writer.number,
                 revision=self._plan.attempt.release.revision,
-                confirmed=tuple(step.name for step in self._plan.steps if name in step.confirmed),
+                staying=tuple(
+                    step.name for step in self._plan.steps if name in step.running_old_version
+                ),
                 folders=tuple(release.folder for release in releases),
             )
             for program, cause in machine.begin(beginning).items():
                 self._releaser.restarts.setdefault(program, []).append(f"It {cause} on {name}.")
 
-        self._writer.adopt()
+        self._writer.place_running_versions()
 
     def _await_unrecorded_runs(self) -> None:
         """Wait for the jobs that an interrupted deploy has started.
@@ -277,7 +279,7 @@ class Deploy:
         if not retired:
             return
 
-        if late := self._schedule.wait_for(self._releaser.await_stop(retired)):
+        if late := self._schedule.wait_for(self._releaser.await_left_out_machines(retired)):
             self._reporter.warning(f"Some programs have not stopped yet on {listed(late)}.")
         self._writer.end_tokens(retired)
 

@@ -103,7 +103,7 @@ def survey_fleet(
     surveys = {name: machine.survey() for name, machine in by_name.items()}
     lead_name = next(iter(surveys))
     lead = surveys[lead_name]
-    lead_has_node = bool(lead.key)  # Only a machine with a node can compute the key.
+    lead_has_node = bool(lead.version_key)  # Only a machine with a node can compute the key.
     if not lead_has_node:
         raise Rejected(
             f"{lead_name} has no node, so it cannot apply the file. Begin --ssh with a machine "

@@ -97,7 +97,9 @@ class HealthChecks:
     def _is_needed_later(self, step: Step) -> bool:
         """Return True if a later step starts a program that depends on this one."""
         later_steps = self._plan.steps[self._plan.steps.index(step) + 1 :]
-        return any(later.batches and step.name in later.prerequisites for later in later_steps)
+        return any(
+            later.starts_replicas and step.name in later.prerequisites for later in later_steps
+        )
 
     def _may_recover(self, step: Step) -> bool:
         """Return True if unhealthy replicas may still become healthy by themselves.
@@ -112,6 +114,7 @@ class HealthChecks:
 
     def _await_unchanged(self, step: Step, since_s: float) -> Waiting[str]:
         """Give the replicas that stay time to start. Return their last obstacle, or ""."""
+        # A program that this deploy has started again gets as much time as a new version.
         patience_s = self._timeout_s if step.name in self._restarts else BOOT_S
 
         while obstacle := self._obstacle_of(step):
@@ -138,7 +141,7 @@ class HealthChecks:
 
     def _report_kept(self, step: Step) -> None:
         """Report that a program keeps its version, unless the step has changed some machine."""
-        if step.batches:
+        if step.starts_replicas:
             return
 
         if step.name in self._restarts:

@@ -1,4 +1,8 @@
-"""The programs that have been deployed on a machine, and how a user's words select among them."""
+"""The programs that have been deployed on a machine, and how a user's words select among them.
+
+A *source* is an application's name. A ``Mark`` is the note in a deploy's files, such as its systemd
+units, that names their application, program and version.
+"""
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -1,7 +1,8 @@
 """The part of ``waypost logs`` that runs on a machine, and reads its journal.
 
-A program can set any field of its entries, except those that begin with an underscore. Only those
-fields decide whose line an entry is. See systemd.journal-fields(7).
+A program can set any field of its entries, except those that begin with an underscore. The field
+``_SYSTEMD_UNIT`` therefore decides whose line an entry is. Only an entry from systemd itself
+(process 1) is trusted to name its unit in ``UNIT``. See systemd.journal-fields(7).
 """
 
 import itertools
@@ -80,7 +81,7 @@ class LineFilter:
 
 
 def serve(channel: Channel) -> None:
-    """Respond to one query, until the command ends or falls silent."""
+    """Respond to one query, until the client (``waypost logs``) ends or falls silent."""
     query = channel.expect(LogQuery)
     ended = queue.SimpleQueue[None]()  # Each of the two threads puts an item here when it ends.
     readers = ExitStack()  # Kills the journalctl processes, even while a thread reads from them.
@@ -94,12 +95,12 @@ def serve(channel: Channel) -> None:
             ended.put(None)
 
     def await_silence() -> None:
-        """Discard the command's heartbeats, until they stop or the input ends."""
-        commands = channel.incoming.fileno()
+        """Discard the client's heartbeats, until they stop or the input ends."""
+        client_input = channel.incoming.fileno()
         with suppress(OSError):
             while True:
-                readable, _, _ = select.select([commands], [], [], connection.SILENCE_S)
-                if not readable or not os.read(commands, CHUNK_BYTES):
+                readable, _, _ = select.select([client_input], [], [], connection.SILENCE_S)
+                if not readable or not os.read(client_input, CHUNK_BYTES):
                     break
         ended.put(None)
 

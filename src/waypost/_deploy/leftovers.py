@@ -4,6 +4,9 @@ A unit is needed if its version is *accepted*, so that a boot starts it, or if i
 which means that the current deploy has started it and not yet accepted it. Any other unit is a
 *leftover*, such as a replaced version or the trial of an interrupted deploy.
 
+Each unit's file has a ``Mark``, which names its program and version. A program also has one systemd
+target unit, whose mark describes the accepted version, and which is never a leftover.
+
 The unit of a job stays "active" after its process has succeeded. A job without a schedule is a
 *one-time job*, and only its units have a ``job_key``.
 """
@@ -46,8 +49,8 @@ class Leftovers:
 
         leftovers = dict[str, Mark]()
         for unit, mark in self._files.marks().items():
-            is_target = mark.accepted is not None
-            is_needed = is_target or Path(unit).stem in needed_stems
+            is_systemd_target = mark.accepted is not None
+            is_needed = is_systemd_target or Path(unit).stem in needed_stems
             if not is_needed and program in (None, mark.program):
                 leftovers[unit] = mark
         return leftovers
@@ -105,6 +108,8 @@ class Leftovers:
 def _is_ongoing_run(mark: Mark, state: UnitState) -> bool:
     """Return True if a job's process runs, or if a one-time job waits for its turn."""
     is_one_time = bool(mark.job_key)
+
+    # systemd regards a job's unit as starting until its process has exited.
     is_running = state.is_activating
     is_running_or_queued = state.is_starting
     return is_running_or_queued if is_one_time else is_running

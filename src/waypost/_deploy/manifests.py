@@ -47,7 +47,10 @@ class _Manifest(msgspec.Struct, frozen=True):
     files: dict[bytes, _File]
     """The files by their relative paths."""
     intact_since: int = 0
-    """The earliest revision whose files are all among these, with the same contents."""
+    """The earliest revision whose files are all among these, with the same contents.
+
+    If revision 2 has changed a file, and revision 3 has only added one, this is 2.
+    """
 
 
 class Comparison(msgspec.Struct, frozen=True):
@@ -73,7 +76,10 @@ class Manifests:
         """The result for each folder that was read, so that a deploy compares it only once."""
 
     def compare(self, folder: Path) -> Comparison | None:
-        """Compare a folder with its manifest, or return None if it has none. Change nothing."""
+        """Compare a folder with its manifest, or return None if it has none.
+
+        Nothing is written to disk, but a comparison is kept in ``_scans``.
+        """
         if folder not in self._scans:
             stored = self._read(folder)
             if stored is None:

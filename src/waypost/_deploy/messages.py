@@ -1,8 +1,20 @@
-"""The values that ``waypost deploy`` and its processes on the machines exchange.
+"""The values that ``waypost deploy`` (the command) and its processes on the machines exchange.
 
 A *program* is a service, a worker or a job, and is described by a *table* in the application's
-file. A *release* is a folder with that file and the code. Its *revision* grows when a deploy finds
-its files changed. The *record* is the registry's account of the application's deploys.
+file. A job without a schedule is a *one-time job*, which the deploy itself runs. A *release* is a
+folder with that file and the code. Its *revision* grows when a deploy finds its files changed. The
+*record* is the registry's account of the application's deploys.
+
+A deploy exchanges these values, in this order:
+
+1. Each machine returns a ``Survey`` of the release and of the versions that it has installed.
+2. The command sends each machine a ``Beginning``. The machine *confirms* the versions that stay, by
+   storing the deploy's number for them. Only a deploy with a higher number can then stop them.
+3. A machine starts a new version, and reports its state as a ``Trial``. For a service, the first
+   machine also fetches the registry's ``Verdict``.
+4. If the version is healthy, the machine *accepts* it, so that a boot starts it, and returns an
+   ``AcceptedVersion``.
+5. The first machine applies the file to the registry, and returns the ``Outcome``.
 """
 
 from typing import Annotated, Final, Literal
@@ -18,9 +30,12 @@ STEADY_S: Final = 10.0
 BOOT_S: Final = 30.0
 """How long an accepted version may take to become healthy after its start, as after a boot."""
 PROGRESS_S: Final = 10.0
-"""The longest time without a line, after which a pipeline's log would look stuck."""
+"""How often a long wait prints its progress, so that the log of a CI job does not look stuck."""
 TEXT_CHARS_MAX: Final = 256
-"""The length of a machine's text in the record. Longer ones could push out earlier releases."""
+"""The maximum length of a text that a machine reports for the record.
+
+The record forgets its oldest releases when it grows too large, which huge texts could provoke.
+"""
 
 _Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
 _Replicas = Annotated[int, msgspec.Meta(ge=1, le=MACHINE_REPLICAS_MAX)]
@@ -42,7 +57,7 @@ class AcceptedVersion(msgspec.Struct, frozen=True, kw_only=True):
     build: _Text = ""
     """The build of Waypost that the units run."""
     job_key: str = ""
-    """The key under which the record has a one-time job's success, or ""."""
+    """What a one-time job has run for, such as "version 3" or a folder. It runs once per key."""
 
     @property
     def runs_once(self) -> bool:
@@ -55,9 +70,12 @@ class ProgramSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     kind: ProgramKind
     service: str
-    """The name under which the program is declared."""
+    """The program's name in the registry, which includes the namespace."""
     version: str | None
-    """The table's version or "", or None if this machine's ``.env`` lacks one of its variables."""
+    """The ``version`` in the table, with its variables expanded, or "" if the table has none.
+
+    It is None if it uses a variable that this machine's ``.env`` lacks.
+    """
     machines: tuple[str, ...] | Literal["all"] | None
     """The host names on which the program runs, or None if the table does not say."""
     has_data: bool
@@ -79,9 +97,9 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A program of the file, with the variables of one machine."""
 
     label: _Text
-    """The table's version, or else the name of the release folder."""
+    """How the names of its versions begin: the table's ``version``, or else the folder's name."""
     is_pinned: bool
-    """Whether the table has a version, so that the program can stay in an earlier folder."""
+    """Whether the table sets ``version``, so that a new folder alone does not restart it."""
     digest: str
     """The hash of the definition. It depends on secrets, so it must not be stored or shown."""
     replicas: _Replicas
@@ -92,11 +110,16 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     is_canary: bool
     """Whether a new version of the service should be compared with the old one."""
     has_mtls: bool
+    """Whether the program runs with mutual TLS."""
     has_host: bool
+    """Whether the user has chosen its ``host``, so that a loopback address is no mistake."""
     has_data_folder: bool
     """Whether the folder for ``data = true`` exists."""
     has_user: bool = False
-    """Whether a deploy has created the program's user here. If not, no folder is its own yet."""
+    """Whether a deploy has created the program's user here.
+
+    If not, the program has never run here, so an existing data folder cannot be its own.
+    """
     missing_volumes: tuple[str, ...] = ()
     """The program's volumes that have no folder here."""
 
@@ -105,40 +128,44 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that a deploy must know about a machine before it changes anything."""
 
     source: str
+    """The application's name."""
     folder: str
     """The path of the release, without links."""
     file_digest: str
+    """The hash of the application's file, which must be the same on all machines."""
     comparison: Comparison | None
     """How the release's files have changed since its previous deploy here, if there was one."""
     specs: dict[str, ProgramSpec]
+    """All programs of the file."""
     local: dict[str, LocalSpec]
     """The programs that the file places on this machine."""
     unused_variables: tuple[str, ...]
     """The names in ``.env`` that no table uses."""
 
     accepted: dict[str, AcceptedVersion]
-    confirmed: dict[str, int]
+    """The version that this machine has accepted, by program."""
+    confirming_deploys: dict[str, int] = msgspec.field(name="confirmed")
     """The number of the deploy that last confirmed each accepted program."""
     damaged: tuple[str, ...]
-    """The accepted programs whose folders no longer hold the files that were judged."""
+    """The accepted programs whose release folders have changed since their acceptance."""
     unrecorded_runs: dict[str, dict[str, _Text]]
-    """The runs of each one-time job that an interrupted deploy has left, as versions by job key."""
-    holder: _Text
+    """The runs of one-time jobs that an interrupted deploy left, as {job: {job_key: version}}."""
+    token_holder: _Text = msgspec.field(name="holder")
     """The identity with which the machine obtains its programs' tokens, or "" for an admin."""
     namespace: str = ""
     """The namespace of the application, or "" for the default one."""
 
-    # The remaining fields are empty unless the machine can apply the file.
-    key: str = ""
+    # The remaining fields are empty unless the machine has an admin's access to the registry.
+    version_key: str = msgspec.field(default="", name="key")
     """The secret for the hashes in versions."""
     node_proof: str = ""
-    """A secret that only the machines with a node share."""
+    """A secret that only machines with a registry node know. The deploy trusts those machines."""
     nodes: int = 0
     """The number of the registry's members."""
     time_ms: int = 0
     """The machine's Unix time."""
-    copy: ApplicationRecord | None = None
-    """The machine's copy of the record."""
+    record_copy: ApplicationRecord | None = msgspec.field(default=None, name="copy")
+    """The machine's copy of the record, which repairs a record that is lost or out of date."""
 
 
 class Beginning(msgspec.Struct, frozen=True, kw_only=True):
@@ -148,8 +175,8 @@ class Beginning(msgspec.Struct, frozen=True, kw_only=True):
     """The deploy's number."""
     revision: int
     """The revision of the release folder."""
-    confirmed: tuple[str, ...]
-    """The accepted programs that should keep running here."""
+    staying: tuple[str, ...] = msgspec.field(name="confirmed")
+    """The accepted programs that should keep running here, and which the machine confirms."""
     folders: tuple[str, ...]
     """The releases that the record remembers, with the latest accepted one last."""
 
@@ -174,6 +201,7 @@ class Verdict(msgspec.Struct, frozen=True):
     """The registry's view of some new instances."""
 
     state: Literal["unknown", "unhealthy", "canary", "accepted", "rejected"]
+    """A ``canary`` is a version that the registry is still comparing with the old one."""
     why: str = ""
     phase: str = ""
     """The step of a canary, or "passed" for a version that was compared and accepted."""

@@ -75,7 +75,9 @@ class OneOffProcess:
         # systemd's stop signal also reaches the command, whose end this process must report.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
-        os.dup2(stderr, 2)  # The user must see the proxy's warnings.
+        # This process also runs the proxy for the command's upstreams, whose warnings the user must
+        # see.
+        os.dup2(stderr, 2)
         for descriptor in {stdin, stdout, stderr}:
             os.close(descriptor)
 

@@ -1,7 +1,7 @@
 """The part of ``waypost exec`` that runs as root on a machine.
 
     waypost exec ── ssh ── this module ── socket ── waypost run --one-off ── the command
-                           (root)                   (a transient unit of the program)
+    (the client)           (root)                   (a transient unit of the program)
 
 The transient unit has the settings of the accepted version's own unit, so both have the same user,
 mounts and restrictions. It has no file among the application's units, so a deploy never sees it.
@@ -48,7 +48,7 @@ _OWN_SETTINGS: Final = {
 
 
 def serve(channel: Channel) -> None:
-    """Start a unit for the program that the command chooses, and stop it with the connection."""
+    """Start a unit for the program that the client chooses, and stop it with the connection."""
     assert sys.platform != "win32"
     program = channel.expect(Enter).program
     unit = f"{program.account}@{_ONE_OFF_VERSION}-{secrets.token_hex(4)}.service"
@@ -144,15 +144,15 @@ def _start(program: DeployedProgram, unit: str) -> socket.socket:
 
 
 def _relay(channel: Channel, unit_socket: socket.socket) -> None:
-    """Copy both ways, until the unit has ended, or the command has ended or fallen silent."""
+    """Copy both ways, until the unit has ended, or the client has ended or fallen silent."""
     ended = queue.SimpleQueue[None]()
-    commands = channel.incoming.fileno()
+    client_input = channel.incoming.fileno()
     unit_socket.settimeout(connection.SILENCE_S)  # Give up on a unit that stops reading.
 
     def to_unit() -> None:
         with suppress(OSError):
-            while _wait_readable(commands, connection.SILENCE_S):
-                data = os.read(commands, CHUNK_BYTES)
+            while _wait_readable(client_input, connection.SILENCE_S):
+                data = os.read(client_input, CHUNK_BYTES)
                 if not data:
                     break
                 with suppress(ConnectionError):  # The unit's last output is still on its way.

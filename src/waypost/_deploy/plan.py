@@ -4,16 +4,15 @@ A *survey* is a machine's description of the release and of its installed versio
 the registry's account of the application's earlier deploys. A *step* changes one program on all
 machines. The *lead* is the deploy's first machine, whose survey describes the application's file.
 
-A version's name is a label and a hash, as in "r2-67607c". A machine starts a program anew whenever
-that name changes. To force that for an unchanged program, the planner changes the name: through the
-hash if the program's folder is damaged (a *relocation*), or through the label for ``--restart``.
+A version is *accepted* on a machine once a deploy has found it healthy there. It is *superseded* if
+it is still installed, but a later deploy has replaced or moved the program. A *canary* is a new
+version that the registry compares with the old one. A *one-time job* is a job without a schedule.
 """
 
-import hmac
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
-from waypost._deploy import data_checks, restarts
+from waypost._deploy import data_checks, restarts, versioning
 from waypost._deploy.fleet import Fleet
 from waypost._deploy.messages import AcceptedVersion, LocalSpec, ProgramSpec
 from waypost._deploy.record import (
@@ -25,12 +24,7 @@ from waypost._deploy.record import (
 )
 from waypost._deploy.step import Step
 from waypost._deploy.step_order import release_order, rollback_order
-from waypost._protocol.native.applications import (
-    VERSION_DIGITS,
-    ApplicationRecord,
-    RecordedProgram,
-    identity_of,
-)
+from waypost._protocol.native.applications import ApplicationRecord, RecordedProgram, identity_of
 from waypost.errors import Invalid, did_you_mean
 from waypost.model import namespace_of, qualified
 
@@ -39,7 +33,7 @@ class Plan(NamedTuple):
     """Everything that a deploy intends to do, with its steps in their order."""
 
     record: ApplicationRecord
-    """The record before the deploy, with the successes that only a machine knew."""
+    """The record before the deploy, plus the job runs that an interrupted deploy did not record."""
     attempt: Attempt
     steps: list[Step]
     warnings: list[str]
@@ -59,10 +53,10 @@ def make_plan(
     Args:
         fleet: The machines, of which only the surveys are used.
         record: The application's record.
-        leaves_data: The programs with data that may move, end, or start with another folder.
-        anyway: Whether an accepted folder may have changed.
-        skips_canaries: Whether every new version only has to become healthy.
-        restarted: The programs whose processes are replaced even if nothing has changed.
+        leaves_data: The programs whose data the user allows to be left behind (``--leave-data``).
+        anyway: Whether the user allows changes in an already deployed folder (``--anyway``).
+        skips_canaries: Whether every new version only has to become healthy (``--now``).
+        restarted: The programs to start again even if nothing has changed (``--restart``).
     """
     _check_namespace(record, fleet.lead_survey.namespace)
     _check_placement(fleet)
@@ -123,8 +117,8 @@ def _check_placement(fleet: Fleet) -> None:
 class _Planner:
     """Makes the step of each program.
 
-    While it does so, it collects ``warnings``, and adds to ``record`` the successes of one-time
-    jobs that only a machine knew.
+    While it does so, it collects ``warnings``, and adds to ``record`` the successful runs of
+    one-time jobs that an interrupted deploy did not record.
     """
 
     def __init__(
@@ -166,8 +160,10 @@ class _Planner:
         if spec.runs_once:
             return self._with_pending_runs(step)
 
-        step = self._with_batches(self._with_restarts(step))
-        if name in self._restarted:
+        is_restarted = name in self._restarted
+        step = versioning.with_restart_numbers(step, self.record, is_restarted=is_restarted)
+        step = self._with_batches(step)
+        if is_restarted:
             self._warn_about_restart(step)
         return step
 
@@ -203,8 +199,8 @@ class _Planner:
     def _with_versions(self, step: Step) -> Step:
         """Set the version for each machine.
 
-        If an unchanged version runs from a folder whose files have changed, it gets a new name, so
-        that it starts again from this release's folder.
+        If a version would stay, but the files in its folder have changed, the program is
+        *relocated*: its version gets a new name, so that it starts from this release's folder.
         """
         recorded = self.record.programs.get(step.name)
         relocations = recorded.relocations if recorded else 0
@@ -232,36 +228,13 @@ class _Planner:
         )
 
     def _versions_of(self, name: str, relocations: int) -> dict[str, str]:
-        """Return a program's version on each of its machines, as a label followed by a hash."""
-        key = self._fleet.lead_survey.key.encode()
-
-        versions = dict[str, str]()
-        for machine, local in self._local_specs(name).items():
-            # The code is not hashed, because each machine may have built its own. A counter takes
-            # its place: the folder's revision, or the relocations if the table sets a version.
-            counter = relocations if local.is_pinned else self._attempt.release.revision
-            digest = hmac.digest(key, f"{local.digest} {counter}".encode(), "sha256")
-            version = f"{local.label}-{digest.hex()[:VERSION_DIGITS]}"
-            versions[machine] = restarts.original_of(version)
-        return versions
-
-    def _with_restarts(self, step: Step) -> Step:
-        """Add the restart number to each version, as in "r2.restart1-67607c".
-
-        A version that was restarted before keeps its latest number. ``--restart`` takes the next
-        one.
-        """
-        known = self._known_versions(step)
-        rejected = self.record.rejections.get(step.name, ())
-        installed = {restarts.original_of(accepted.version) for accepted in step.old.values()}
-
-        versions = dict[str, str]()
-        for machine, version in step.versions.items():
-            if step.name in self._restarted and version in installed:
-                versions[machine] = restarts.next_restart(version, (*known, *rejected))
-            else:
-                versions[machine] = restarts.latest_restart(version, known)
-        return step._replace(versions=versions)
+        """Return the name of a program's version on each of its machines."""
+        key = self._fleet.lead_survey.version_key
+        revision = self._attempt.release.revision
+        return {
+            machine: versioning.version_name(local, key, revision=revision, relocations=relocations)
+            for machine, local in self._local_specs(name).items()
+        }
 
     def _warn_about_restart(self, step: Step) -> None:
         if step.old and not step.is_restart:
@@ -273,18 +246,15 @@ class _Planner:
                 f"{step.name} has data or a fixed port, so it stops before it starts again."
             )
 
-    def _known_versions(self, step: Step) -> set[str]:
-        """Return the versions of a program that any machine has accepted."""
-        versions = {accepted.version for accepted in step.old.values()}
-        if recorded := self.record.programs.get(step.name):
-            versions.update(recorded.history)
-        return versions
-
     def _with_batches(self, step: Step) -> Step:
-        """Choose the machines on which a service, a worker or a scheduled job changes."""
+        """Choose the machines on which a service, a worker or a scheduled job changes.
+
+        The machines of one *batch* start their replicas together, and the batches take turns.
+        """
         local_specs = self._local_specs(step.name)
 
-        batches = dict[str, list[str]]()
+        batches = list[list[str]]()
+        batch_of_version = dict[str, list[str]]()
         stops_first = False
         for machine, local in local_specs.items():
             version = step.versions[machine]
@@ -292,11 +262,15 @@ class _Planner:
             if before and before.version == version and before.replicas == local.replicas:
                 continue  # Nothing changes on this machine.
 
-            # A job, or a program that must stop first, changes on one machine at a time. Other
-            # machines form one batch per version, because two canaries would end each other.
-            is_alone = local.stops_first or step.kind == "job"
-            batch_key = machine if is_alone else version
-            batches.setdefault(batch_key, []).append(machine)
+            # Machines share a batch only if they get the same version, because the registry runs
+            # only one rollout of a service at a time.
+            if local.stops_first or step.kind == "job":
+                batches.append([machine])
+            elif version in batch_of_version:
+                batch_of_version[version].append(machine)
+            else:
+                batch_of_version[version] = [machine]
+                batches.append(batch_of_version[version])
 
             if local.stops_first and before is not None:
                 stops_first = True
@@ -304,7 +278,7 @@ class _Planner:
         why_no_canary = self._why_no_canary(step)
 
         return step._replace(
-            batches=list(batches.values()),
+            batches=batches,
             is_canary=not why_no_canary,
             why_no_canary=why_no_canary if step.old else "",
             stops_first=stops_first,
@@ -312,7 +286,8 @@ class _Planner:
 
     def _why_no_canary(self, step: Step) -> str:
         """Return the reason why a version starts without a canary, or "" if it has one."""
-        judged = {restarts.original_of(version) for version in self._known_versions(step)}
+        known = versioning.known_versions(step, self.record)
+        judged = {restarts.original_of(version) for version in known}
         wanted = {restarts.original_of(version) for version in step.versions.values()}
         is_new = any(version not in judged for version in wanted)
         wants_canary = any(local.is_canary for local in self._local_specs(step.name).values())
@@ -363,7 +338,7 @@ class _Planner:
         return step._replace(versions=versions, batches=batches, leaving=leaving, job_key=key)
 
     def _adopt_successes(self, step: Step, key: str) -> None:
-        """Add the successes that an interrupted deploy has not recorded."""
+        """Record the job's successful runs that the machines report and the record may lack."""
         for machine, accepted in step.old.items():
             # A machine without a registry node is not trusted, and could claim a success to make
             # another machine skip the job. Believe it only about the run that it must perform now.
@@ -389,6 +364,6 @@ def _data_problems(step: Step, fleet: Fleet, record: ApplicationRecord) -> list[
 
     after = set(step.versions) if step.has_data else set[str]()
     return [
-        *data_checks.data_problems(fleet, step.name, before, after, is_removed=step.spec is None),
+        *data_checks.data_problems(fleet, step.name, before, after, is_removed=step.is_removed),
         *data_checks.volume_problems(fleet, record, step.name),
     ]

@@ -1,40 +1,28 @@
-"""Reads an application's record for a deploy, and keeps it small. This module performs no I/O.
+"""Reads an application's record for a deploy. This module performs no I/O.
 
 The *record* is the registry's account of an application's deploys. Each machine with a node keeps a
 *copy* of it. A *release* is a folder, whose *revision* grows when a deploy finds its files changed.
+A release is *accepted* once a deploy of it has succeeded.
 
 A *one-time job*, such as a migration, runs once for each *key*, which is its version or else the
 release folder. ``record.successes[job][key]`` lists the machines on which it has succeeded.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Final, NamedTuple, TypeVar
+from typing import NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
+from waypost._deploy.manifests import Comparison
 from waypost._deploy.messages import Survey
 from waypost._protocol.native.applications import (
-    RECORD_BYTES_MAX,
     ApplicationRecord,
     Confirmation,
-    RecordedProgram,
     RecordedRelease,
     environment_of,
     supersession_of,
 )
 from waypost.errors import Invalid, Rejected
-
-_HISTORY_MAX: Final = 100
-"""The number of releases that a record remembers. Teams keep far fewer folders."""
-_REJECTIONS_MAX: Final = 10
-"""The number of rejections to remember for a service. The registry remembers as many."""
-_NAMES_MAX: Final = 50
-"""The number of lost machines, removed programs or rejected services that a record remembers."""
-_JOBS_MAX: Final = 200
-"""The number of one-time jobs that a record remembers, which allows a new name in each release."""
-
-_T = TypeVar("_T")
 
 
 class Attempt(NamedTuple):
@@ -43,7 +31,7 @@ class Attempt(NamedTuple):
     release: RecordedRelease
     """The folder's entry, with the revision that this deploy releases."""
     is_rollback: bool
-    """Whether the folder was accepted before one from which programs run now."""
+    """Whether the folder is an accepted release that is older than one that is running now."""
     is_changed: bool
     """Whether the files differ from those of the folder's previous deploy."""
 
@@ -63,12 +51,18 @@ def repaired(stored: ApplicationRecord, copies: Iterable[ApplicationRecord]) -> 
 
 
 def _releases_of(oldest_first: Iterable[ApplicationRecord]) -> tuple[RecordedRelease, ...]:
-    """Return the releases of all records, with the accepted ones in the order of acceptance."""
+    """Return the releases of all records, with the accepted ones first.
+
+    The accepted releases are in the order of their first acceptance, and the failed ones in the
+    order of their latest attempt. A release counts as accepted if any record says so.
+    """
     accepted = dict[str, RecordedRelease]()
     failed = dict[str, RecordedRelease]()
 
     for record in oldest_first:
         for release in record.releases:
+            # A failed release loses its old position. An accepted one keeps it, because assigning
+            # to an existing key does not change the order of a dictionary.
             failed.pop(release.folder, None)
             if release.is_accepted or release.folder in accepted:
                 accepted[release.folder] = replace(release, is_accepted=True)
@@ -84,7 +78,7 @@ def with_success(
     earlier = record.successes.get(name, {})
     all_machines = tuple(sorted({*earlier.get(key, ()), *machines}))
 
-    # Move the job to the end of the dictionary, because ``bounded`` drops the first entries.
+    # Move the job to the end of the dictionary, because a full record drops the first entries.
     successes = dict(record.successes)
     successes.pop(name, None)
     successes[name] = earlier | {key: all_machines}
@@ -92,8 +86,8 @@ def with_success(
 
 
 def is_superseded(record: ApplicationRecord, machine: str, survey: Survey, name: str) -> bool:
-    """Return True if a machine has accepted a program that the record does not let it run."""
-    if name not in survey.confirmed:
+    """Return True if a machine has a program installed that a later deploy replaced or moved."""
+    if name not in survey.confirming_deploys:
         return False
 
     own = Confirmation(
@@ -101,7 +95,7 @@ def is_superseded(record: ApplicationRecord, machine: str, survey: Survey, name:
         program=name,
         machine=machine,
         version=survey.accepted[name].version,
-        deploy=survey.confirmed[name],
+        deploy=survey.confirming_deploys[name],
     )
     return supersession_of(record, own) is not None
 
@@ -140,42 +134,23 @@ def attempt_of(
 ) -> Attempt:
     """Return a folder's revision, and whether its deploy is a rollback or has changed files.
 
-    Each machine's survey compares the folder's files with those of its previous deploy there.
+    ``surveys`` has each machine's report, which compares the folder's files with those of its
+    previous deploy there.
 
     Raises:
         Rejected: The folder was accepted with other files, and ``anyway`` is not set.
     """
-    comparisons = {name: survey.comparison for name, survey in surveys.items() if survey.comparison}
-    release = _release_of(record, folder)
-    if release is None:
-        # The record may have been lost, but a folder's revision must not go back.
-        lead_comparison = next(iter(surveys.values())).comparison
-        revision = lead_comparison.revision if lead_comparison else 0
-        release = RecordedRelease(folder=folder, revision=revision)
-
+    release = _release_of(record, folder) or _unrecorded_release(folder, surveys)
     if is_removal:  # A removal runs none of the folder's files.
         return Attempt(release, is_rollback=False, is_changed=False)
 
-    is_changed = False
-    for machine, comparison in comparisons.items():
-        if comparison.revision != release.revision:  # The machine has missed a deploy.
-            continue
+    comparisons = _comparisons_with(release.revision, surveys)
+    if release.is_accepted and not anyway:
+        _refuse_changed_files(folder, comparisons)
 
-        if release.is_accepted and comparison.changed_file and not anyway:
-            raise Rejected(
-                f"{machine}: {folder}/{comparison.changed_file} has changed since this folder was "
-                "deployed. Put the new code into a new folder. To run the changed folder without "
-                "repeating its jobs, add --anyway."
-            )
-
-        # An added file counts only in a folder that was never accepted, where it may be the fix.
-        is_corrected = comparison.has_added_files and not release.is_accepted
-        if is_corrected or comparison.changed_file:
-            is_changed = True
-
-    if is_changed:
-        release = replace(release, revision=release.revision + 1)
-    return Attempt(release, _is_rollback(record, folder), is_changed)
+    is_changed = any(_is_change(comparison, release) for comparison in comparisons.values())
+    revision = release.revision + 1 if is_changed else release.revision
+    return Attempt(replace(release, revision=revision), _is_rollback(record, folder), is_changed)
 
 
 def _release_of(record: ApplicationRecord, folder: str) -> RecordedRelease | None:
@@ -185,82 +160,53 @@ def _release_of(record: ApplicationRecord, folder: str) -> RecordedRelease | Non
     return None
 
 
+def _unrecorded_release(folder: str, surveys: Mapping[str, Survey]) -> RecordedRelease:
+    """Return the entry for a folder that the record does not have.
+
+    The record may have been lost, but a folder's revision must not go back. The revision is
+    therefore taken from the deploy's first machine, which has a node and is always trusted.
+    """
+    first_survey = next(iter(surveys.values()))
+    revision = first_survey.comparison.revision if first_survey.comparison else 0
+    return RecordedRelease(folder=folder, revision=revision)
+
+
+def _comparisons_with(revision: int, surveys: Mapping[str, Survey]) -> dict[str, Comparison]:
+    """Return the comparisons by machine, except where a machine has missed the given revision."""
+    comparisons = dict[str, Comparison]()
+    for machine, survey in surveys.items():
+        if survey.comparison and survey.comparison.revision == revision:
+            comparisons[machine] = survey.comparison
+    return comparisons
+
+
+def _refuse_changed_files(folder: str, comparisons: Mapping[str, Comparison]) -> None:
+    for machine, comparison in comparisons.items():
+        if comparison.changed_file:
+            raise Rejected(
+                f"{machine}: {folder}/{comparison.changed_file} has changed since this folder was "
+                "deployed. Put the new code into a new folder. To run the changed folder without "
+                "repeating its jobs, add --anyway."
+            )
+
+
+def _is_change(comparison: Comparison, release: RecordedRelease) -> bool:
+    """Return True if a machine's comparison gives a release a new revision."""
+    # An added file counts only in a folder that was never accepted, where it may be the fix.
+    is_corrected = comparison.has_added_files and not release.is_accepted
+    return is_corrected or bool(comparison.changed_file)
+
+
 def _is_rollback(record: ApplicationRecord, folder: str) -> bool:
-    """Return True if a folder was accepted before one from which programs run now."""
+    """Return True if a folder is an accepted release that is older than one that is running now."""
     accepted = [release.folder for release in record.releases if release.is_accepted]
     if folder not in accepted:
         return False
 
     # Programs run from the current folder, if any, and from those of unfinished deploys.
     running = [other for other in (record.current, *record.unfinished) if other]
-    up_to_folder = accepted[: accepted.index(folder) + 1]
-    return any(other not in up_to_folder for other in running)
-
-
-def bounded(record: ApplicationRecord) -> ApplicationRecord:
-    """Forget the oldest facts, halving the length of the histories until the record fits."""
-    count = _HISTORY_MAX
-    while True:
-        shortened = _with_history(record, count)
-        if count == 1 or len(msgspec.msgpack.encode(shortened)) <= RECORD_BYTES_MAX:
-            return shortened
-        count //= 2
-
-
-def _with_history(record: ApplicationRecord, count: int) -> ApplicationRecord:
-    """Return a record whose histories of releases and versions have at most ``count`` items."""
-    # Failed attempts must not push out the releases to which a team can go back.
-    accepted = [release for release in record.releases if release.is_accepted][-count:]
-    failed = [release for release in record.releases if not release.is_accepted][-count:]
-    folders = {release.folder for release in (*accepted, *failed)}
-
-    rejections = {name: versions[-_REJECTIONS_MAX:] for name, versions in record.rejections.items()}
-    return replace(
-        record,
-        releases=(*accepted, *failed),
-        unfinished=record.unfinished[-count:],
-        programs=_shortened_programs(record, count),
-        successes=_shortened_successes(record, folders, count),
-        rejections=_latest(rejections, _NAMES_MAX),
-    )
-
-
-def _shortened_programs(record: ApplicationRecord, count: int) -> dict[str, RecordedProgram]:
-    """Return the deployed programs and the latest removed ones, with ``count`` versions each."""
-    deployed = dict[str, RecordedProgram]()
-    removed = dict[str, RecordedProgram]()
-    for name, program in record.programs.items():
-        retired = _latest(program.retired, _NAMES_MAX)
-        shortened = replace(program, retired=retired, history=program.history[-count:])
-        if program.machines or program.data or program.volumes:
-            deployed[name] = shortened
-        elif retired:
-            removed[name] = shortened
-
-    return deployed | _latest(removed, _NAMES_MAX)
-
-
-def _shortened_successes(
-    record: ApplicationRecord, folders: set[str], count: int
-) -> dict[str, dict[str, tuple[str, ...]]]:
-    """Return each job's successes in some folders, and those of its latest ``count`` versions."""
-    successes = dict[str, dict[str, tuple[str, ...]]]()
-    for name, machines_by_key in record.successes.items():
-        of_folders = {key: machines for key, machines in machines_by_key.items() if key in folders}
-        of_versions = {
-            key: machines for key, machines in machines_by_key.items() if not _is_folder(key)
-        }
-        if of_folders or of_versions:
-            successes[name] = of_folders | _latest(of_versions, count)
-
-    return _latest(successes, _JOBS_MAX)
-
-
-def _is_folder(key: str) -> bool:
-    """Return True if the key of a success is the absolute path of a folder, and not a version."""
-    return key[0] == "/"
-
-
-def _latest(values: dict[str, _T], count: int) -> dict[str, _T]:
-    """Return the last ``count`` items of a dictionary."""
-    return dict(list(values.items())[-count:])
+    for other in running:
+        is_newer = other not in accepted or accepted.index(other) > accepted.index(folder)
+        if is_newer:
+            return True
+    return False

@@ -9,10 +9,12 @@ the other way round: the record forbids it on its old machines before it starts 
 
 Terms:
 
+- A machine has *accepted* a version once a deploy has found it healthy there. A whole release is
+  accepted once a deploy of it has succeeded.
 - A *placement* says which version of a program a machine runs. It is *retired* when the program
-  must stop there.
+  must stop there, and *forgotten* when the machine has uninstalled the program.
 - A *departure* tells the registry to revoke the token of a program on a machine.
-- A machine is *absent*, or left out, if the record has it but this deploy does not.
+- A machine is *absent* if the record has it, but this deploy leaves it out.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -20,10 +22,12 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from waypost._deploy import placements
 from waypost._deploy.fleet import Fleet
 from waypost._deploy.messages import AcceptedVersion
 from waypost._deploy.plan import Plan
-from waypost._deploy.record import bounded, with_success
+from waypost._deploy.record import with_success
+from waypost._deploy.record_limits import bounded
 from waypost._deploy.step import Step
 from waypost._protocol.native.application_requests import validate_put_application
 from waypost._protocol.native.applications import (
@@ -38,12 +42,26 @@ from waypost.errors import WaypostError
 
 
 class RecordWriter:
-    """The record as one deploy changes it. Each public method ends with a write.
+    """The record as one deploy changes it. Each public method writes its changes at once.
+
+    A deploy calls the methods in this order:
+
+    1. ``open`` claims the deploy's number.
+    2. ``place_running_versions`` places the versions that the machines already run.
+    3. For each program:
+
+       - ``retire_old_machines``, only if it has data, retires it on the machines that it leaves.
+         After a failure, ``place_again`` undoes that.
+       - ``accept`` places the new version on a machine, or ``reject`` records its rejection.
+       - ``finish_step`` forgets the placements on the machines that it has left.
+
+    4. ``complete`` accepts the release, and retires the placements on all absent machines.
+    5. ``close`` records the end of the deploy.
 
     Attributes:
         number: The number of this deploy.
-        stopping: The machines that are left out although they still run. Their programs keep their
-            tokens until ``end_tokens``, so that they can drain.
+        stopping: The absent machines that still run. Their programs keep their tokens until
+            ``end_tokens``, so that they can finish their work.
     """
 
     def __init__(
@@ -92,10 +110,10 @@ class RecordWriter:
         # because that copy would later replace the other deploy's record.
         self._write_to_registry()
 
-    def adopt(self) -> None:
-        """Record the versions that the machines have accepted, and that they have confirmed."""
+    def place_running_versions(self) -> None:
+        """Place the old versions that keep running, which an interrupted deploy may have missed."""
         for step in self._plan.steps:
-            for machine in step.confirmed:
+            for machine in step.running_old_version:
                 self._place(step, machine, step.old[machine])
         self._write()
 
@@ -106,7 +124,7 @@ class RecordWriter:
                 self._write_to_registry()
 
     def complete(self) -> None:
-        """Accept the release, which stops all programs on the machines that were left out."""
+        """Accept the release, which stops all programs on the absent machines."""
         for name in self.record.programs:
             self._retire(name, self._absent_machines(name))
 
@@ -127,9 +145,9 @@ class RecordWriter:
         self._write()
 
     def end_tokens(self, names: Iterable[str]) -> None:
-        """End the tokens of some programs on all machines that are left out."""
+        """Revoke the tokens of some programs on the absent machines where they are retired."""
         for name in sorted(self.record.programs.keys() & names):
-            for machine, placement in self.record.programs[name].retired.items():
+            for machine, placement in self._program(name).retired.items():
                 if machine not in self._fleet.machines:
                     self._queue_departure(name, machine, placement)
         self._write()
@@ -146,15 +164,21 @@ class RecordWriter:
         before = self._ensure_program(step).machines.get(machine)
         is_new_version = before is None or before.version != accepted.version
         self._place(step, machine, accepted)
-        self._update_program(step.name, relocations=step.relocations)
+
+        # A version's name can depend on this count, so the next deploy needs it for the same name.
+        self._set_program(
+            step.name, replace(self._program(step.name), relocations=step.relocations)
+        )
 
         if is_new_version:
-            self._supersede(step.name, self._absent_machines(step.name))
+            # The absent machines do not get the new version, and must not keep running the old one.
+            self._stop_unless_placed(step.name, retiring=self._absent_machines(step.name))
 
         folder = self._plan.attempt.release.folder
         if step.runs_once:
             self.record = with_success(self.record, step.name, step.job_key, [machine])
         elif folder not in self.record.unfinished:
+            # Until ``complete``, programs run from this folder as well as from the current one.
             self.record = replace(self.record, unfinished=(*self.record.unfinished, folder))
         self._write()
 
@@ -166,7 +190,7 @@ class RecordWriter:
         self.record = replace(self.record, rejections=rejections)
         self._write()
 
-    def take_off(self, step: Step) -> None:
+    def retire_old_machines(self, step: Step) -> None:
         """Forbid a program on all machines but its new ones, even if they boot or return."""
         leaving = [
             name for name in self._ensure_program(step).machines if name not in step.versions
@@ -174,108 +198,78 @@ class RecordWriter:
 
         # Do this even if ``leaving`` is empty. A machine may run the program without a placement,
         # if an earlier deploy was interrupted before it could record the acceptance.
-        self._supersede(step.name, leaving)
+        self._stop_unless_placed(step.name, retiring=leaving)
         self._write()
 
-    def put_back(self, step: Step, machine: str) -> None:
-        """Undo ``take_off`` for a machine that has confirmed its version again."""
+    def place_again(self, step: Step, machine: str) -> None:
+        """Undo ``retire_old_machines`` for a machine that runs its old version again."""
         self._place(step, machine, step.old[machine])
         self._write()
 
-    def settle(self, step: Step) -> None:
-        """Record that a program has left the machines that the file no longer names."""
+    def finish_step(self, step: Step) -> None:
+        """Forget the machines that a program has left, and record where its files are now."""
         before = self.record
         program = self._ensure_program(step)
-        if step.spec is None:
-            self._supersede(step.name, self._absent_machines(step.name))
+        if step.is_removed:
+            self._stop_unless_placed(step.name, retiring=self._absent_machines(step.name))
 
         for machine, placement in (program.retired | program.machines).items():
-            if machine in self._fleet.machines and machine not in step.versions:
-                self._drop_placement(step.name, machine)
+            has_left = machine in self._fleet.machines and machine not in step.versions
+            if has_left:
+                self._set_program(
+                    step.name, placements.forgotten(self._program(step.name), machine)
+                )
                 self._queue_departure(step.name, machine, placement)
 
-        data = tuple(sorted(step.versions)) if step.has_data else ()
-        volumes = dict.fromkeys(step.versions, step.volumes) if step.volumes else {}
-        self._update_program(step.name, data=data, volumes=volumes)
+        self._set_program(step.name, placements.with_new_storage(self._program(step.name), step))
 
         if bounded(self.record) != before:
             self._write()
 
     # Changing the record in memory
 
+    def _program(self, name: str) -> RecordedProgram:
+        return self.record.programs[name]
+
+    def _set_program(self, name: str, program: RecordedProgram) -> None:
+        self.record = replace(self.record, programs=self.record.programs | {name: program})
+
     def _ensure_program(self, step: Step) -> RecordedProgram:
         """Return a step's program in the record, and add it first if it is missing."""
         if step.name not in self.record.programs:
-            program = RecordedProgram(service=step.service, kind=step.kind)
-            self.record = replace(self.record, programs=self.record.programs | {step.name: program})
-        return self.record.programs[step.name]
-
-    def _update_program(self, name: str, **fields: object) -> None:
-        program = replace(self.record.programs[name], **fields)
-        self.record = replace(self.record, programs=self.record.programs | {name: program})
+            self._set_program(step.name, RecordedProgram(service=step.service, kind=step.kind))
+        return self._program(step.name)
 
     def _place(self, step: Step, machine: str, accepted: AcceptedVersion) -> None:
-        """Record that a machine runs a version, which becomes the latest in the history."""
-        placement = Placement(
-            version=accepted.version,
-            folder=accepted.folder,
-            replicas=accepted.replicas,
-            build=accepted.build,
+        """Record that a machine runs a version."""
+        program = placements.placed(
+            self._ensure_program(step),
+            step,
+            machine,
+            accepted,
             deploy=self.number,
-            holder=self._fleet.surveys[machine].holder,
+            token_holder=self._fleet.surveys[machine].token_holder,
         )
-
-        program = self._ensure_program(step)
-        history = [version for version in program.history if version != accepted.version]
-
-        keeps_data_here = accepted.has_data and step.has_data
-        data = {*program.data, machine} if keeps_data_here else program.data
-
-        volumes = dict(program.volumes)
-        if step.volumes and accepted.version == step.versions.get(machine):
-            volumes[machine] = step.volumes
-
-        self._drop_placement(step.name, machine)
-        self._update_program(
-            step.name,
-            service=step.service,
-            kind=step.kind,
-            is_scheduled=step.spec is not None and step.spec.is_scheduled,
-            machines=program.machines | {machine: placement},
-            data=tuple(sorted(data)),
-            volumes=volumes,
-            history=(*history, accepted.version),
-        )
-
-    def _drop_placement(self, name: str, machine: str) -> None:
-        """Remove a program's placement on a machine, whether it is current or retired."""
-        machines = dict(self.record.programs[name].machines)
-        machines.pop(machine, None)
-        retired = dict(self.record.programs[name].retired)
-        retired.pop(machine, None)
-        self._update_program(name, machines=machines, retired=retired)
+        self._set_program(step.name, program)
 
     def _absent_machines(self, name: str) -> list[str]:
-        machines = self.record.programs[name].machines
+        machines = self._program(name).machines
         return [machine for machine in machines if machine not in self._fleet.machines]
 
-    def _supersede(self, name: str, machines: Collection[str]) -> None:
-        """Retire a program on some machines, and stop it wherever the record does not place it.
+    def _stop_unless_placed(self, name: str, *, retiring: Collection[str]) -> None:
+        """Retire a program on some machines, and make it stop wherever it has no placement.
 
         The program's entry gets this deploy's number. A replica without a placement stops when it
-        sees a higher number than that of the deploy that last confirmed it.
+        sees a higher number there than that of the last deploy that wanted it to run.
         """
-        self._update_program(name, deploy=self.number)
-        self._retire(name, machines)
+        self._set_program(name, replace(self._program(name), deploy=self.number))
+        self._retire(name, retiring)
 
     def _retire(self, name: str, machines: Collection[str]) -> None:
-        """Retire some placements, and end the tokens on absent machines that need not drain."""
+        """Retire some placements. An absent machine that has stopped also loses its token."""
         for machine in machines:
-            placement = self.record.programs[name].machines[machine]
-            self._drop_placement(name, machine)
-            self._update_program(
-                name, retired=self.record.programs[name].retired | {machine: placement}
-            )
+            placement = self._program(name).machines[machine]
+            self._set_program(name, placements.retired(self._program(name), machine))
 
             if machine not in self._fleet.machines and machine not in self.stopping:
                 self._queue_departure(name, machine, placement)
@@ -286,8 +280,8 @@ class RecordWriter:
         A placement's ``holder`` is the identity that has obtained the token. Nothing is revoked if
         a machine that runs the program, or is about to, uses the same identity.
         """
-        program = self.record.programs[name]
-        holders = {self._fleet.surveys[other].holder for other in self._wanted_machines(name)}
+        program = self._program(name)
+        holders = {self._fleet.surveys[other].token_holder for other in self._wanted_machines(name)}
         holders |= {other.holder for other in program.machines.values()}
         if placement.holder and placement.holder in holders:
             return

@@ -1,60 +1,46 @@
 """The requests of a deploy to the registry, which a machine with a node sends as an admin.
 
 An *entry* is one declaration of the application's file, such as a service or an identity. The
-registry stores each entry under a *source*, which is the application's name.
+registry stores each entry under a *source*, which is the application's name. To *apply* a set of
+entries makes them the source's only entries. A deploy applies these sets:
 
-A deploy calls ``check``, and then ``prepare``, which adds the entries that the new programs need.
-It ends with ``finish`` after a success, ``withdraw`` after a failure, or ``clear`` for a removal.
+1. ``prepare``, before any program starts: the stored entries, plus those that the new programs
+   need. The old and the new release both work with them.
+2. ``finish``, after a success: exactly the entries of the file.
+3. ``restore``, after a failure: the stored entries, plus those of the programs that are new now.
+4. ``clear``, for the removal of the application: no entries.
+
+In between, the deploy asks for verdicts on its new versions. A *rollout* gives a service's new
+version a growing share of the calls, and compares this *canary* with the old version.
 """
 
-import asyncio
 import hmac
-import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, Literal
 
 from msgspec.structs import replace
 
 import waypost
 from waypost._application import differences
-from waypost._application.environments import in_environment
-from waypost._application.files import DEFAULT_FILE, with_file, without_options_of_apply
-from waypost._client.admin import (
-    read_application,
-    read_status,
-    request_configuration,
-    request_protection,
-    write_application,
-)
+from waypost._client.admin import read_application, read_status, write_application
 from waypost._client.registry import core_of
 from waypost._client.service_details import details_of, forget_crash
-from waypost._deploy import rollouts, stages, verdicts
+from waypost._deploy import registry_checks, rollouts, stages, verdicts
 from waypost._deploy.enforcement import CONFIRM_S, confirmed, report_confirmation
+from waypost._deploy.entry_client import EntryClient
 from waypost._deploy.messages import Outcome, Verdict
 from waypost._deploy.stages import Entries
 from waypost._deploy.survey import ReleaseFolder
 from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.access.mutual_tls import ProtectionRequest
 from waypost._protocol.native.applications import (
     ApplicationRecord,
     ApplicationState,
     Departure,
-    environment_of,
     identity_of,
-    source_in,
 )
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
-from waypost._protocol.native.declarations import NAMED_KINDS, DeclaredService
-from waypost._protocol.routing.readiness import ReadyRequest
-from waypost.errors import Denied, Invalid, Rejected, Unavailable, UnknownRollout, UnknownService
+from waypost._protocol.native.declarations import DeclaredService
+from waypost.errors import Rejected, Unavailable, UnknownRollout, UnknownService
 from waypost.model._names import qualified
-
-_IN_USE_S: Final = 5.0
-"""How long a removal is retried, because the registry may still count a program that has ended."""
-_POLL_S: Final = 1.0
-"""The pause between two requests during that wait, which lasts several seconds."""
 
 
 class DeployRegistry:
@@ -67,6 +53,7 @@ class DeployRegistry:
     def __init__(self, server: str, release: ReleaseFolder) -> None:
         self._server = server
         self._release = release
+        self._client = EntryClient(server, release)
         self._declared_names = release.declared_names
         self._by_identity = self._identities_of(release.declared_names)
         """The declared name of each program, by the name of its identity."""
@@ -78,34 +65,42 @@ class DeployRegistry:
         self._stored_entries: Entries = {}
         """The entries of the file's source before the deploy, which ``check`` reads."""
 
+    # Before the first change
+
     async def check(
-        self, versions: Mapping[str, Sequence[str]], without_mtls: Collection[str]
+        self, rejected_versions: Mapping[str, Sequence[str]], without_mtls: Collection[str]
     ) -> list[str]:
         """Raise the errors that can be known before the first change.
 
         Args:
-            versions: The versions that would start although a deploy has seen their rejection.
+            rejected_versions: For each service, the versions to start that the record lists as
+                rejected. It is an error if the registry still rejects one of them.
             without_mtls: The services that would start without mutual TLS.
 
         Returns:
             The lines that describe the changes of the registry.
         """
-        result = await self._send("diff", self._file_entries)
-        self._refuse_foreign_names(result)
+        difference = await self._client.diff(self._file_entries)
+        registry_checks.refuse_foreign_names(self._release, difference)
 
-        exported = await self._export()
-        self._refuse_access_to_environments(exported)
+        exported = await self._client.export()
+        registry_checks.refuse_access_to_environments(self._release, exported)
 
-        self._stored_entries = self._own_entries(exported)
+        self._stored_entries = self._client.own_entries(exported)
         for name in without_mtls:
-            await self._refuse_enforced(self._declared_names[name])
-        await self._refuse_rejected(versions)
+            await registry_checks.refuse_enforced_mtls(self._server, self._declared_names[name])
 
-        return list(differences.as_lines(self._command(self._file_entries), result, is_done=False))
+        async with self._connect() as registry:
+            for name, versions in rejected_versions.items():
+                service = self._declared_names[name]
+                await registry_checks.refuse_rejected(registry, name, service, versions)
+
+        command = self._client.command(self._file_entries)
+        return list(differences.as_lines(command, difference, is_done=False))
 
     async def foreign_callers(self, services: Collection[str]) -> dict[str, list[str]]:
         """Describe the identities outside this application that may call some services by name."""
-        exported = await self._export()
+        exported = await self._client.export()
 
         callers = dict[str, list[str]]()
         for change in exported.changes:
@@ -132,34 +127,39 @@ class DeployRegistry:
         message = f"{purpose} {self._release.source}"
         return hmac.digest(token.encode(), message.encode(), "sha256").hex()
 
+    # The record, which is the history of the application's deploys
+
     async def read_record(self) -> ApplicationState:
         return await read_application(self._server, self._release.source)
 
     async def write_record(
         self, record: ApplicationRecord, after: int, departures: Sequence[Departure]
     ) -> None:
+        """Store the record, unless another deploy has begun meanwhile.
+
+        Args:
+            record: The new record.
+            after: The number of the registry's latest deploy when this one began.
+            departures: The programs that leave a machine, and lose their tokens there.
+        """
         await write_application(self._server, record, after, departures)
 
-    async def prepare(self, canaries: Collection[str]) -> None:
-        """Add the entries that the new programs need, and take none away."""
-        judged = [self._declared_names[name] for name in canaries]
-        entries = stages.before_release(
-            self._stored_entries, self._file_entries, self._by_identity, judged
-        )
-        await self._send("apply", entries)
-
-        # The deploy of another application may have taken a name since the check.
-        self._refuse_foreign_names(await self._send("diff", entries))
+    # Judging the new versions
 
     async def forget_attempt(self, name: str, version: str, *, is_canary: bool) -> bool:
         """Keep an earlier, failed or interrupted deploy of a version from deciding its verdict.
 
         Returns:
-            True if the caller must wait for the last reports, and then call ``restart_rollout``.
+            True if the version needs ``restart_rollout``. The caller must first wait until the
+            clients have reported their last calls to the earlier canary.
         """
         service = self._declared_names[name]
         async with self._connect() as registry:
-            return await rollouts.forget_attempt(registry, service, version, is_canary=is_canary)
+            if is_canary:
+                return await rollouts.prepare_canary(registry, service, version)
+
+            await rollouts.skip_canary(registry, service, version)
+            return False
 
     async def restart_rollout(self, name: str, version: str) -> None:
         """Give a version whose attempt was forgotten another canary."""
@@ -185,23 +185,37 @@ class DeployRegistry:
                 await registry.abort_rollout(rollout.service)
 
     async def cancel(self, name: str, version: str) -> None:
-        """Let a version that was removed be a canary at its next start, unless it is rejected."""
+        """End a version's rollout without a verdict, so that its next start is a canary again."""
         async with self._connect() as registry:
             await rollouts.cancel(registry, self._declared_names[name], version)
 
-    async def withdraw(self, kept: Collection[str]) -> None:
-        """Undo ``prepare``, except for the programs that are already new."""
+    # Applying the entries
+
+    async def prepare(self, canaries: Collection[str]) -> None:
+        """Add the entries that the new programs need, and take none away."""
+        judged = [self._declared_names[name] for name in canaries]
+        entries = stages.before_release(
+            self._stored_entries, self._file_entries, self._by_identity, judged
+        )
+        await self._client.apply(entries)
+
+        # The deploy of another application may have taken a name since the check.
+        registry_checks.refuse_foreign_names(self._release, await self._client.diff(entries))
+
+    async def restore(self, kept: Collection[str]) -> None:
+        """Undo ``prepare``, except for the ``kept`` programs, which are already new."""
         programs = self._identities_of(kept)
         entries = stages.with_programs(self._stored_entries, self._file_entries, programs)
-        await self._apply_with_retries(entries)
+        await self._client.apply_with_retries(entries)
 
-    async def finish(self, versions: Mapping[str, Sequence[str]]) -> Outcome:
+    async def finish(self, job_versions: Mapping[str, Sequence[str]]) -> Outcome:
         """Apply the whole file, which also removes the entries that it no longer has.
 
         Args:
-            versions: For each job, the versions whose failed runs must remain a problem.
+            job_versions: For each job, the versions whose failed runs the registry should keep
+                reporting to the operator.
         """
-        await self._clear_abandoned_jobs(versions)
+        await self._forget_outdated_failures(job_versions)
         await self._complete_canceled_rollouts()
 
         entries = self._file_entries
@@ -209,11 +223,11 @@ class DeployRegistry:
 
         # First apply the file without enforcing mutual TLS, which is a separate, last step.
         try:
-            await self._apply_with_retries(stages.unenforced(entries))
+            await self._client.apply_with_retries(stages.unenforced(entries))
         except Rejected as error:
             # The registry refuses to take some access away, so keep the old grants.
             entries = stages.with_old_access(self._stored_entries, entries)
-            await self._send("apply", stages.unenforced(entries))
+            await self._client.apply(stages.unenforced(entries))
             warnings = (f"The grants that the file no longer has remain. {error.message}",)
 
         return Outcome(warnings, unenforced=await self._enforce(entries))
@@ -223,17 +237,16 @@ class DeployRegistry:
         await self._retire_services()
 
         if anyway:
-            request = ConfigurationRequest("apply", self._command({}), anyway=True)
-            await request_configuration(self._server, request)
+            await self._client.remove_all_anyway()
         else:
-            await self._apply_with_retries({})
+            await self._client.apply_with_retries({})
 
     async def _retire_services(self) -> None:
         """Undo the state that the registry would keep after the services' entries are removed.
 
         That state is enforced mutual TLS, active rollouts, traffic splits and reported crashes.
         """
-        entries = stages.unenforced(self._own_entries(await self._export()))
+        entries = stages.unenforced(self._client.own_entries(await self._client.export()))
 
         async with self._connect() as registry:
             retired = list[str]()
@@ -241,8 +254,11 @@ class DeployRegistry:
                 # An instance that remains was started by something else, and must stay protected.
                 if not await rollouts.instances_of(registry, service):
                     retired.append(service)
-                    entries["services", service] = DeclaredService(min_instances=0, mtls="optional")
-            await self._send("apply", entries)
+
+            # Removing an entry would leave mutual TLS enforced, so first declare it as optional.
+            for service in retired:
+                entries["services", service] = DeclaredService(min_instances=0, mtls="optional")
+            await self._client.apply(entries)
 
             for service in retired:
                 with suppress(UnknownRollout, UnknownService):
@@ -259,105 +275,35 @@ class DeployRegistry:
         services = [service for name, service in self._declared_names.items() if name in names]
         return {identity_of(service): service for service in services}
 
-    def _apply_command(self) -> str:
-        """Return the command with which an admin applies the same entries."""
-        command = f"waypost apply {self._release.path / DEFAULT_FILE}"
-        environment = environment_of(self._release.source)
-        return f"{command} --namespace {environment}" if environment else command
+    async def _forget_outdated_failures(self, job_versions: Mapping[str, Sequence[str]]) -> None:
+        """Make the registry forget a job's runs if all its failures are of outdated versions."""
+        kept_versions = {self._declared_names[name]: job_versions[name] for name in job_versions}
+        async with self._connect() as registry:
+            jobs = await core_of(registry).programs()
 
-    def _refuse_foreign_names(self, result: ConfigurationResult) -> None:
-        """Raise ``Rejected`` if another source has a program's entry, even an equal one."""
-        for change in result.changes:
-            names = self._declared_names.values()
-            is_of_program = change.name in names and change.kind in NAMED_KINDS
-            is_identity = change.name in self._by_identity and change.kind == "identities"
-            if change.owner is None or not (is_of_program or is_identity):
+        to_forget = list[str]()
+        for job in jobs:
+            # Only "ended" is a success. The other states are "failed", "lost" and "running", and a
+            # run whose last report was lost in an outage stays in one of the last two.
+            unsuccessful = {run.version for run in job.runs if run.state != "ended"}
+            if job.name not in kept_versions or not unsuccessful:
                 continue
 
-            if change.owner.name != self._release.source:
-                place = self._release.configuration.entries[change.key].place
-                raise Rejected(
-                    f"{place}: The name belongs to {change.owner.name!r}, and two applications "
-                    "cannot share a program. Rename it, or give this file a namespace. To move it "
-                    "here, first deploy that application without its table, or end it with "
-                    "'waypost deploy --remove FOLDER'. If that file is only applied, run "
-                    f"'{self._apply_command()} --take-over'."
-                )
-
-    def _refuse_access_to_environments(self, exported: ConfigurationResult) -> None:
-        """Raise ``Invalid`` if production would get a grant for a deployed environment.
-
-        An *environment*, such as staging, is a copy of this application under a derived source.
-        """
-        sources = {change.owner.name for change in exported.changes if change.owner}
-        for source in sorted(sources):
-            environment = environment_of(source)
-            is_of_this_application = source == source_in(self._release.source, environment)
-            if is_of_this_application:
-                # The result is not needed. The conversion raises the error for such a grant.
-                in_environment(self._release.configuration, environment)
-
-    async def _export(self) -> ConfigurationResult:
-        """Return the entries of all sources, in all namespaces."""
-        return await request_configuration(self._server, ConfigurationRequest("export", Apply("")))
-
-    def _own_entries(self, exported: ConfigurationResult) -> Entries:
-        """Return those of the exported entries that belong to this application's source."""
-        stored = exported.stored.entries()
-
-        entries: Entries = {}
-        for change in exported.changes:
-            if change.owner and change.owner.name == self._release.source:
-                entries[change.key] = stored[change.key]
-        return entries
-
-    async def _refuse_enforced(self, service: str) -> None:
-        protection = await request_protection(self._server, ProtectionRequest(service))
-        if protection.setting == "enforced":
-            raise Rejected(
-                f"The registry enforces mutual TLS for {service}, but this release does not use "
-                'it. Add mtls = "enforced" to the file, or run '
-                f"'waypost mtls {service} --back'."
-            )
-
-    async def _refuse_rejected(self, versions_by_name: Mapping[str, Sequence[str]]) -> None:
-        async with self._connect() as registry:
-            for name, versions in versions_by_name.items():
-                service = self._declared_names[name]
-                for version in versions:
-                    readiness = await core_of(registry).readiness(ReadyRequest(service, version))
-                    if readiness.state == "rejected":
-                        raise Rejected(
-                            f"{name} {version} was rejected before. Deploy a new release, or add "
-                            "--now to skip all canaries. For a second canary, first run "
-                            f"'waypost rollout {service} --to {version} --no-wait'."
-                        )
-
-    async def _clear_abandoned_jobs(self, versions: Mapping[str, Sequence[str]]) -> None:
-        """Make the registry forget a job's failures, unless one is of a version in ``versions``."""
-        relevant = {self._declared_names[name]: versions[name] for name in versions}
-        async with self._connect() as registry:
-            programs = await core_of(registry).programs()
-
-        abandoned = list[str]()
-        for job in programs:
-            # A run whose report was lost in an outage looks as if it were running or killed.
-            doubtful = {run.version for run in job.runs if run.state != "ended"}
-            if doubtful and job.name in relevant and doubtful.isdisjoint(relevant[job.name]):
-                abandoned.append(job.name)
+            if unsuccessful.isdisjoint(kept_versions[job.name]):
+                to_forget.append(job.name)
 
         # The registry forgets a job's runs when its declaration is removed. ``finish`` then
         # applies the whole file, which declares the job again.
-        if abandoned:
+        if to_forget:
             entries = stages.with_programs(
                 self._stored_entries, self._file_entries, self._by_identity
             )
-            for name in abandoned:
+            for name in to_forget:
                 del entries["jobs", name]
-            await self._send("apply", entries)
+            await self._client.apply(entries)
 
     async def _complete_canceled_rollouts(self) -> None:
-        """Record the acceptance of the versions that run although their canary was canceled."""
+        """Complete the rollouts that an earlier deploy canceled, if their versions now run."""
         services = [name for kind, name in self._file_entries if kind == "services"]
 
         async with self._connect() as registry:
@@ -368,7 +314,7 @@ class DeployRegistry:
     async def _enforce(self, entries: Entries) -> str:
         """Apply entries with their mutual TLS. Return the reason why it is not enforced, or ""."""
         try:
-            result = await self._send("apply", entries)
+            result = await self._client.apply(entries)
         except Rejected as error:
             return error.message
 
@@ -381,35 +327,6 @@ class DeployRegistry:
         if unconfirmed:
             return f"Some instances of {', '.join(unconfirmed)} have not confirmed it."
         return ""
-
-    async def _apply_with_retries(self, entries: Entries) -> None:
-        """Apply entries that take access away, and retry for a while if the registry refuses."""
-        deadline_s = time.monotonic() + _IN_USE_S
-        while time.monotonic() < deadline_s:
-            with suppress(Rejected):
-                await self._send("apply", entries)
-                return
-            await asyncio.sleep(_POLL_S)
-
-        await self._send("apply", entries)
-
-    async def _send(
-        self, action: Literal["apply", "diff"], entries: Entries
-    ) -> ConfigurationResult:
-        """Apply ``entries`` as all entries of the source, or only compare them ("diff")."""
-        request = ConfigurationRequest(action, self._command(entries))
-        try:
-            return await request_configuration(self._server, request)
-        except Rejected as error:
-            refusal = without_options_of_apply(error, self._apply_command())
-            raise with_file(refusal, self._release.configuration.entries) from None
-        except (Denied, Invalid) as error:
-            raise with_file(error, self._release.configuration.entries) from None
-
-    def _command(self, entries: Entries) -> Apply:
-        """Return the command that makes ``entries`` the source's only entries."""
-        header = Apply(self._release.source, prunes=True, namespace=self._release.namespace)
-        return header.with_entries(entries)
 
     def _connect(self) -> "waypost.Connector":
         return waypost.connect(self._server, namespace="", cache_dir=None)

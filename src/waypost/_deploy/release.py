@@ -5,10 +5,19 @@ a new caller would meet another machine's old callee, and a good release would b
 
 Each procedure yields whenever it has to wait, so that ``schedule`` can give other steps a turn.
 
-A *trial* is a new version that runs on a machine, but is not accepted yet. A *verdict* is the
-registry's view of its instances. ``Step`` defines the groups of machines, such as
-``changing``, ``leaving`` and ``superseded``. A machine is *left out* if it has programs of the
-application, but is not part of this deploy.
+A *trial* is a new version that runs on a machine, but is not *accepted* yet, so that a boot would
+not start it. A *verdict* is the registry's view of its instances. The *record* is the registry's
+account of what should run where.
+
+A ``Step`` describes the change of one program. Its ``old`` and ``versions`` have the installed and
+the wanted version for each machine, and it groups the machines as follows:
+
+- ``changing``: They start new replicas, in ``batches`` that follow each other.
+- ``unchanged``: They already have the wanted version.
+- ``leaving``: They have the program, but must lose it.
+- ``superseded``: They have the program installed, but an earlier deploy has stopped it there.
+
+A machine is *left out* if it has programs of the application, but is not part of this deploy.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -59,7 +68,7 @@ class Releaser:
 
     def perform(self, step: Step) -> Waiting[None]:
         """Bring a program into the state that the file describes, or raise ``Failed``."""
-        if step.spec is None:
+        if step.is_removed:
             self._remove_from_old_machines(step)
             if step.kind == "job" and self._fleet.is_removal:
                 yield from self.await_runs(step.name)
@@ -67,16 +76,16 @@ class Releaser:
             yield from self._release_service(step)
         elif step.kind == "worker":
             yield from self._release_worker(step)
-        elif step.spec.is_scheduled:
-            yield from self._release_scheduled_job(step)
-        else:
+        elif step.runs_once:
             yield from self._release_one_time_job(step)
+        else:
+            yield from self._release_scheduled_job(step)
 
         # Wait until the old version has stopped. The new callers of later steps must not reach it,
-        # and it needs its token, which ``settle`` may end, for as long as it runs.
-        yield from self._await_stopped(step.name, [*step.changing, *step.leaving])
+        # and it needs its token, which ``finish_step`` may revoke, for as long as it runs.
+        yield from self._await_drain(step.name, [*step.changing, *step.leaving])
 
-        self._writer.settle(step)
+        self._writer.finish_step(step)
         report_removal(self._reporter, step)
         if step.kind == "job":
             self._report_ongoing_runs(step)
@@ -96,9 +105,9 @@ class Releaser:
 
         for program, machines in stopping.items():
             with suppress(WaypostError):
-                yield from self._await_stopped(program, machines)
+                yield from self._await_drain(program, machines)
 
-    def await_stop(self, names: Collection[str]) -> Waiting[list[str]]:
+    def await_left_out_machines(self, names: Collection[str]) -> Waiting[list[str]]:
         """Wait for some programs to stop on the machines that are left out.
 
         Returns:
@@ -126,11 +135,12 @@ class Releaser:
 
     def _still_running(self, names: Collection[str]) -> list[str]:
         """Return the machines that are left out, and still run any of some programs."""
-        if not self._writer.stopping:
+        left_out = self._writer.stopping  # Those that were still running when the deploy began.
+        if not left_out:
             return []
 
         alive = self._fleet.lead.read_record().alive
-        stopping = sorted(self._writer.stopping & alive.keys())
+        stopping = sorted(left_out & alive.keys())
         return [machine for machine in stopping if not set(names).isdisjoint(alive[machine])]
 
     # The four kinds of program
@@ -140,7 +150,7 @@ class Releaser:
         if step.has_data:
             yield from self._stop_on_old_machines(step)
 
-        if step.is_canary and step.batches and step.old_versions:
+        if step.is_canary and step.starts_replicas and step.old_versions:
             # Without a healthy old version, the registry would skip the canary.
             yield from self._trials.await_old_version(step)
 
@@ -164,6 +174,7 @@ class Releaser:
             self._remove_from_old_machines(step)
             self._accept_everywhere(step)
         else:
+            # Accept first, so that an interruption cannot leave the service on no machine.
             self._accept_everywhere(step)
             self._remove_from_old_machines(step)
 
@@ -172,13 +183,17 @@ class Releaser:
 
     def _report_service(self, step: Step, verdicts: Sequence[Verdict]) -> None:
         """Say how a service's new version was accepted, if it has one."""
+        if not step.is_canary:
+            verdicts = [_without_earlier_rollout(verdict) for verdict in verdicts]
+
         passed = [verdict for verdict in verdicts if verdict.phase == "passed"]
-        if passed and step.is_canary:  # Otherwise, the verdict is that of an earlier deploy.
+        if passed:
             report_step(self._reporter, step, "accepted", passed[0].why)
         elif step.is_restart:
             report_step(self._reporter, step, "restarted")
         elif verdicts:
-            why = _why_unjudged(step, verdicts[0])
+            reasons = f"{step.why_no_canary} {verdicts[0].why}".strip()
+            why = reasons or "No old version was running to compare it with."
             report_step(self._reporter, step, "running, not judged", why)
 
     def _release_worker(self, step: Step) -> Waiting[None]:
@@ -190,10 +205,11 @@ class Releaser:
             yield from self._trials.await_uptime(step, batch)
         self._trials.require_no_crash(step)
 
+        # Remove it first, so that an interruption cannot leave it on its old and its new machines.
         self._remove_from_old_machines(step)
         self._accept_everywhere(step)
 
-        if step.batches:
+        if step.starts_replicas:
             why = f"It has stayed up for {STEADY_S:g} s."
             result = "restarted" if step.is_restart else "running, not judged"
             report_step(self._reporter, step, result, why)
@@ -206,10 +222,11 @@ class Releaser:
         for batch in step.batches:
             self._start(step, batch)
 
+        # Remove it first, so that an interruption cannot leave it on its old and its new machines.
         self._remove_from_old_machines(step)
         self._accept_everywhere(step)
 
-        if step.batches:
+        if step.starts_replicas:
             report_step(self._reporter, step, "scheduled")
         yield from self.health.check_unchanged(step)
 
@@ -225,7 +242,7 @@ class Releaser:
 
         self._remove_from_old_machines(step)
 
-        if step.batches:
+        if step.starts_replicas:
             report_step(self._reporter, step, "done")
         else:
             report_unchanged(self._reporter, step)
@@ -280,21 +297,26 @@ class Releaser:
         for machine in step.leaving:
             self.suspended.add(step.name)
             self._fleet.machines[machine].suspend(step.name)
-        yield from self._await_stopped(step.name, step.leaving)
+        yield from self._await_drain(step.name, step.leaving)
 
-        if not step.has_data:
+        if step.has_data:
+            # Forbid it there in the record too, so that it stays stopped even after a boot.
+            self._writer.retire_old_machines(step)
+            yield from self._stop_on_left_out_machines(step)
+
+    def _stop_on_left_out_machines(self, step: Step) -> Waiting[None]:
+        """Wait for a program with data to stop on the machines that are left out, or fail.
+
+        The deploy cannot reach those machines. The program stops there by itself when it sees the
+        record, and must have done so before it starts anywhere else.
+        """
+        will_start = step.starts_replicas or bool(step.superseded)
+        may_run_elsewhere = bool(self._writer.stopping)
+        if not (will_start and may_run_elsewhere):
             return
 
-        self._writer.take_off(step)
-
-        # The program may also still run on a machine that this deploy leaves out. It must stop
-        # there before it starts anywhere else.
-        will_start = bool(step.batches or step.superseded)
-        if not (will_start and self._writer.stopping):
-            return
-
-        late = yield from self.await_stop([step.name])
-        self._writer.end_tokens([step.name])
+        late = yield from self.await_left_out_machines([step.name])
+        self._writer.end_tokens([step.name])  # This also cuts off a program that has not stopped.
         if late:
             why = (
                 f"It has not stopped on {listed(late)} within {self._timeout_s:g} s (--timeout), "
@@ -307,7 +329,7 @@ class Releaser:
             self.removed.add(step.name)
             self._fleet.machines[machine].remove(step.name)
 
-    def _await_stopped(self, name: str, machines: Iterable[str]) -> Waiting[None]:
+    def _await_drain(self, name: str, machines: Iterable[str]) -> Waiting[None]:
         """Return once the replicas that some machines have begun to stop have ended."""
         began_s = self._clock.now()
 
@@ -319,11 +341,9 @@ class Releaser:
                 yield
 
 
-def _why_unjudged(step: Step, verdict: Verdict) -> str:
-    """Return the reason why a service's new version was accepted without passing a canary."""
-    # Without a canary in this deploy, a verdict with a phase describes an earlier deploy's rollout.
-    is_earlier_rollout = bool(verdict.phase) and not step.is_canary
-    why = "" if is_earlier_rollout else verdict.why
+def _without_earlier_rollout(verdict: Verdict) -> Verdict:
+    """Drop the details of a rollout from the verdict on a version that had no canary this time.
 
-    reasons = f"{step.why_no_canary} {why}".strip()
-    return reasons or "No old version was running to compare it with."
+    If such a verdict has a phase, it describes the rollout of an earlier deploy.
+    """
+    return Verdict(verdict.state) if verdict.phase else verdict

@@ -46,7 +46,7 @@ class ReplicaSettings:
         self._volumes = volumes
 
     def save_files(self, name: str, version: str) -> None:
-        """Copy the definition of a version, so that no edit takes effect without a trial."""
+        """Copy the definition of a version, so that no edit takes effect without a deploy."""
         account = self._files.account(name)
         env_text = env_file_text(self._release.programs[name].from_env_file)
         host.write_file(

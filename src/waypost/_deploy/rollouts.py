@@ -9,7 +9,7 @@ import asyncio
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import waypost
 from waypost._client.registry import core_of
@@ -24,38 +24,58 @@ _POLL_S: Final = 1.0
 """The pause between two requests during that wait."""
 
 
-async def forget_attempt(
-    registry: "waypost.Registry", service: str, version: str, *, is_canary: bool
-) -> bool:
-    """Clear what an earlier deploy of a version has left, before the version starts again.
+class _EarlierAttempt(NamedTuple):
+    """What the registry remembers of a version from earlier deploys."""
+
+    is_interrupted: bool
+    """Whether its rollout is still active."""
+    is_completed: bool
+    """Whether its rollout has ended with its acceptance."""
+    is_rejected: bool
+
+
+async def prepare_canary(registry: "waypost.Registry", service: str, version: str) -> bool:
+    """Keep an earlier deploy of a version from deciding the canary that is about to start.
 
     Returns:
-        True if the earlier canary was interrupted or rejected, and the version needs a new one. The
-        caller must then wait for the last traffic reports, and start another rollout.
+        True if the earlier canary was interrupted or rejected. The registry then does not start
+        another rollout by itself, so the caller must do that.
     """
+    earlier = await _earlier_attempt(registry, service, version)
+
+    if earlier.is_interrupted:
+        await registry.abort_rollout(service)
+    if earlier.is_interrupted or earlier.is_rejected:
+        await _await_departure(registry, service, version)
+        return True
+
+    if not earlier.is_completed:
+        # An interrupted deploy with --now may have left the version accepted without a canary.
+        await cancel(registry, service, version)
+    return False
+
+
+async def skip_canary(registry: "waypost.Registry", service: str, version: str) -> None:
+    """Promote a version that needs no canary, if an earlier one was interrupted or rejected."""
+    earlier = await _earlier_attempt(registry, service, version)
+
+    if earlier.is_interrupted:
+        await registry.promote_rollout(service, version)
+    elif earlier.is_rejected:
+        await _cancel_abandoned_rollout(registry, service)
+        await registry.promote_rollout(service, version)
+
+
+async def _earlier_attempt(
+    registry: "waypost.Registry", service: str, version: str
+) -> _EarlierAttempt:
     rollout = await rollout_of(registry, service, version)
     readiness = await core_of(registry).readiness(ReadyRequest(service, version))
-    is_interrupted = rollout is not None and rollout.is_active
-    is_rejected = readiness.state == "rejected"
-
-    if not (is_interrupted or is_rejected):
-        has_verdict = rollout is not None and rollout.state == "completed"
-        if is_canary and not has_verdict:
-            # An interrupted deploy with --now may have left the version accepted without a canary.
-            await cancel(registry, service, version)
-        return False
-
-    if not is_canary:
-        # This deploy wants no canary, so the version is accepted in spite of the earlier attempt.
-        if not is_interrupted:
-            await _cancel_abandoned_rollout(registry, service)
-        await registry.promote_rollout(service, version)
-        return False
-
-    if is_interrupted:
-        await registry.abort_rollout(service)
-    await _await_departure(registry, service, version)
-    return True
+    return _EarlierAttempt(
+        is_interrupted=rollout is not None and rollout.is_active,
+        is_completed=rollout is not None and rollout.state == "completed",
+        is_rejected=readiness.state == "rejected",
+    )
 
 
 async def rollout_of(
@@ -70,14 +90,20 @@ async def rollout_of(
 
 
 async def cancel(registry: "waypost.Registry", service: str, version: str) -> None:
-    """End a version's rollout without a verdict, if the registry allows that now."""
-    # If a killed replica is still registered, the registry cancels the rollout later by itself.
+    """End a version's rollout without a verdict, if the registry allows that now.
+
+    If a killed replica is still registered, the registry cancels the rollout later by itself.
+    """
     with suppress(Rejected, UnknownRollout, UnknownService):
         await core_of(registry).rollout(RolloutRequest(service, "cancel", version))
 
 
 async def promote_if_accepted(registry: "waypost.Registry", rollout: RolloutStatus) -> None:
-    """Complete a canceled rollout if the registry nevertheless reports its version as ready."""
+    """Complete a canceled rollout whose version is nevertheless healthy and accepted.
+
+    That happens if a failed deploy cancels the canary, and the next one starts the same version
+    without a canary.
+    """
     if rollout.state != "canceled":
         return
 

@@ -71,7 +71,9 @@ def _current_folders(record: ApplicationRecord, installed: Collection[str]) -> l
     if record.current:
         return [record.current]
 
-    if record.unfinished:  # The first deploy has never completed.
+    if record.unfinished:
+        # No deploy has completed. The user may name the latest folder from which a program runs, or
+        # the folder of the latest attempt, which may have failed before any program was accepted.
         return [record.unfinished[-1], record.releases[-1].folder]
 
     return [] if record.is_removed else sorted(installed)
@@ -84,7 +86,7 @@ def removed_services(plan: Plan) -> list[str]:
         recorded = plan.record.programs.get(step.name)
         is_placed = recorded is not None and bool(recorded.machines)
         is_running = bool(step.old_versions) or is_placed
-        if step.kind == "service" and step.spec is None and is_running:
+        if step.kind == "service" and step.is_removed and is_running:
             services.append(step.service)
     return services
 

@@ -88,10 +88,11 @@ def _runs_alone(step: Step) -> bool:
     The failure of one step undoes all steps in progress. Steps therefore overlap only if they
     start a service, and can be undone without harm.
     """
-    if step.kind != "service" or step.spec is None:
+    if step.kind != "service" or step.is_removed:
         return True
 
     # Undoing a start with data would give new data to old code. Undoing a step that has stopped
     # the old version, or has left a machine, would interrupt the service a second time.
-    starts_with_data = step.has_data and bool(step.batches or step.superseded)
+    resumes_stopped_version = bool(step.superseded)
+    starts_with_data = step.has_data and (step.starts_replicas or resumes_stopped_version)
     return starts_with_data or step.stops_first or bool(step.leaving)

@@ -89,7 +89,10 @@ def with_programs(stored: Entries, file: Entries, programs: Mapping[str, str]) -
 
 
 def with_old_access(stored: Entries, file: Entries) -> Entries:
-    """Return the file's entries, but take no access away."""
+    """Return the file's entries, but take no access away.
+
+    A deploy ends with these if the registry refuses the exact file.
+    """
     entries = dict(file)
     for (kind, name), old in stored.items():
         if kind == "identities" and (kind, name) in file:
@@ -100,7 +103,10 @@ def with_old_access(stored: Entries, file: Entries) -> Entries:
 
 
 def unenforced(entries: Entries) -> Entries:
-    """Return entries that leave the enforcement of mutual TLS as it is."""
+    """Return entries that leave the enforcement of mutual TLS as it is.
+
+    Every stage but the last uses these, because an old version may not support mutual TLS.
+    """
     changed = dict(entries)
     for key, entry in entries.items():
         if isinstance(entry, DeclaredService):

@@ -42,7 +42,7 @@ class MachineState:
         """Return the secret key from which versions are derived, or "" if none is stored."""
         return _text_of(self._private / "key")
 
-    def copy(self) -> ApplicationRecord | None:
+    def record_copy(self) -> ApplicationRecord | None:
         """Return this machine's copy of the application's record in the registry, if it has one."""
         text = _text_of(self._private / "record.json")
         return msgspec.json.decode(text, type=ApplicationRecord) if text else None

@@ -16,8 +16,9 @@ class Step(NamedTuple):
     """The change of one program on all machines. Machines are identified by their host names."""
 
     name: str
+    """The program's name within its application, such as "api"."""
     service: str
-    """The name under which the program is declared."""
+    """The program's name in the registry, which includes the namespace, such as "shop/api"."""
     kind: ProgramKind
     spec: ProgramSpec | None
     """The program in the file, or None if it is to be removed."""
@@ -32,7 +33,7 @@ class Step(NamedTuple):
     batches: list[list[str]]
     """The machines that change. Those of one batch start their replicas together."""
     job_key: str = ""
-    """The key of a one-time job's success, which is its version or else the folder."""
+    """What a one-time job runs once for: "version 3" if it sets a version, or else the folder."""
     is_canary: bool = False
     why_no_canary: str = ""
     """A sentence about a service that replaces an old version without a canary, or ""."""
@@ -40,6 +41,16 @@ class Step(NamedTuple):
     """Whether a machine must stop the old version before it starts the new one."""
     relocations: int = 0
     """How often the program got a new version because its release folder was damaged."""
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether the file no longer has the program, so that it leaves all machines."""
+        return self.spec is None
+
+    @property
+    def starts_replicas(self) -> bool:
+        """Whether any machine gets a new version, or another number of replicas."""
+        return bool(self.batches)
 
     @property
     def changing(self) -> list[str]:
@@ -58,7 +69,7 @@ class Step(NamedTuple):
     def is_restart(self) -> bool:
         """Whether the step only replaces the processes of the versions that run."""
         has_new_machine = any(machine not in self.old for machine in self.changing)
-        if not self.batches or has_new_machine:
+        if not self.starts_replicas or has_new_machine:
             return False
         return all(
             restarts.is_restart(self.old[name].version, self.versions[name])
@@ -66,7 +77,7 @@ class Step(NamedTuple):
         )
 
     @property
-    def confirmed(self) -> list[str]:
+    def running_old_version(self) -> list[str]:
         """The machines that keep running their old version, until it is replaced."""
         stopped = *self.superseded, *self.leaving
         return [machine for machine in self.old if machine not in stopped]

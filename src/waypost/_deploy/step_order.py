@@ -33,6 +33,9 @@ def release_order(steps: Mapping[str, Step]) -> list[str]:
 def rollback_order(steps: Mapping[str, Step]) -> list[str]:
     """Return the names of the programs in the order for a return to an earlier release.
 
+    The steps lead from the later release to the earlier one. A step that adds a program therefore
+    restores one that the later release has removed.
+
     One-time jobs and the services that the later release has removed come first, because the
     earlier callers need them. The installed programs follow, with callers before their callees, and
     then the remaining programs that the later release has removed.

@@ -50,7 +50,7 @@ class ReleaseFolder(NamedTuple):
     """The name under which each program is declared."""
     programs: dict[str, LocalProgram]
     """The programs that the file places on this machine."""
-    env_file: dict[str, str]
+    env_variables: dict[str, str]
     """All variables in ``.env``, or in the file of the environment."""
 
     @property
@@ -71,7 +71,7 @@ class ReleaseFolder(NamedTuple):
         used = set[str]()
         for program in self.configuration.programs.values():
             used |= program.variable_names
-        return tuple(name for name in self.env_file if name not in used)
+        return tuple(name for name in self.env_variables if name not in used)
 
 
 def read_release(
@@ -89,8 +89,8 @@ def read_release(
 
     file = folder / DEFAULT_FILE
     text = file.read_text("utf-8-sig", "replace")
-    env_file = read_env_file(env_path, {})
-    configuration = _read_application(file, env_file, is_removal=is_removal)
+    env_variables = read_env_file(env_path, {})
+    configuration = _read_application(file, env_variables, is_removal=is_removal)
     configuration = in_environment(configuration, environment)
 
     names = _names_in_record(configuration)
@@ -104,7 +104,7 @@ def read_release(
         account = units.account_of(configuration.source, name)
         _check_table(written, account)
         earlier = [names[other] for other in prerequisites[full_name]]
-        specs[name] = _spec_of(written, full_name, earlier, env_file)
+        specs[name] = _spec_of(written, full_name, earlier, env_variables)
 
         if specs[name].is_placed_on(machine):
             variables = variables_of(folder, account, written)
@@ -118,13 +118,15 @@ def read_release(
         specs=specs,
         declared_names=declared_names,
         programs=programs,
-        env_file=env_file,
+        env_variables=env_variables,
     )
 
 
-def _read_application(file: Path, env_file: dict[str, str], *, is_removal: bool) -> Configuration:
+def _read_application(
+    file: Path, env_variables: dict[str, str], *, is_removal: bool
+) -> Configuration:
     """Read services.toml, which must name its application and have a program to deploy."""
-    configuration = read_configuration(file, "", env_file)
+    configuration = read_configuration(file, "", env_variables)
     if configuration.source == str(file.resolve()):  # The path is the default source.
         raise Invalid(f'{file} does not name the application. Begin it with source = "shop".')
     if environment_of(configuration.source):
@@ -189,11 +191,11 @@ def stops_first(program: LocalProgram) -> bool:
 
 
 def _spec_of(
-    program: FileProgram, service: str, prerequisites: Collection[str], env_file: Environment
+    program: FileProgram, service: str, prerequisites: Collection[str], env_variables: Environment
 ) -> ProgramSpec:
     """Describe a program with the facts that do not depend on the machine."""
     try:
-        version = expanded(getattr(program.table, "version", "") or "", env_file)
+        version = expanded(getattr(program.table, "version", "") or "", env_variables)
     except Invalid:
         version = None
 
@@ -201,7 +203,7 @@ def _spec_of(
         kind=program.kind,
         service=service,
         version=version,
-        machines=_machines_of(program, env_file),
+        machines=_machines_of(program, env_variables),
         has_data=program.table.data,
         is_scheduled=bool(program.schedule),
         prerequisites=tuple(sorted(prerequisites)),
@@ -210,7 +212,7 @@ def _spec_of(
 
 
 def _machines_of(
-    program: FileProgram, env_file: Environment
+    program: FileProgram, env_variables: Environment
 ) -> tuple[str, ...] | Literal["all"] | None:
     """Return the machines of a program, or None if its table names none.
 
@@ -222,7 +224,7 @@ def _machines_of(
 
     texts = [written] if isinstance(written, str) else written
     try:
-        value = ",".join(expanded(text, env_file, program.env_file.name) for text in texts)
+        value = ",".join(expanded(text, env_variables, program.env_file.name) for text in texts)
     except Invalid as error:
         raise program.invalid("machines", error.message) from None
 
@@ -301,11 +303,11 @@ def _check_table(program: FileProgram, account: str) -> None:
 def _checked(
     written: FileProgram,
     configuration: Configuration,
-    environment: Environment,
+    variables: Environment,
     port_owners: dict[int, str],
 ) -> LocalProgram:
     """Return a program with this machine's variables, or raise an error if it cannot run here."""
-    for service, key in order.callees_of(written, environment).items():
+    for service, key in order.callees_of(written, variables).items():
         if service in configuration.excluded and key != "calls":
             raise written.invalid(
                 key,
@@ -313,12 +315,12 @@ def _checked(
                 f"{written.env_file.name} replace it with the address for production.",
             )
 
-    program = program_checks.checked_program(written, environment, port_owners)
+    program = program_checks.checked_program(written, variables, port_owners)
     if program.environment:
         refuse_production_upstreams(program)
 
     _require_readable(program.directory)
-    executable = program_checks.find_executable(program, environment)
+    executable = program_checks.find_executable(program, variables)
     if executable:
         _require_readable(executable)
     return program

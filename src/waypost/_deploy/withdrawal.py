@@ -130,7 +130,7 @@ class Withdrawal:
         for machine in step.leaving:
             if step.old[machine].has_data and machine not in step.superseded:
                 self._fleet.machines[machine].resume([step.name])
-                self._writer.put_back(step, machine)
+                self._writer.place_again(step, machine)
 
     def _attempt(self, action: Callable[[], None]) -> bool:
         """Return True if an action succeeds. Otherwise, show its error."""

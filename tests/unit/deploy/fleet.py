@@ -19,7 +19,7 @@ import pytest
 from tests.unit.deploy.host import Host
 from waypost._application import program_checks
 from waypost._client import machine_tokens
-from waypost._deploy import installation, locks, machine, survey, systemctl, systemd_host
+from waypost._deploy import locks, machine, survey, systemctl, systemd_host, trial_units
 from waypost._deploy.connection import Lost
 from waypost._deploy.context import Clock
 from waypost._deploy.coordinator import Deploy, DeployOptions
@@ -138,7 +138,7 @@ class Registry:
     async def cancel(self, name: str, version: str) -> None:
         self._receive("cancel", (name, self._fleet.plain(version)))
 
-    async def withdraw(self, kept: Collection[str]) -> None:
+    async def restore(self, kept: Collection[str]) -> None:
         self._receive("withdraw", list(kept))
 
     async def finish(self, versions: Mapping[str, Sequence[str]]) -> Outcome:
@@ -439,7 +439,7 @@ class Fleet:
                 "TOKEN_FILE": _TokenFile(self),
                 "time": clock,
             },
-            installation: {"exact_version": lambda: "1.0.0"},
+            trial_units: {"exact_version": lambda: "1.0.0"},
             locks: {"time": clock},
             systemctl: {"time": clock},
             machine_tokens: {

@@ -57,7 +57,7 @@ def test_stale_data_is_found_if_nothing_stops(
 ) -> None:
     # The deploy must not wait for a stop either, or it would fail before any harm is done.
     monkeypatch.setattr(applications, "supersession_of", lambda *_: None)
-    monkeypatch.setattr(Releaser, "await_stop", lambda *_: iter(()))
+    monkeypatch.setattr(Releaser, "await_left_out_machines", lambda *_: iter(()))
 
     assert_found("db takes calls", tmp_path)
 
@@ -86,7 +86,7 @@ def test_repeated_job_is_found_without_successes(
 def test_repeated_job_is_found_without_copies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(MachineState, "copy", lambda _: None)
+    monkeypatch.setattr(MachineState, "record_copy", lambda _: None)
 
     assert_found("A job has run again", tmp_path)
 

@@ -8,7 +8,8 @@ import pytest
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.outcomes import is_rollback, may_run, record_of, started
 from tests.unit.deploy.tables import job, service, timer, worker
-from waypost._deploy.record import bounded, repaired, with_success
+from waypost._deploy.record import repaired, with_success
+from waypost._deploy.record_limits import bounded
 from waypost._deploy.state import MachineState
 from waypost._protocol.native.applications import (
     RECORD_BYTES_MAX,
@@ -104,8 +105,8 @@ def test_record_holds_no_secret(fleet: Fleet) -> None:
 def test_only_a_machine_with_a_node_keeps_a_copy(fleet: Fleet) -> None:
     fleet.install("r1", service("api", "all"))
 
-    assert MachineState(fleet.m1.root, "shop").copy() == record_of(fleet)
-    assert MachineState(fleet.m2.root, "shop").copy() is None
+    assert MachineState(fleet.m1.root, "shop").record_copy() == record_of(fleet)
+    assert MachineState(fleet.m2.root, "shop").record_copy() is None
 
 
 def test_copy_repairs_a_restored_registry(fleet: Fleet) -> None:

@@ -22,8 +22,7 @@ from tests.support.secured import connection_string_for
 from tests.support.waiting import wait_until
 from waypost._application.files import read_configuration
 from waypost._client.admin import request_configuration
-from waypost._deploy import enforcement
-from waypost._deploy import registry as registry_module
+from waypost._deploy import enforcement, entry_client
 from waypost._deploy.messages import Outcome, Verdict
 from waypost._deploy.registry import DeployRegistry
 from waypost._deploy.survey import ReleaseFolder
@@ -158,7 +157,7 @@ def _keep_identity_in_use(monkeypatch: pytest.MonkeyPatch, name: str, duration_s
             raise Rejected("It is in use.")
         return await request_configuration(address, request)
 
-    monkeypatch.setattr(registry_module, "request_configuration", send)
+    monkeypatch.setattr(entry_client, "request_configuration", send)
 
 
 async def test_nodes_are_counted(shop: _Shop) -> None:
@@ -264,7 +263,7 @@ async def test_withdrawal_leaves_another_source_alone(shop: _Shop) -> None:
     registry = await shop.begin(FIRST)
     await shop.deploy("services.wiki = {}", "other")
 
-    await registry.withdraw([])
+    await registry.restore([])
 
     assert (await shop.stored()).services.keys() == {"wiki"}
 
@@ -297,7 +296,7 @@ async def test_rejected_release_withdraws_its_entries(shop: _Shop) -> None:
     before = await shop.stored()
     registry = await shop.begin(SECOND)
 
-    await registry.withdraw([])
+    await registry.restore([])
 
     assert await shop.stored() == before
 
@@ -306,7 +305,7 @@ async def test_withdrawal_keeps_the_programs_that_are_already_new(shop: _Shop) -
     await shop.deploy(FIRST)
     registry = await shop.begin(SECOND)
 
-    await registry.withdraw(["eu.ads", "eu.db"])
+    await registry.restore(["eu.ads", "eu.db"])
 
     stored = await shop.stored()
     assert stored.services["eu/ads"].min_instances == 1
@@ -877,5 +876,5 @@ async def test_programs_that_a_deploy_removes_may_stop_without_an_error(shop: _S
     assert stored.services["eu/api"].min_instances == 2
     assert stored.services["external"].min_instances == 1
 
-    await registry.withdraw([])
+    await registry.restore([])
     assert (await shop.stored()).services["eu/db"].min_instances == 1

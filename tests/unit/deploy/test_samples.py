@@ -37,7 +37,7 @@ def installation_on(host: Host) -> Installation:
 
 
 def record_of(fleet: Fleet) -> ApplicationRecord:
-    record = MachineState(fleet.m1.root, "shop").copy()
+    record = MachineState(fleet.m1.root, "shop").record_copy()
     assert record is not None
     return record
 
@@ -60,7 +60,7 @@ def test_every_unit_has_its_owner_and_its_ports(frozen: Fleet) -> None:
 
 
 def test_targets_give_the_accepted_versions(frozen: Fleet) -> None:
-    accepted = installation_on(frozen.m1).accepted()
+    accepted = installation_on(frozen.m1).accepted.versions()
 
     folders = {name: Path(version.folder).name for name, version in accepted.items()}
     assert folders == {"api": "r2", "db": "r1", "mail": "r2", "migrate": "r1", "report": "r2"}
@@ -89,10 +89,10 @@ def test_copy_of_the_record_has_the_history(frozen: Fleet) -> None:
 
 def test_confirmations_stop_only_the_machine_that_was_left_out(frozen: Fleet) -> None:
     record = record_of(frozen)
-    version = installation_on(frozen.m2).accepted()["report"].version
+    version = installation_on(frozen.m2).accepted.versions()["report"].version
     left_out = MachineState(frozen.m2.root, "shop").confirmation("report", version)
 
-    confirmed = installation_on(frozen.m1).confirmed()
+    confirmed = installation_on(frozen.m1).accepted.confirming_deploys()
     assert confirmed == dict.fromkeys(("api", "db", "mail", "report"), record.deploy)
     assert left_out is not None
     assert supersession_of(record, left_out) == "left out"

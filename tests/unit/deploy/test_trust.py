@@ -86,7 +86,14 @@ def test_false_copy_is_ignored(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) ->
         completed=HIGH_NUMBER,
         successes={"migrate": {"version 1": ("m1",)}},
     )
-    _lie(fleet, monkeypatch, copy=copy, key="guess", node_proof="guess", time_ms=HIGH_NUMBER)
+    _lie(
+        fleet,
+        monkeypatch,
+        record_copy=copy,
+        version_key="guess",
+        node_proof="guess",
+        time_ms=HIGH_NUMBER,
+    )
 
     fleet.install("r1", service("api") + job("migrate", version="1"))
 
@@ -99,7 +106,7 @@ def test_false_copy_is_ignored(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) ->
 def test_false_confirmation_stops_no_program(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     fleet.install("r1", service("api"))
     claim = replace(CLAIM, kind="service", job_key="")
-    _lie(fleet, monkeypatch, accepted={"api": claim}, confirmed={"api": HIGH_NUMBER})
+    _lie(fleet, monkeypatch, accepted={"api": claim}, confirming_deploys={"api": HIGH_NUMBER})
 
     assert fleet.deploy("r1")
 
@@ -137,7 +144,7 @@ def _lie(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, **fields: object) -> Non
 
     def begin(machine: Machine, beginning: Beginning) -> dict[str, str]:
         if fleet.current is fleet.m2:
-            beginning = replace(beginning, confirmed=())
+            beginning = replace(beginning, staying=())
         return honest_begin(machine, beginning)
 
     monkeypatch.setattr(Machine, "survey", survey)
