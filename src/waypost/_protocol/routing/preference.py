@@ -13,7 +13,7 @@ from typing import Final
 from waypost._protocol.routing.rules import RoutingRule
 
 SHARED: Final = 0
-"""The versions with a share in a split. Beside a canary, all versions that are not rejected."""
+"""The versions with a share in a split. While a canary runs, all that are not rejected."""
 UNLISTED: Final = 1
 """The versions that no split lists. Without a rule, these are all versions."""
 EXCLUDED: Final = 2
@@ -51,15 +51,15 @@ def tiers_of(rule: RoutingRule | None, versions: Iterable[str]) -> list[list[str
 
 
 def shares_among(rule: RoutingRule, instances: Mapping[str, int]) -> dict[str, float]:
-    """Return each version's fraction of the calls under a split or beside a canary.
+    """Return each version's fraction of the calls under a split, or while a canary runs.
 
     Args:
         rule: The service's rule.
         instances: The number of usable instances of each version that has any.
 
     Returns:
-        The fractions by version. If the result is empty, the calls follow the instances in the
-        best tier.
+        The fractions by version. If the result is empty, the versions in the best tier get calls in
+        proportion to their number of instances.
     """
     canary = rule.canary
     if canary is None:
@@ -70,7 +70,7 @@ def shares_among(rule: RoutingRule, instances: Mapping[str, int]) -> dict[str, f
         }
         return _scaled(running, total=1)
 
-    # Beside a canary, calls follow the instances, unless the canary would exceed its limit.
+    # Shares are proportional to the numbers of instances, but the canary stays within its limit.
     counts = {
         version: count for version, count in instances.items() if version not in rule.rejected
     }

@@ -1,4 +1,9 @@
-"""The steps and the limits that a user chooses for a rollout."""
+"""The steps and the limits that a user chooses for a rollout.
+
+A rollout raises a new version's share of the calls in steps. That version is the *canary*, and the
+shortest time of a step is its *hold*. If the holds have passed without enough calls for a verdict,
+the canary keeps running until the plan's deadline.
+"""
 
 from itertools import pairwise
 from typing import Annotated, Final, Literal, Self
@@ -17,7 +22,8 @@ RolloutFailureAction = Literal["rollback", "pause"]
 """The reaction to a rollout that fails."""
 
 _Duration = Annotated[int, Meta(ge=0, le=DURATION_MS_MAX)]
-# A smaller step would need over 500,000 calls, and its odds could round to zero.
+# A smaller step would need over 500,000 calls. The ratio of the canary's share to the old version's
+# could also round to zero.
 _Share = Annotated[float, Meta(ge=0.01, le=100)]
 _Steps = Annotated[tuple[_Share, ...], Meta(min_length=1, max_length=RULE_ITEMS_MAX)]
 _Url = Annotated[str, Meta(max_length=STRING_CHARS_MAX)]

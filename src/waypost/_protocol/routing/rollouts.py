@@ -1,4 +1,9 @@
-"""The requests that control a rollout, and the status that they return."""
+"""The requests that control a rollout, and the status that they return.
+
+A rollout raises a new version's share of the calls in steps. The shortest time of a step is its
+*hold*. A *tenant* is an identity that uses the registry, and a *witness* is a provider or caller
+whose traffic reports count toward the verdict on the version.
+"""
 
 from collections.abc import Container
 from shlex import quote
@@ -126,7 +131,7 @@ class RolloutStatus(RolloutPlan, frozen=True, kw_only=True):
 
     @property
     def needs_operator(self) -> bool:
-        """Whether the rollout is paused, and not even a fault would end it."""
+        """Whether the rollout is paused, and its plan never rolls it back without an operator."""
         return self.state == "paused" and self.on_failure == "pause"
 
     def anonymous(self) -> Self:

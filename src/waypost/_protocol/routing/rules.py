@@ -7,6 +7,8 @@ list of rejected versions. A split and a canary never exist together.
 A *split* gives each version a fixed percentage of the calls. A *canary* is a new version whose
 share a *rollout* raises in steps, until a *verdict* accepts or rejects the version. A *witness* is
 a provider or caller whose traffic reports count toward that verdict.
+
+An *automatic* canary is one that the registry starts by itself when a new version registers.
 """
 
 from collections.abc import Collection
@@ -65,12 +67,14 @@ class Rollout(msgspec.Struct, frozen=True):
     """The number of times that the rollout was resumed. Each time discards the evidence."""
     old_instances: int = 0
     """The number of healthy instances that the accepted versions had when the canary began."""
+    # Like ``old_instances``, this is recorded when the canary begins.
     callers: tuple[str, ...] | None = None
     """The tenants that had called the service by then, or None if they are not known or shown."""
     decided_by: tuple[str, ...] = ()
     """The witnesses whose reports have led to the verdict."""
     origin: str = ""
     """The host that started the rollout, which limits the addresses of its webhooks."""
+    # The canary is skipped if no other version has a working instance when it becomes healthy.
     may_skip: bool = False
     """Whether an automatic canary has yet to become healthy. Only nodes use this field."""
     is_failing: bool = False
