@@ -257,7 +257,7 @@ class BalancedCall(ABC, Generic[_R]):
         """Return True if a part of the response body has yet to be received."""
         return False
 
-    def follow(self, response: _R, body: OpenBody) -> None:
+    def follow(self, response: _R, body: OpenBody, /) -> None:
         """Make a response with an open body report its reads and its end to ``body``."""
         raise NotImplementedError
 
@@ -513,7 +513,7 @@ class BalancedCall(ABC, Generic[_R]):
 
     # Attempts that got a response
 
-    def after_response(self, started: StartedCall, response: _R) -> Step | None:
+    def after_response(self, started: StartedCall, response: _R, /) -> Step | None:
         """Record a response. Return the next step, or None if the caller gets this response."""
         endpoint = started.endpoint
         code = getattr(response, self.status_field, 200)

@@ -91,7 +91,7 @@ class Tunnel:
         self._server.sink = self._client
         self.start()
 
-    def observe(self, client: TunnelEnd, server: TunnelEnd) -> None:
+    def observe(self, client: TunnelEnd, server: TunnelEnd, /) -> None:
         """Look at the new input and the state of both ends, before they are passed on."""
 
     def pass_end(self, source: TunnelEnd, sink: TunnelEnd) -> None:

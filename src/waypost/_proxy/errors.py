@@ -37,6 +37,9 @@ _GRPC_CODES: Final = {
     "http_response_timeout": "DEADLINE_EXCEEDED",
 }
 """The types whose gRPC status is not UNAVAILABLE."""
+_CHECK_INSTANCE: Final = (
+    "Check that the instance runs, and that this machine can reach its address."
+)
 _MAY_HAVE_ACTED: Final = "and may have acted on the request. Check the instance's log."
 _STREAM_ERRORS: Final = {
     "closed": "The instance closed the connection before its response was complete, "
@@ -129,41 +132,47 @@ def timeout_error(seconds: float, limit: str) -> ProxyError:
 
 def connect_error(error: OSError, to: Destination) -> ProxyError:
     """Describe a connection to an instance that could not be opened."""
-    if isinstance(error, ssl.SSLError):  # The number of a TLS error is not one of the system's.
-        why = str(error)
-    else:
-        why = failure_reason(error) or "closed"
-    fix = "Check that the instance runs, and that this machine can reach its address."
+    kind, fix = _kind_and_fix(error, to)
+    if to.mutual_tls is not None and kind.startswith("tls_"):
+        fix = CHECK_CLOCKS
+    why = _reason_of(error, kind)
+    return ProxyError(kind, f"Cannot connect to {join_host_port(to.host, to.port)} ({why}). {fix}")
 
+
+def _kind_and_fix(error: OSError, to: Destination) -> tuple[str, str]:
+    """Return the type of a failure to connect, and the advice for it."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        kind = "tls_certificate_error"
-        why = error.verify_message.rstrip(".")
-        fix = (
+        return "tls_certificate_error", (
             f"The instance needs a certificate for {to.name}. Pass its CA with --upstream-ca, or "
             "set server_name for the service if the certificate has another name."
         )
-    elif error.errno == errno.EPROTO:
-        kind = "http_upgrade_failed"
-        why = f"HTTP/2 did not start, because {error.strerror}"
-        fix = (
+    if error.errno == errno.EPROTO:
+        return "http_upgrade_failed", (
             "Check that the instance serves gRPC or HTTP/2 on this port. If it uses another port "
             "for them, register that port instead. If it requires TLS, write the upstream with "
             "grpcs:// or https://."
         )
-    elif isinstance(error, ConnectionRefusedError):
-        kind = "connection_refused"
-    elif to.uses_tls and isinstance(error, ssl.SSLError | ConnectionError):
-        kind = "tls_protocol_error"
-        fix = "Check that the instance serves TLS on this port."
-    elif isinstance(error, TimeoutError):
-        kind = "connection_timeout"
-        why = "timed out"
-    elif error.errno in (errno.EMFILE, errno.ENFILE):
-        kind = "connection_limit_reached"
-        fix = "Raise the proxy's limit with 'ulimit -n'."
-    else:
-        kind = "dns_error" if isinstance(error, socket.gaierror) else "destination_ip_unroutable"
+    if isinstance(error, ConnectionRefusedError):
+        return "connection_refused", _CHECK_INSTANCE
+    if to.uses_tls and isinstance(error, ssl.SSLError | ConnectionError):
+        return "tls_protocol_error", "Check that the instance serves TLS on this port."
+    if isinstance(error, TimeoutError):
+        return "connection_timeout", _CHECK_INSTANCE
+    if error.errno in (errno.EMFILE, errno.ENFILE):
+        return "connection_limit_reached", "Raise the proxy's limit with 'ulimit -n'."
+    if isinstance(error, socket.gaierror):
+        return "dns_error", _CHECK_INSTANCE
+    return "destination_ip_unroutable", _CHECK_INSTANCE
 
-    if to.mutual_tls is not None and kind.startswith("tls_"):
-        fix = CHECK_CLOCKS
-    return ProxyError(kind, f"Cannot connect to {join_host_port(to.host, to.port)} ({why}). {fix}")
+
+def _reason_of(error: OSError, kind: str) -> str:
+    """Return the cause of a failure to connect, in a few words."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return error.verify_message.rstrip(".")
+    if kind == "http_upgrade_failed":
+        return f"HTTP/2 did not start, because {error.strerror}"
+    if kind == "connection_timeout":
+        return "timed out"
+    if isinstance(error, ssl.SSLError):  # The number of a TLS error is not one of the system's.
+        return str(error)
+    return failure_reason(error) or "closed"

@@ -10,6 +10,7 @@ tried has one ``Attempt``, which receives the parts of the response (the *downlo
 2. The call picks an instance, and passes an attempt to ``Forwarder.send``.
 3. When the attempt has the head of a response or has failed, it calls ``Call.on_result``.
 4. The call either returns to step 2, or ends with ``Forwarder.respond`` or ``Forwarder.refuse``.
+   If the retries fail, it may respond with an earlier attempt's complete response, such as a 503.
 
 The forwarder keeps a small request body, so that the next attempt can send it again. An instance
 may respond before it has read the whole request, so the upload can outlast the download.
@@ -87,13 +88,18 @@ class Call(Protocol):
 
 
 class Forwarder:
-    """Receives a caller's request, and sends it to the current attempt.
+    """Receives a caller's request, and sends it to the attached attempt.
+
+    An attempt is *attached* for as long as its stream to the instance is open. ``send`` attaches
+    it, and ``detach`` is due when both messages are complete, or when the stream fails, is aborted
+    or becomes a tunnel. While no attempt is attached, the request is only buffered.
 
     Attributes:
         size: The number of bytes of the request's body that have arrived.
+        kept_bytes_max: The largest body that is kept for a retry. A gRPC call raises this limit.
         call: The call, or None once it has ended.
-        attempt: The attempt whose stream is open, or None if there is none at the moment.
-        is_complete: Whether the whole request has arrived.
+        attached: The attached attempt, or None if there is none at the moment.
+        has_whole_upload: Whether the whole request has arrived.
         is_half_closed: Whether the caller has closed its sending side.
         awaits_continue: Whether the caller waits for the status 100 before it sends its body.
     """
@@ -105,10 +111,10 @@ class Forwarder:
         self.caller = caller
         self._handler = handler
         self.call: Call | None = None
-        self.attempt: Attempt | None = None
+        self.attached: Attempt | None = None
         self.size = 0
 
-        self.is_complete = False
+        self.has_whole_upload = False
         self.is_half_closed = False
         self.awaits_continue = False
         self._body: list[bytes] = []
@@ -134,14 +140,14 @@ class Forwarder:
         if part.trailers:
             part = _with_safe_trailers(part)
             self._trailers = part.trailers
-        self.is_complete = part.is_last
+        self.has_whole_upload = part.is_last
         if part.data:
             self._body.append(part.data)
             self.size += len(part.data)
             self.awaits_continue = False
 
-        if self.attempt is not None:
-            self._upload(self.attempt, part)
+        if self.attached is not None:
+            self._upload(self.attached, part)
             return
 
         if not part.is_last:
@@ -159,18 +165,18 @@ class Forwarder:
             self._send_error(bad_request(error.detail), None)
 
     def on_writable(self) -> None:
-        if self.attempt is not None:
-            self.attempt.regulate_download()
+        if self.attached is not None:
+            self.attached.regulate_download()
 
     def on_half_close(self) -> None:
         self.is_half_closed = True
-        if self.attempt is not None:
-            self.attempt.instance.half_close()
+        if self.attached is not None:
+            self.attached.instance.half_close()
 
     # The upload
 
     @property
-    def has_whole_request(self) -> bool:
+    def is_replayable(self) -> bool:
         """Whether the body so far is small enough to be kept for another attempt."""
         return self.size <= self.kept_bytes_max
 
@@ -182,13 +188,17 @@ class Forwarder:
     def send(self, attempt: "Attempt") -> None:
         """Start an attempt with all of the request that has arrived."""
         instance = attempt.instance
-        self.attempt = attempt
+        self.attached = attempt
         instance.receiver = attempt
 
         body = b"".join(self._body)
-        self._upload(attempt, Part(self.request, body, self.is_complete, self._trailers))
+        self._upload(attempt, Part(self.request, body, self.has_whole_upload, self._trailers))
         if self.is_half_closed:
             instance.half_close()
+
+    def detach(self) -> None:
+        """Stop passing the request to the attached attempt, because its stream has ended."""
+        self.attached = None
 
     def _upload(self, attempt: "Attempt", part: Part[Request]) -> None:
         if self.size > self.kept_bytes_max:
@@ -197,15 +207,15 @@ class Forwarder:
         attempt.instance.send(part)
         if not part.is_last:
             self.regulate_upload()
-        elif attempt.is_complete:  # Both messages have now ended.
-            self.attempt = None
+        elif attempt.has_whole_response:  # Both messages have now ended.
+            self.detach()
 
     def regulate_upload(self) -> None:
         """Read the request only as fast as the instance does, or until the buffer is full."""
-        if self.attempt is None:
+        if self.attached is None:
             self.caller.set_reading(self.size <= self.kept_bytes_max)
         else:
-            self.caller.set_reading(not self.attempt.instance.is_full)
+            self.caller.set_reading(not self.attached.instance.is_full)
 
     # The response to the caller
 
@@ -221,10 +231,9 @@ class Forwarder:
         """End the call with the response of one of its attempts."""
         self.call = None
         self._has_response = True
-        # The stream of a response that was kept from an earlier attempt is no longer open.
-        is_detached = self.attempt is not attempt
+        is_detached = self.attached is not attempt  # For example, it is an earlier attempt.
         attempt.deliver()
-        if is_detached and not self.is_complete:
+        if is_detached and not self.has_whole_upload:
             self.caller.abort()  # The rest of the request has no destination.
 
     def refuse(self, error: ProxyError) -> None:
@@ -271,8 +280,8 @@ class Forwarder:
         self.call = None
         if self._task is not None:
             self._task.cancel()
-        if self.attempt is not None:
-            self.attempt.abort()
+        if self.attached is not None:
+            self.attached.abort()
         if call is not None:
             call.cancel()
 
@@ -280,14 +289,23 @@ class Forwarder:
 class Attempt:
     """Receives an instance's response, and passes it to the caller if the call accepts it.
 
+    If the call accepts a response that is still in progress, it sets ``open_body``. The attempt
+    then reports its outcome to the balancer through that object, depending on how it ends:
+
+    - The response is complete: ``report_complete``.
+    - The instance's stream fails (``on_error``) or the caller leaves (``abort``):
+      ``report_early_end`` decides whose fault that is.
+    - The proxy moves the caller away from the instance (``reset``): The instance is not blamed.
+
+    Before the response begins, the call itself reports the outcome, as after ``time_out``.
+
     Attributes:
         response: The head of the final response, once it has arrived.
         status: The HTTP status of that response, or 0 until then.
         sent_s: The time at which the latest part of the request was sent.
-        is_complete: Whether the whole response has arrived.
+        has_whole_response: Whether the whole response has arrived.
         error: The reason why the stream has failed.
-        open_body: The balancer's record of an accepted response that is still in progress. Ending
-            the record reports the attempt's outcome.
+        open_body: The balancer's record of an accepted response that is still in progress.
         tunnel: The tunnel that has taken over both connections after an upgrade.
     """
 
@@ -305,7 +323,7 @@ class Attempt:
         self.sent_s = 0.0
         self._received_s = 0.0
         """The time at which the latest part of an unfinished response arrived."""
-        self.is_complete = False
+        self.has_whole_response = False
         self._had_slow_caller = False
         """Whether the download has ever had to wait for the caller."""
 
@@ -317,12 +335,12 @@ class Attempt:
     @property
     def upload(self) -> Upload:
         """The state of the request's body: complete, or the side for which it waits."""
-        if self.forwarder.is_complete:
+        if self.forwarder.has_whole_upload:
             return "complete"
         is_held_up = self.forwarder.awaits_continue or self.instance.is_full
         return "waits_for_instance" if is_held_up else "waits_for_caller"
 
-    def ending(self, by: Side) -> Ending:
+    def describe_ending(self, by: Side) -> Ending:
         """Return the facts from which ``cause_of`` decides why this attempt has ended early."""
         return Ending(
             by,
@@ -352,9 +370,9 @@ class Attempt:
             self.status = response.status
 
         if part.is_last:
-            self.is_complete = True
-            if forwarder.is_complete:  # Both messages have now ended.
-                forwarder.attempt = None
+            self.has_whole_response = True
+            if forwarder.has_whole_upload:  # Both messages have now ended.
+                forwarder.attached = None  # This inlines ``detach``, which is faster.
             if part.trailers:
                 part = _with_safe_trailers(part)
         else:
@@ -394,15 +412,14 @@ class Attempt:
             self._had_slow_caller |= caller.is_full
             self.regulate_download()
         elif self.open_body is not None:
-            self.end_record(self.open_body)
+            self.report_complete(self.open_body)
 
-    def end_record(self, body: OpenBody) -> None:
-        """End the record of a response whose last part has been sent."""
-        # The time until the end is a latency only if the caller has not prolonged it.
+    def report_complete(self, body: OpenBody) -> None:
+        """Report the outcome of a response whose last part has been sent to the caller."""
         if self._had_slow_caller:
-            body.close()
+            body.close()  # The caller has caused delays, so only the wait for the head is timed.
         else:
-            body.arrive()
+            body.arrive()  # The whole duration counts as the instance's latency.
 
     def regulate_download(self) -> None:
         """Read the response only as fast as the caller does."""
@@ -417,7 +434,7 @@ class Attempt:
     def _switch_protocols(self, response: Response) -> None:
         """Send the response to an upgrade, and join both connections in a tunnel."""
         caller = self.forwarder.caller
-        self.forwarder.attempt = None
+        self.forwarder.detach()
         assert self.open_body is not None
         caller.send(Part(response))
 
@@ -434,20 +451,23 @@ class Attempt:
 
     def on_error(self, error: StreamError) -> None:
         self.error = error
-        self.forwarder.attempt = None
+        self.forwarder.detach()
         if self.response is None:
             self._notify_call()
         else:
-            self.record_ending("instance")
+            self.report_early_end(by="instance")
             self.break_off(error)
 
     def break_off(self, _error: StreamError, /) -> None:
-        """Show the caller that the instance's stream has failed after its response began."""
+        """Show the caller that the instance's stream has failed after its response began.
+
+        The subclass for gRPC overrides this method, and also tells the caller the error.
+        """
         self.forwarder.caller.abort()
 
     def reset(self, why: str, /) -> None:
         """End a response that is still open, which does not count against the instance."""
-        if self.open_body is not None and self.forwarder.attempt is self:
+        if self.open_body is not None and self.forwarder.attached is self:
             self.open_body.close()
             self.abort()
             self.break_off(StreamError("withdrawn", why))
@@ -459,23 +479,24 @@ class Attempt:
 
     def abort(self) -> None:
         """Close the stream to the instance, because its response is no longer wanted."""
-        if self.forwarder.attempt is self:
-            self.forwarder.attempt = None
-            self.record_ending("caller")
+        if self.forwarder.attached is self:
+            self.forwarder.detach()
+            self.report_early_end(by="caller")
             self.instance.abort()
 
-    def record_ending(self, by: Side) -> None:
-        """End the record of a response that the caller has begun to receive, but not all of it."""
+    def report_early_end(self, by: Side) -> None:
+        """Report the outcome of an unfinished response. ``by`` is the side that has ended it."""
         body = self.open_body
         if body is None:
             return
 
-        cause = cause_of(self.ending(by))
-        if cause == "wait":  # The caller has stopped waiting, and the instance may have stalled.
-            body.abandon(monotonic() - self._received_s)
-        elif cause == "deadline":
+        cause = cause_of(self.describe_ending(by))
+        if cause == "wait":  # The caller has stopped waiting. A long silence counts as a stall.
+            silent_s = monotonic() - self._received_s
+            body.abandon(silent_s)
+        elif cause == "deadline":  # Only the attempt's duration counts against the instance.
             body.expire()
-        elif cause == "instance":
+        elif cause == "instance":  # The attempt counts as a failure.
             body.end_with(RESET)
         else:  # The caller is the cause, so nothing counts against the instance.
             body.close()

@@ -23,7 +23,7 @@ class CallTunnel(Tunnel):
         self._client.reset_now()
         self._server.reset_now()
 
-    def observe(self, client: TunnelEnd, server: TunnelEnd) -> None:
+    def observe(self, client: TunnelEnd, server: TunnelEnd, /) -> None:
         if client.is_lost or server.is_lost:
             has_failed = server.is_broken and not client.has_eof
             self.open_body.end_with(RESET if has_failed else "")
@@ -36,7 +36,7 @@ class WebSocketTunnel(CallTunnel):
         super().__init__(caller, instance, attempt)
         self._websocket = OpenWebSocket(attempt)
 
-    def observe(self, client: TunnelEnd, server: TunnelEnd) -> None:
+    def observe(self, client: TunnelEnd, server: TunnelEnd, /) -> None:
         websocket = self._websocket
         if client.input:
             websocket.note_sent(client.input)

@@ -18,7 +18,7 @@ from waypost._calls.balancer import router_of
 from waypost._client.consumer.service_traffic import ServiceTraffic
 from waypost._net.http.stream import Header
 from waypost._protocol.reports.tally import Tally
-from waypost._proxy.outbound import grpc_call
+from waypost._proxy.outbound import grpc_attempts, grpc_call
 from waypost._proxy.outbound.dialer import Dialer
 from waypost._proxy.outbound.handler import HttpHandler
 from waypost._proxy.outbound.http2_caller import Http2Caller
@@ -37,7 +37,8 @@ def status(code: int, *more: Header) -> list[Header]:
 
 def pass_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = grpc_call.monotonic()
-    monkeypatch.setattr(grpc_call, "monotonic", lambda: now_s + 60)
+    for module in grpc_call, grpc_attempts:
+        monkeypatch.setattr(module, "monotonic", lambda: now_s + 60)
 
 
 class Received:

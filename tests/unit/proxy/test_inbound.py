@@ -170,7 +170,7 @@ def test_only_requests_for_open_paths_count_as_open(data: bytes, is_open: bool, 
 
     chunks = (data[start : start + size] for start in range(0, len(data), size))
 
-    assert all(map(requests.include, chunks)) == is_open
+    assert all(map(requests.feed_and_check, chunks)) == is_open
 
 
 async def test_failure_to_reach_the_program_is_logged(

@@ -17,7 +17,7 @@ caller that requests only open paths would keep working, so it is not reported.
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, Literal
 
 from waypost._net.http.stream import HTTP2_SETTINGS
 from waypost._net.tls_hello import is_tls_hello
@@ -40,6 +40,16 @@ _OPEN_PATH_S: Final = 60.0
 _OPEN_PATH: Final = "open path"
 """The verdict in the access log for a caller that requests an open path."""
 
+_PendingReport = Literal["none", "greeted", "open paths"]
+"""The reason why a caller that is joined to the program has not been reported yet.
+
+- "none": No report is pending. The caller is not joined yet, or was already reported or reset.
+- "greeted": The program has spoken first, and the caller may still turn out to use TLS. It is
+  reported once it replies in plaintext, closes normally, or stays silent for ``LATE_S``.
+- "open paths": The caller has only requested open paths. It is reported once it sends more than
+  such requests.
+"""
+
 
 class InboundCaller(AdmittedEnd):
     """A new connection, which becomes one end of a tunnel or is replaced by one inside TLS."""
@@ -47,13 +57,9 @@ class InboundCaller(AdmittedEnd):
     _task: asyncio.Task[None]
     _to_program: TunnelEnd | None = None
     """The connection to the program, until a tunnel takes it over."""
-    _open_requests: OpenRequests | None = None
-    """Checks the requests of a joined caller for open paths, until the caller is reported.
-
-    It is None before the caller is joined to the program, and after it has been reported.
-    """
-    _has_spoken = False
-    """Whether the caller has sent any data."""
+    _pending_report: _PendingReport = "none"
+    _open_requests: OpenRequests
+    """Checks the caller's requests, while ``_pending_report`` is "open paths"."""
 
     def __init__(self, entrance: Entrance, program: Program) -> None:
         super().__init__(entrance.connections)
@@ -68,20 +74,19 @@ class InboundCaller(AdmittedEnd):
         self._task = self.loop.create_task(self._serve())
 
     def data_received(self, data: bytes) -> None:
-        is_first = not self._has_spoken
-        self._has_spoken = True
-
-        if self._open_requests is not None:  # The caller is joined, but has not been reported.
-            if is_first and is_tls_hello(data):
+        if self._pending_report == "greeted":
+            if is_tls_hello(data):
                 # The hello is too late, because the caller is already joined to the program. After
                 # the reset, the caller's outbound proxy connects again.
+                self._pending_report = "none"
                 self.reset_now()
                 return
-            if is_first:  # The caller responds to the program's greeting in plaintext.
-                self._report()
-            elif not self._open_requests.include(data):
-                # The access log has only shown an open path for this caller, so add another line.
-                self._entrance.log_access(self._report(), "admitted")
+            self._report()
+        elif self._pending_report == "open paths" and not self._open_requests.feed_and_check(data):
+            self._report()
+            # The access log has only shown an open path for this caller, so add another line.
+            assert self.peer is not None
+            self._entrance.log_access(self.peer, "admitted")
 
         super().data_received(data)
 
@@ -89,7 +94,7 @@ class InboundCaller(AdmittedEnd):
         stays_open = super().eof_received()
         # Report a caller that has only listened and then closes normally. A TLS caller that gave up
         # before its hello is not reported: it has not read the greeting, so it sends a reset.
-        if self._open_requests is not None and not (self._has_spoken or self.is_broken):
+        if self._pending_report == "greeted" and not self.is_broken:
             self._report()
         return stays_open
 
@@ -97,13 +102,12 @@ class InboundCaller(AdmittedEnd):
         super().connection_lost(exc)
         self._task.cancel()
 
-    def _report(self) -> Peer:
+    def _report(self) -> None:
         """Count the connection as a plaintext call, which enforcement would cut off."""
         assert self.peer is not None
-        self._open_requests = None
+        self._pending_report = "none"
         self.is_reported = True
         self._entrance.authorizer.recent_callers.add(self.peer)
-        return self.peer
 
     async def _wait_until(self, condition: Callable[[], object], timeout_s: float) -> None:
         """Read until the condition holds, the caller closes its side, or the time has passed."""
@@ -140,36 +144,37 @@ class InboundCaller(AdmittedEnd):
             await self._wait_until(self._can_decide, SILENCE_S)
             is_silent = not self.input and not self.has_eof
             if is_silent:
-                if entrance.authorizer.admits(peer) and not await self._connect_early():
-                    entrance.log_access(peer, "failed")
-                    self.reset()
-                    return
+                may_use_plaintext = entrance.authorizer.admits(peer)  # Mutual TLS is not enforced.
+                if may_use_plaintext:
+                    await self._connect_early()
+                    if self._to_program is None and not self.input:  # The program is down.
+                        entrance.log_access(peer, "failed")
+                        self.reset()
+                        return
                 await self._wait_for_either_side()
 
-            if is_tls_hello(self.input):
+            has_closed_silently = self.has_eof and not self.input  # A port check does that.
+            if has_closed_silently:
+                self.close()
+            elif is_tls_hello(self.input):
                 self._close_to_program()
                 await serve_tls(entrance, self._program, self, address)
-            elif self.input or not self.has_eof:
+            else:
                 await self._serve_plaintext(peer)
-            else:  # The caller has closed without sending anything, as a port check does.
-                self.close()
         finally:
             self._close_to_program()
 
-    async def _connect_early(self) -> bool:
-        """Let the program speak first. Return False if it is down and the caller stays silent."""
+    async def _connect_early(self) -> None:
+        """Connect to the program before the caller has spoken, so that it can send a greeting."""
         self._to_program = await self._entrance.connect(self._program)
-        if self._to_program is None:
-            return bool(self.input)
-
-        self._to_program.on_input = self._has_new_input.set
-        return True
+        if self._to_program is not None:
+            self._to_program.on_input = self._has_new_input.set
 
     async def _wait_for_either_side(self) -> None:
         """Wait until the caller or the program speaks."""
         await self._wait_until(lambda: self.input or self._has_greeting(), LATE_S)
-        # If the caller has spoken, its first bytes may be incomplete.
-        await self._wait_until(lambda: not self.input or self._can_decide(), SILENCE_S)
+        if self.input:  # The caller's first bytes may be incomplete.
+            await self._wait_until(self._can_decide, SILENCE_S)
 
     def _close_to_program(self) -> None:
         end = self._to_program
@@ -189,7 +194,7 @@ class InboundCaller(AdmittedEnd):
             return
 
         is_open_path = get is not None and path in self._program.open_paths
-        if entrance.authorizer.admits(peer):
+        if entrance.authorizer.admits(peer):  # Mutual TLS is not enforced.
             await self._join(peer, is_open_path=is_open_path)
         elif get and is_open_path:
             await self._fetch(peer, path, get["version"])
@@ -210,27 +215,30 @@ class InboundCaller(AdmittedEnd):
     async def _join(self, peer: Peer, *, is_open_path: bool) -> None:
         """Join an admitted plaintext caller to the program, and report it when that is due.
 
-        ``is_open_path`` is True if its first request is for an open path. If the program has spoken
-        first, the report waits, because the caller may still turn out to use TLS.
+        ``is_open_path`` is True if its first request is for an open path.
         """
         entrance = self._entrance
-        is_greeted = not self.input and self._has_greeting()
         self.peer = peer
         self._open_requests = OpenRequests(self._program.open_paths)
-        requests_open_path = is_open_path and self._open_requests.include(self.input)
-        if not is_greeted and not requests_open_path:
+        verdict = ""  # By default, the access log shows the verdict of the authorizer.
+        if not self.input and self._has_greeting():
+            self._pending_report = "greeted"
+        elif is_open_path and self._open_requests.feed_and_check(self.input):
+            self._pending_report = "open paths"
+            verdict = _OPEN_PATH
+        else:
             self._report()
 
-        # With an empty verdict, the access log shows that of the authorizer.
-        verdict = "" if self.is_reported or is_greeted else _OPEN_PATH
         end = self._to_program or await entrance.connect(self._program)
         self._to_program = None
         entrance.log_access(peer, "admitted" if end else "failed", verdict)
         entrance.join(self, end, self._program, protocol="")
 
-        if is_greeted:  # Also report a caller that only listens and never speaks.
+        if (
+            self._pending_report == "greeted"
+        ):  # Also report a caller that only listens and never speaks.
             await asyncio.sleep(LATE_S)  # The end of the connection cancels this task.
-            if not self._has_spoken:
+            if self._pending_report == "greeted":
                 self._report()
 
     async def _fetch(self, peer: Peer, path: bytes, version: bytes) -> None:
@@ -252,5 +260,5 @@ class InboundCaller(AdmittedEnd):
 class _ResponseTunnel(Tunnel):
     """Copies only the program's bytes."""
 
-    def observe(self, client: TunnelEnd, server: TunnelEnd) -> None:  # noqa: ARG002
+    def observe(self, client: TunnelEnd, _server: TunnelEnd, /) -> None:
         client.input = b""

@@ -181,15 +181,20 @@ class _LingeringTunnel(Tunnel):
         if self._timer is not None:
             self._timer.cancel()
 
-        caller_may_send = sink is not self._server and not sink.has_eof
+        is_sink_the_caller = sink is not self._server
+        caller_may_send = is_sink_the_caller and not sink.has_eof
         if not caller_may_send or monotonic() >= self._lingers_until_s:
             super().pass_end(source, sink)
             return
 
         # The program has closed, and the caller may still be sending. Keep reading, and pass the
         # end on once the caller pauses.
-        if not source.is_broken:
-            sink.write_eof()
-        source.is_full = False  # Otherwise, the tunnel would stop reading from the caller.
-        sink.set_reading(True)  # All further input calls this method again.
-        self._timer = sink.loop.call_later(_LINGER_S, super().pass_end, source, sink)
+        program = source
+        caller = sink
+        if not program.is_broken:
+            caller.write_eof()
+        program.is_full = False  # Otherwise, the tunnel would stop reading from the caller.
+        # Each further input makes the tunnel copy. It then finds that the program has ended, and
+        # calls this method again, which restarts the timer.
+        caller.set_reading(True)
+        self._timer = caller.loop.call_later(_LINGER_S, super().pass_end, program, caller)

@@ -38,7 +38,7 @@ class OpenRequests:
         self._rest = b""
         """The start of a request head whose end has not arrived yet."""
 
-    def include(self, data: bytes) -> bool:
+    def feed_and_check(self, data: bytes) -> bool:
         """Read more input. Return False if it has anything but GET requests for open paths."""
         *heads, rest = _HEAD_END.split(self._rest + data)
         self._rest = _shortened(rest)
@@ -49,7 +49,7 @@ class OpenRequests:
         return all(self._is_open(head) for head in heads)
 
     def _is_open(self, head: bytes) -> bool:
-        get = GET.match(head + b"\n")
+        get = GET.match(head + b"\n")  # The split has removed the line feed of the last line.
         return get is not None and get["path"] in self._open_paths
 
 

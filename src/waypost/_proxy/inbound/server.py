@@ -3,6 +3,13 @@
 An inbound proxy accepts mutual TLS in front of a program. It needs two things from the registry: a
 certificate, and an *admission*, which lists the identities that may call the service. When either
 changes, the proxy resets the connections that it would no longer accept.
+
+``Entrance.connections`` holds three kinds of connection:
+
+- An ``AdmittedEnd`` is a caller's connection. A tunnel copies bytes between it and the program.
+- A ``FromOutboundProxy`` is a TLS connection that carries one ``AdmittedEnd`` after another. While
+  it carries none, it is a *spare*, which the caller's outbound proxy keeps for its next connection.
+- Any other connection leads to the program, and is the other end of a tunnel.
 """
 
 import asyncio
@@ -84,7 +91,7 @@ class InboundProxy:
         if server is not None:
             server.close()
         self._entrance.program = None
-        self._close_unwanted(distrusted=())
+        self._close_unwanted(distrusted=())  # Without a program, no spare is reusable.
 
     async def close(self) -> None:
         """Let the last responses leave, and reset the connections that remain."""
@@ -98,13 +105,9 @@ class InboundProxy:
             for connection in list(connections):
                 if connection.has_undelivered_output():
                     idle_deadline_s = monotonic() + _IDLE_S
-                elif isinstance(connection, FromOutboundProxy):
+                elif _closes_once_flushed(connection):
                     connection.close()
-                elif connection.has_eof and not isinstance(connection, AdmittedEnd):
-                    # This is a connection to the program, which has closed its side. The tunnel
-                    # then closes the caller's connection normally.
-                    connection.close()
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(LOOK_S)  # This is a short polling interval.
 
         for connection in list(connections):
             connection.reset_now()
@@ -136,25 +139,22 @@ class InboundProxy:
             self._certificates.request_now()
 
     def _close_unwanted(self, distrusted: Collection[object]) -> None:
-        """Reset the callers that are no longer admitted, and close unusable idle connections.
+        """Reset the callers that are no longer admitted, and close the spares that are outdated.
 
         ``distrusted`` has the issuers of certificates that the proxy has stopped trusting.
         """
         for connection in list(self._entrance.connections):
             if not isinstance(connection, AdmittedEnd | FromOutboundProxy):
-                continue
+                continue  # It leads to the program.
             peer = connection.peer
             if peer is None:
-                continue
+                continue  # The caller has not been admitted yet.
+
             if peer.issuer in distrusted:
                 self._reset(connection, peer, "has an old certificate")
             elif not self.authorizer.admits(peer):
                 self._reset(connection, peer, "may no longer call")
-            elif (
-                isinstance(connection, FromOutboundProxy)
-                and connection.is_spare
-                and not connection.is_reusable
-            ):
+            elif _is_outdated_spare(connection):
                 connection.close()
 
     def _reset(self, connection: Connection, peer: Peer, why: str) -> None:
@@ -168,18 +168,36 @@ class InboundProxy:
         while True:
             await asyncio.sleep(SWEEP_S)
             admission = self.authorizer.admission
+            # With the setting keep_connections, a connection waits for a peer that is silent.
             connections.is_patient = admission is not None and admission.keeps_connections
 
             for connection in list(connections):
                 connection.close_if_unused()
                 if connection.is_peer_gone():
                     connection.time_out()
-                elif (
-                    isinstance(connection, AdmittedEnd)
-                    and connection.is_reported
-                    and connection.peer is not None
-                ):
-                    self.authorizer.recent_callers.add(connection.peer)
+                elif isinstance(connection, AdmittedEnd):
+                    self._keep_reporting(connection)
+
+    def _keep_reporting(self, caller: AdmittedEnd) -> None:
+        """Keep a connected caller among the recent callers, which the registry is told about."""
+        if caller.is_reported and caller.peer is not None:
+            self.authorizer.recent_callers.add(caller.peer)
+
+
+def _closes_once_flushed(connection: Connection) -> bool:
+    """Return True if a proxy that stops closes a connection as soon as its output is delivered."""
+    if isinstance(connection, FromOutboundProxy):
+        return True  # It would otherwise stay open as a spare.
+    if isinstance(connection, AdmittedEnd):
+        return False  # Its tunnel closes it normally, after the connection to the program.
+    return connection.has_eof  # The program has closed its side.
+
+
+def _is_outdated_spare(connection: Connection) -> bool:
+    """Return True for a spare that may not be used again, as after a new certificate."""
+    if not isinstance(connection, FromOutboundProxy):
+        return False
+    return connection.is_spare and not connection.is_reusable
 
 
 def _issuers_of(context: ssl.SSLContext) -> set[object]:

@@ -31,6 +31,7 @@ async def serve_tls(entrance: Entrance, program: Program, tcp: TunnelEnd, addres
             if tcp.has_eof or tcp.transport.is_closing():
                 raise ConnectionResetError
 
+            # Hand the socket, and the bytes that ``tcp`` has already read, over to TLS.
             context = entrance.context
             tls = TlsTransport(context, None, is_mutual=True)
             tcp.set_reading(True)
@@ -42,7 +43,8 @@ async def serve_tls(entrance: Entrance, program: Program, tcp: TunnelEnd, addres
         caller = AdmittedEnd(entrance.connections)
         has_new_context = context is not entrance.context
         if has_new_context and peer.issuer not in entrance.issuers:
-            # The certificate was renewed during the handshake, and the issuer is no longer trusted.
+            # The proxy has renewed its own certificate during the handshake, and no longer trusts
+            # the issuer of the caller's.
             raise ConnectionResetError
 
         if tls.protocol_name == mutual_tls.PROXIED:  # The caller is an outbound proxy.

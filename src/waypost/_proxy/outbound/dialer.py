@@ -141,8 +141,9 @@ class Dialer:
         try:
             await self._shake_hands(tls, to)
         except (ssl.SSLError, ConnectionResetError):
-            # If the hello was late, the inbound proxy has taken this for a plaintext caller. It
-            # then passes on the greeting of a server such as MySQL, which breaks the handshake.
+            # The inbound proxy takes a caller that is silent for ``SILENCE_S`` for a plaintext one,
+            # and passes on the greeting of a server such as MySQL. That breaks the handshake, so
+            # try again if the hello may have been that late.
             if retries_left and self._loop.time() - began_s >= SILENCE_S:
                 return await self._dial_inbound_proxy(to, new_connection, retries_left - 1)
             raise

@@ -34,11 +34,14 @@ class HttpHandler:
         self._hosts = Hosts(port.upstream.host, local, port.allowed_hosts)
 
     def start(self, forwarder: Forwarder) -> None:
-        """Check a request's ``Host`` and ``Origin``, find the service, and start the call."""
+        """Check a request's ``Host`` and ``Origin``, find the service, and start the call.
+
+        ``names_proxy``, here and below, is True if ``Host`` names the proxy instead of a site.
+        """
         port = self._port
         request = forwarder.request
         try:
-            names_proxy = self._hosts.admit(request)
+            names_proxy = self._hosts.check(request) == "proxy"
         except ProxyError as error:
             forwarder.refuse(error)
             return
@@ -57,17 +60,15 @@ class HttpHandler:
             self._call(route, forwarder, names_proxy)
 
     def _call(self, route: Route, forwarder: Forwarder, names_proxy: bool) -> None:
-        """Start the kind of call that a request needs.
-
-        ``names_proxy`` is True if the request's ``Host`` names the proxy instead of a site.
-        """
+        """Start the kind of call that a request needs."""
         request = forwarder.request
         port = self._port
         pools = self._pools
         fields = request.by_name
         is_rpc = request.has_body and fields.get(b"content-type", b"").startswith(_RPC_TYPES)
 
-        if pools is port.http2_pools:
+        is_http2 = pools is port.http2_pools
+        if is_http2:
             if request.target == WATCH and grpc.is_grpc(request) and not grpc.is_web(request):
                 forwarder.run_task(watch_health(port, route, forwarder))
                 return

@@ -11,13 +11,14 @@ import asyncio
 from time import monotonic
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.call import CONNECT_S
 from waypost._calls.route import Route
 from waypost._net.http import grpc
-from waypost._net.http.stream import Header, Part, Response, StreamError, index_of
+from waypost._net.http.stream import Header, Part, Response, ServerStream, StreamError, index_of
 from waypost._os.rng import random
 from waypost._proxy.errors import ProxyError
 from waypost._proxy.forward import TARGET, Forwarder
@@ -32,7 +33,7 @@ _PREFIX_BYTES: Final = 5
 POLL_S: Final = 5.0
 """The time between polls while the service serves. Each costs one short call."""
 RETRY_S: Final = 0.5
-"""The time between other polls, during which the caller makes no calls."""
+"""The time between polls while the service is not serving."""
 _REQUEST_POLL_S: Final = RETRY_S / 10
 """How often to look for the end of the caller's request."""
 _ASKED_MAX: Final = 10
@@ -40,84 +41,121 @@ _ASKED_MAX: Final = 10
 _MESSAGE_BYTES_MAX: Final = 1_024
 """The length from which a response is not a health status, which has a single number."""
 
-_Result = bytes | list[Header]
-"""An encoded message, or the trailers with a status that ends the stream."""
-_NO_RESULT: Final = b""
-"""The result of a response that has neither a message nor a status."""
+
+class _Message(msgspec.Struct, frozen=True):
+    """An encoded ``HealthCheckResponse``, such as ``SERVING``."""
+
+    data: bytes
+
+    @property
+    def allows_calls(self) -> bool:
+        return self.data == SERVING
+
+
+class _FinalStatus(msgspec.Struct, frozen=True):
+    """A gRPC status, which ends the stream."""
+
+    trailers: list[Header]
+
+    @property
+    def allows_calls(self) -> bool:
+        """A caller treats a server that does not implement health checks as healthy."""
+        status = grpc.status_in(dict(self.trailers))
+        return status is not None and status.code == "UNIMPLEMENTED"
+
+
+_Health = _Message | _FinalStatus
 
 
 async def watch_health(port: LocalPort, route: Route, forwarder: Forwarder) -> None:
     """Send each change of the service's health, until the caller leaves."""
-    while not forwarder.is_complete:  # noqa: ASYNC110 (The message normally arrives with the head.)
+    # The request's message normally arrives with its head, so this loop seldom runs.
+    while not forwarder.has_whole_upload:  # noqa: ASYNC110
         await asyncio.sleep(_REQUEST_POLL_S)
 
+    # The polls reuse the caller's request. Their responses are compared as raw bytes, so they must
+    # not be compressed. The caller's timeout is meant for the whole watch, and not for one poll.
     forwarder.request.remove((b"grpc-accept-encoding", grpc.TIMEOUT))
-    headers = [(b"content-type", grpc.CONTENT_TYPE)]
-    head: Response | None = Response(headers, dict(headers), 200)
-    last_sent: _Result | None = None
-    serves_until_s = monotonic()
+    reporter = _Reporter(forwarder.caller)
 
     while True:
         if route.service.is_released:  # The client no longer updates this route.
             route = await port.route(port.router)
-        result = await _poll(port, route, forwarder)
-        is_usable = _is_usable(result)
-        if is_usable:
-            serves_until_s = monotonic() + POLL_S  # That is the time of the next poll.
+        health = await _poll(port, route, forwarder)
 
-        # After NOT_SERVING, the caller fails its calls at once. Delay that result for as long as a
-        # call would wait for the next instance.
         wait_s = port.router.settings_for(route.service).wait_s
-        has_waited = not wait_s or monotonic() >= serves_until_s + wait_s
-        if result != last_sent and (is_usable or has_waited):
-            if not isinstance(result, bytes):
-                forwarder.caller.send(Part(head, is_last=True, trailers=result))
-                return
-            forwarder.caller.send(Part(head, result))
-            head = None  # Only the first part has the head.
-            last_sent = result
-
-        await asyncio.sleep(POLL_S if result == SERVING else RETRY_S)
+        reporter.update(health, grace_s=wait_s)
+        if reporter.has_ended:
+            return
+        await asyncio.sleep(POLL_S if health == _Message(SERVING) else RETRY_S)
 
 
-async def _poll(port: LocalPort, route: Route, forwarder: Forwarder) -> _Result:
-    """Ask instances in random order. Return the first usable result, or else the last result."""
+class _Reporter:
+    """Sends the changes of a service's health to one caller.
+
+    Good news is sent at once. Bad news makes the caller fail its calls, although the proxy would
+    let a call wait for an instance to appear. It is therefore delayed by that same wait.
+
+    For example, the poll at 0 s finds SERVING, and the polls from 5 s on find NOT_SERVING. If calls
+    may wait for 3 s, the caller learns of the outage at 8 s.
+    """
+
+    def __init__(self, caller: ServerStream) -> None:
+        self._caller = caller
+        headers = [(b"content-type", grpc.CONTENT_TYPE)]
+        self._unsent_head: Response | None = Response(headers, dict(headers), 200)
+        self._last_sent: _Health | None = None
+        self._grace_begins_s = monotonic()
+        """The time of the poll that follows the latest good one, or else the watch's start."""
+        self.has_ended = False
+
+    def update(self, health: _Health, grace_s: float) -> None:
+        """Send the result of a poll if it is new, but hold bad news back for ``grace_s``."""
+        if health.allows_calls:
+            self._grace_begins_s = monotonic() + POLL_S
+        elif grace_s and monotonic() < self._grace_begins_s + grace_s:
+            return
+
+        if health != self._last_sent:
+            self._send(health)
+
+    def _send(self, health: _Health) -> None:
+        if isinstance(health, _Message):
+            self._caller.send(Part(self._unsent_head, health.data))
+        else:
+            self._caller.send(Part(self._unsent_head, is_last=True, trailers=health.trailers))
+            self.has_ended = True
+        self._unsent_head = None
+        self._last_sent = health
+
+
+async def _poll(port: LocalPort, route: Route, forwarder: Forwarder) -> _Health:
+    """Ask instances in random order. Return the first result that allows calls, or the last."""
     route.service.idle_s = 0.0  # Mark the service as being in use.
-    result: _Result = NOT_SERVING
+    health: _Health = _Message(NOT_SERVING)
     shuffled = sorted(route.service.pool.serving, key=lambda _: random())
     for endpoint in shuffled[:_ASKED_MAX]:
         try:
             async with asyncio.timeout(CONNECT_S):
                 response = await _ask(port, route, endpoint, forwarder)
-                if response != _NO_RESULT:
-                    result = response
+                if response is not None:
+                    health = response
         except TimeoutError:  # A direct caller also keeps using an instance that is only busy.
-            return SERVING
+            return _Message(SERVING)
         except ProxyError as error:
             port.warn(error)
-            result = error.grpc_status
+            health = _FinalStatus(error.grpc_status)
         except OSError:
             continue
-        if _is_usable(result):
+        if health.allows_calls:
             break
-    return result
-
-
-def _is_usable(result: _Result) -> bool:
-    """Return True if a caller sends calls after this result.
-
-    A caller treats a server that does not implement health checks as healthy.
-    """
-    if isinstance(result, bytes):
-        return result == SERVING
-    status = grpc.status_in(dict(result))
-    return status is not None and status.code == "UNIMPLEMENTED"
+    return health
 
 
 async def _ask(
     port: LocalPort, route: Route, endpoint: TrackedEndpoint, forwarder: Forwarder
-) -> _Result:
-    """Send the caller's request to one instance, and return the start of its response."""
+) -> _Health | None:
+    """Send the caller's request to one instance, and return its health, or None if unknown."""
     service = route.service
     original = forwarder.request
     server_name = port.router.settings_for(service).server_name
@@ -142,31 +180,39 @@ async def _ask(
 
 
 class _FirstMessage:
-    """Receives a response, and resolves ``result`` with its first message or its status."""
+    """Receives a response, and resolves ``result`` with its first message or its status.
+
+    The result is None if the response ends without either.
+    """
 
     def __init__(self) -> None:
-        self.result: asyncio.Future[_Result] = asyncio.get_running_loop().create_future()
+        self.result: asyncio.Future[_Health | None] = asyncio.get_running_loop().create_future()
         self._data = b""
 
     def on_part(self, part: Part[Response]) -> None:
-        data = (self._data + part.data)[:_MESSAGE_BYTES_MAX]
-        self._data = data
-        message_size = _PREFIX_BYTES + int.from_bytes(data[1:_PREFIX_BYTES])
+        self._data = (self._data + part.data)[:_MESSAGE_BYTES_MAX]
+        message = _first_message_in(self._data)
 
         if part.head is not None and part.head.status == 404:
             # gRPC's own clients also translate the HTTP status 404 to UNIMPLEMENTED.
-            self._set(grpc.encode_status("UNIMPLEMENTED", "The instance has responded with 404."))
-        elif len(data) >= message_size:
-            self._set(data[:message_size])
+            self._set_status("UNIMPLEMENTED", "The instance has responded with 404.")
+        elif message is not None:
+            self._set(message)
         elif part.is_last:
             headers = part.head.headers if part.head else ()
             status = grpc.status_in(index_of(part.trailers or headers))
-            self._set(grpc.encode_status(status.code, status.message) if status else _NO_RESULT)
+            if status is None:
+                self._set(None)
+            else:
+                self._set_status(status.code, status.message)
 
     def on_error(self, error: StreamError) -> None:  # noqa: ARG002
-        self._set(_NO_RESULT)
+        self._set(None)
 
-    def _set(self, result: _Result) -> None:
+    def _set_status(self, code: str, text: str) -> None:
+        self._set(_FinalStatus(grpc.encode_status(code, text)))
+
+    def _set(self, result: _Health | None) -> None:
         if not self.result.done():
             self.result.set_result(result)
 
@@ -175,3 +221,11 @@ class _FirstMessage:
 
     def on_half_close(self) -> None:
         pass
+
+
+def _first_message_in(data: bytes) -> _Message | None:
+    """Return the first message of a response's body, or None if it is still incomplete."""
+    if len(data) < _PREFIX_BYTES:
+        return None
+    size = _PREFIX_BYTES + int.from_bytes(data[1:_PREFIX_BYTES])
+    return _Message(data[:size]) if len(data) >= size else None

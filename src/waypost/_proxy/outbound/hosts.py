@@ -12,7 +12,7 @@ requests by three headers:
 import re
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
-from typing import Final
+from typing import Final, Literal
 
 from waypost._net.host_port import parse_host_port
 from waypost._net.http.stream import Request
@@ -40,12 +40,12 @@ class Hosts:
         self._own_host: bytes | None = None
         """The latest ``Host`` that has named the proxy. Most callers never send another."""
 
-    def admit(self, request: Request) -> bool:
-        """Check that a request is allowed.
+    def check(self, request: Request) -> Literal["proxy", "site"]:
+        """Check that a request is allowed, and return what its ``Host`` names.
 
         Returns:
-            True if the request's ``Host`` names the proxy or the service, or is missing. False if
-            it names another host or port that is allowed.
+            "proxy" if ``Host`` names the proxy or the service, or is missing. "site" if it names
+            another host or port that is allowed.
 
         Raises:
             ProxyError: The request is not allowed, or has no valid host.
@@ -66,7 +66,7 @@ class Hosts:
 
         host = request.authority
         if host is None or host == self._own_host:
-            return True
+            return "proxy"
 
         name, port = _name_and_port(host)
         if not name:
@@ -76,11 +76,11 @@ class Hosts:
         names_proxy = self._is_local(name) and port in (_NO_PORT, local_port)
         if names_proxy or name in self._service_names:
             self._own_host = host
-            return True
+            return "proxy"
 
         if not self._is_local(name):
             self._require_allowed("Host", name)
-        return False
+        return "site"
 
     def _is_local(self, name: str) -> bool:
         if (address := read_address(name)) is None:

@@ -3,6 +3,13 @@
 A call consists of *steps*, which the base class ``BalancedCall`` decides. A step is an endpoint to
 try, a ``Wait``, or a ``Return``, which gives up. ``HttpCall`` carries out the steps in callbacks,
 because a task for each request would be slower. It starts a task only to connect, wait or retry.
+
+Three special cases have modules of their own:
+
+- ``pages``: While several versions of a service get calls, a cookie keeps all requests of a web
+  page on one version. Such a request picks an instance of that version, instead of any instance.
+- ``host_rewriter``: Some instances expect their own name in the request's ``Host``.
+- ``refused_streams``: An HTTP/2 server can refuse a request without acting on it.
 """
 
 import asyncio
@@ -11,28 +18,26 @@ from math import inf
 from time import monotonic
 
 from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.retries import UNSENT_KINDS, Return, Wait
+from waypost._balance.retries import Wait
 from waypost._calls.failover import Step
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.open_body import OpenBody
 from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall
-from waypost._net.host_port import join_host_port
-from waypost._net.http.stream import REFUSED, ClientStream, Response
+from waypost._net.http.stream import REFUSED, ClientStream
 from waypost._protocol.calls.destinations import WantedPort
-from waypost._protocol.reports.statuses import CONNECT
 from waypost._proxy.blame import cause_of
 from waypost._proxy.errors import ProxyError, bad_request, stream_error, timeout_error
 from waypost._proxy.forward import TARGET, Attempt, Forwarder
-from waypost._proxy.outbound.hosts import has_signed_host, through_proxy
+from waypost._proxy.outbound.host_rewriter import HostRewriter
 from waypost._proxy.outbound.missing_files import after_page_response
-from waypost._proxy.outbound.page_cookies import COOKIE_PREFIX, take_cookies
-from waypost._proxy.outbound.page_purpose import purpose_of
-from waypost._proxy.outbound.pages import PageRequest, remove_page_header
+from waypost._proxy.outbound.page_cookies import COOKIE_PREFIX
+from waypost._proxy.outbound.pages import PageRequest, page_request_of
 from waypost._proxy.outbound.pools import ClientConnection, Pool
 from waypost._proxy.outbound.port import LocalPort
 from waypost._proxy.outbound.proxy_call import ProxyCall
+from waypost._proxy.outbound.refused_streams import RefusedStreams
 from waypost.model import InstanceId
 
 
@@ -43,9 +48,10 @@ class HttpCall(ProxyCall[Attempt]):
     connection in ``_begin_attempt`` and sends the request in ``_send``. Its response or failure
     arrives in ``on_result``. The call ends in ``_respond``, ``_give_up`` or ``cancel``.
 
-    ``BalancedCall`` provides ``route``, ``settings``, ``tried``, the attempt's time limit
-    ``limit_s`` and the call's deadline ``ends_s``. Its methods ``first``, ``after_response``,
-    ``after_error`` and ``next_step`` return the steps.
+    ``BalancedCall`` does the bookkeeping. ``begin`` opens the balancer's record of an attempt.
+    ``after_response`` and ``after_error`` end that record with its outcome, and return the next
+    step. ``finish`` reports the call as a whole. The base class also provides the service's
+    ``route`` and ``settings``, the attempt's time limit ``limit_s`` and the deadline ``ends_s``.
 
     Attributes:
         pool: The connections to the instance of the latest attempt.
@@ -56,8 +62,8 @@ class HttpCall(ProxyCall[Attempt]):
 
     # CPython stores at most 30 ordinary attributes compactly. With more, every access is slower.
     __slots__ = (
-        "_callers_host", "_connection", "_host_names_proxy", "_local_address", "_pools", "attempt",
-        "forwarder", "pool", "port", "request", "started", "timers", "wanted_port",
+        "_connection", "_host_names_proxy", "_local_address", "_pools", "attempt", "forwarder",
+        "pool", "port", "request", "started", "timers", "wanted_port",
     )  # fmt: skip
 
     status_field = "status"
@@ -65,20 +71,10 @@ class HttpCall(ProxyCall[Attempt]):
     _connection: ClientConnection
     """The connection of the latest attempt that was sent."""
 
-    # Few calls change the following state, so it has defaults instead of being set in __init__.
-    _has_new_host = False
-    """Whether the latest attempt was sent with the instance's name as its ``Host``."""
-    _origin_follows_host = False
-    """Whether the caller's ``Origin`` has the same address as its ``Host``."""
-    _was_refused = False
-    """Whether an instance has refused an HTTP/2 stream of this call, without acting on it."""
-    _caller_may_repeat = False
-    """Whether the proxy has given up on a large request that the caller can safely send again.
-
-    That is safe if the last instance has refused the stream, and no earlier attempt was sent.
-    """
+    # Each of these stays None unless the call meets that special case.
     _page: PageRequest | None = None
-    """The request's place in a web page, if several versions get calls or it has a cookie."""
+    _host_rewriter: HostRewriter | None = None
+    _refusals: RefusedStreams | None = None
 
     def __init__(
         self,
@@ -103,8 +99,6 @@ class HttpCall(ProxyCall[Attempt]):
         self._host_names_proxy = names_proxy
         request = forwarder.request
         self.request = request
-        self._callers_host = request.authority
-        """The ``Host`` that the caller has sent."""
         self.started: StartedCall | None = None
         self.attempt: Attempt | None = None
         self.timers: dict[str, asyncio.TimerHandle] = {}
@@ -121,37 +115,23 @@ class HttpCall(ProxyCall[Attempt]):
         self.forwarder.call = self
         fields = self.request.by_name
         has_page_cookie = b"cookie" in fields and COOKIE_PREFIX in fields[b"cookie"]
-        if has_page_cookie or self.route.service.pool.shared_versions:
-            self._take_step(self._first_for_page())
-            return
+        service = self.route.service
+        if has_page_cookie or service.pool.shared_versions:
+            has_affinity_key = self.key is not None
+            self._page = page_request_of(self.request, service, has_key=has_affinity_key)
 
-        step = self.first()
+        if self._page is None or self._page.version is None:
+            step = self.first()
+        else:
+            step = self.pick_of(self._page.version) or self.first()
+
         if isinstance(step, TrackedEndpoint):  # The usual case skips ``_take_step``.
             self._begin_attempt(step)
         else:
             self._take_step(step)
 
-    def _first_for_page(self) -> Step:
-        """Return the first step of a request that may have to stay on its web page's version."""
-        request = self.request
-        service = self.route.service
-        versions = service.pool.shared_versions
-        remove_page_header(request)
-        cookies = take_cookies(request, service.name)
-        if not versions and not cookies:  # The cookie belongs to another service.
-            return self.first()
-
-        purpose = purpose_of(request)
-        if cookies or purpose != "other":
-            has_key = self.key is not None
-            page = PageRequest(request, purpose, service.name, cookies, versions, has_key=has_key)
-            self._page = page
-            if page.version is not None:
-                return self.pick_of(page.version) or self.first()
-        return self.first()
-
     def last_resorts(self) -> frozenset[InstanceId]:
-        """Return the instances that a retry avoids.
+        """Return the instances that a retry uses only if no other is left.
 
         The first retry of a page's request stays on the page's version. Later ones may leave it,
         because the whole version may be broken.
@@ -176,7 +156,7 @@ class HttpCall(ProxyCall[Attempt]):
     # Sending an attempt
 
     def _begin_attempt(self, endpoint: TrackedEndpoint) -> None:
-        if self._page is not None:
+        if self._page is not None:  # Tell ``begin`` which page load the attempt counts for.
             self.page_part = self._page.part_for(endpoint.instance.version)
         self.started = self.begin(endpoint)
         self.pool = self._pools.of(
@@ -204,7 +184,8 @@ class HttpCall(ProxyCall[Attempt]):
                 self.pool.to, partial(self.pool.acquire, endpoint, checks_age)
             )
         except Exception as error:  # noqa: BLE001
-            self._take_step(self.after_error(self._end_attempt(), error))
+            started = self._end_attempt(was_sent=False)
+            self._take_step(self.after_error(started, error))
         else:
             self._send(connection)
 
@@ -217,13 +198,14 @@ class HttpCall(ProxyCall[Attempt]):
         pool = self.pool
         self._connection = connection
         if connection.label is None and self.started is not None:
-            # The resetter needs to know the instance, in case the connection looks dead.
+            # The module ``resetter`` looks up this instance if the connection seems to be dead.
             connection.label = self.route.service, self.started.instance
 
-        needs_new_host = pool.needs_name or self.settings.server_name or not self._callers_host
-        # If the previous attempt has replaced Host, this one may have to restore the caller's.
-        if needs_new_host or self._has_new_host:
-            self._choose_host(needs_new_host=bool(needs_new_host))
+        expects_own_name = pool.needs_name or self.settings.server_name
+        if self._host_rewriter is None and (expects_own_name or not request.authority):
+            self._host_rewriter = HostRewriter(request, names_proxy=self._host_names_proxy)
+        if self._host_rewriter is not None:
+            self._host_rewriter.prepare_request(pool, expects_own_name=bool(expects_own_name))
         request.set(TARGET, pool.target)
 
         attempt = self.open_attempt(connection.open_stream())
@@ -248,10 +230,11 @@ class HttpCall(ProxyCall[Attempt]):
 
     # Handling an attempt's result
 
-    def _end_attempt(self) -> StartedCall:
+    def _end_attempt(self, *, was_sent: bool) -> StartedCall:
         """Stop waiting for the current attempt, and return its record."""
         started = self.started
         self.started = None
+        self.attempt = None
         assert started is not None
 
         while self.timers:
@@ -260,16 +243,13 @@ class HttpCall(ProxyCall[Attempt]):
 
         # The forwarder discards a large body while it sends it. Once an attempt has sent such a
         # body, the proxy has nothing left to send to another instance.
-        has_sent_body = self.forwarder.size and self.attempt
-        if has_sent_body and not self.forwarder.has_whole_request:
+        if was_sent and self.forwarder.size > self.forwarder.kept_bytes_max:
             self.forbid_resend()
-        self.attempt = None
         return started
 
     def on_result(self, attempt: Attempt) -> None:
         """Pass an attempt's response to the caller, or take the call's next step."""
-        self.attempt = attempt
-        started = self._end_attempt()
+        started = self._end_attempt(was_sent=True)
         step: Step | None
         if attempt.response is None:
             step = self._after_no_response(started, attempt)
@@ -291,8 +271,11 @@ class HttpCall(ProxyCall[Attempt]):
     def _after_no_response(self, started: StartedCall, attempt: Attempt) -> Step:
         error = self.error_of(attempt)
         if attempt.error == REFUSED:
-            return self._after_refusal(started, error)
-        if cause_of(attempt.ending("instance"), self.limit_s) == "caller":
+            self._refusals = self._refusals or RefusedStreams(self.forwarder)
+            return self._refusals.next_step(self, started, error, self._connection)
+
+        to_blame = cause_of(attempt.describe_ending(by="instance"), self.limit_s)
+        if to_blame == "caller":  # For example, the instance has given up on a stalled upload.
             error.outcome = "client_error"
         return self.after_error(started, error)
 
@@ -303,36 +286,6 @@ class HttpCall(ProxyCall[Attempt]):
             name = "attempt_timeout" if is_attempt_timeout else "deadline"
             return timeout_error(self.limit_s, f"the service's {name}")
         return stream_error(attempt.error)
-
-    def _after_refusal(self, started: StartedCall, error: ProxyError) -> Step:
-        """Return the step after an instance has refused a stream without acting on its request."""
-        error.outcome = "failed_before_sending"
-        if not self.forwarder.has_whole_request:
-            return self._after_refusal_of_large_request(started, error)
-
-        if self._was_refused:
-            return self.after_error(started, error)
-        # A healthy server refuses streams too, as when it retires an old connection. The first
-        # refusal is therefore not counted, and the call tries the same instance again.
-        self._was_refused = True
-        self.forget(started)
-        self.limit_to_time_left()
-        return started.endpoint
-
-    def _after_refusal_of_large_request(self, started: StartedCall, error: ProxyError) -> Return:
-        """End a refused call whose body was too large to keep. Only the caller can repeat it."""
-        failures = self.failover.state.failures
-        self._caller_may_repeat = all(failure.kind in UNSENT_KINDS for failure in failures)
-        if self._connection.is_usable:
-            self.end(started, error.outcome, CONNECT, self.name_of(error))
-        else:  # The instance has only retired the connection, and the caller will try again.
-            self.forget(started)
-            self.is_unharmed = True  # The call does not count as failed.
-
-        why = f"the request exceeds {self.forwarder.kept_bytes_max // 1024} KiB"
-        error.add_note(f"Waypost made no further attempt, because {why}.")
-        self._result = error
-        return Return(why)
 
     async def _retry(self, endpoint: TrackedEndpoint) -> None:
         """Begin a retry in a task, so that the event loop first handles its pending events.
@@ -346,105 +299,71 @@ class HttpCall(ProxyCall[Attempt]):
     def cancel(self) -> None:
         """End the call, because the caller has left."""
         if self.started is not None:
-            error = self._why_caller_left()
-            has_timed_out = isinstance(error, ProxyError) and self.is_timeout(error)
-            if has_timed_out:
-                self.ends_s = 0  # The caller's own timeout has expired, so no time is left.
-
-            started = self._end_attempt()
-            if has_timed_out and started.is_long_poll:
-                # A long poll is meant to wait, so this does not count as a failed call. The pool
-                # still learns that the instance has not responded.
-                self.abandon(started, "failed_after_sending")
+            if self.attempt is None:  # The attempt is still waiting for its connection.
+                self.after_error(self._end_attempt(was_sent=False), asyncio.CancelledError())
             else:
-                self.after_error(started, error)
+                self._cancel_sent_attempt(self.attempt)
         self.finish()
 
-    def _why_caller_left(self) -> BaseException:
-        """Return a bad request, a timeout or a cancellation as the current attempt's error."""
-        if self.attempt is None:
-            return asyncio.CancelledError()
+    def _cancel_sent_attempt(self, attempt: Attempt) -> None:
+        """End an attempt whose caller has left, as a bad request, a timeout or a cancellation."""
+        ending = attempt.describe_ending(by="caller")
+        to_blame = cause_of(ending)
+        waited_s = ending.upload_idle_s
 
-        ending = self.attempt.ending("caller")
-        cause = cause_of(ending)
-        if cause == "caller":
-            return bad_request("The caller left before its request was complete.")
-        if cause == "instance" or self.is_overdue(ending.upload_idle_s):
-            return timeout_error(ending.upload_idle_s, "the caller's timeout")
-        return asyncio.CancelledError()
+        if to_blame == "caller":
+            error = bad_request("The caller left before its request was complete.")
+            self.after_error(self._end_attempt(was_sent=True), error)
+        elif to_blame == "instance" or self.is_overdue(waited_s):
+            self._after_callers_timeout(waited_s)
+        else:
+            self.after_error(self._end_attempt(was_sent=True), asyncio.CancelledError())
+
+    def _after_callers_timeout(self, waited_s: float) -> None:
+        self.ends_s = 0  # No time is left for a retry.
+        started = self._end_attempt(was_sent=True)
+        if started.is_long_poll:
+            # A long poll is meant to wait, so this does not count as a failed call. The balancer
+            # still learns that the instance has not responded.
+            self.abandon(started, "failed_after_sending")
+        else:
+            self.after_error(started, timeout_error(waited_s, "the caller's timeout"))
 
     def _give_up(self) -> None:
         """End the call with the response that it has kept, or else with its error."""
         try:
             attempt = self.result()
         except ProxyError as error:
-            caller_repeats = self._caller_may_repeat and self.forwarder.let_caller_repeat()
-            entry = self._recorder.entry if self._recorder else None
-            if entry is not None and not caller_repeats:
-                # The access log shows the status of the proxy's own response.
-                entry.own_status = error.grpc_code if self.is_grpc else str(error.status)
-            self.finish()
-
-            if caller_repeats:
-                self.port.warn(error)
-            else:
-                self.forwarder.refuse(error)
+            self._fail(error)
         else:
             self._respond(attempt)
 
+    def _fail(self, error: ProxyError) -> None:
+        """Send an error to the caller, or let the caller repeat a request that was refused."""
+        may_repeat = self._refusals is not None and self._refusals.caller_may_repeat
+        if may_repeat and self.forwarder.let_caller_repeat():
+            self.finish()
+            self.port.warn(error)
+            return
+
+        access_log_entry = self._recorder.entry if self._recorder else None
+        if access_log_entry is not None:  # It shows the status of the proxy's own response.
+            access_log_entry.own_status = error.grpc_code if self.is_grpc else str(error.status)
+        self.finish()
+        self.forwarder.refuse(error)
+
     def _respond(self, attempt: Attempt) -> None:
-        if self.needs_finish:
+        if self.needs_finish:  # Most successful calls have nothing left to report.
             self.finish()
 
-        if self._has_new_host and attempt.response is not None:
-            self._point_redirect_to_proxy(attempt.response)
+        if self._host_rewriter is not None and attempt.response is not None:
+            self._host_rewriter.point_redirect_to_proxy(
+                attempt.response, self.port.upstream.host, self.pool.to, self._local_address
+            )
 
         self.forwarder.respond(attempt)
         if attempt.tunnel is not None:
             self.port.open_calls.add(attempt.tunnel)
-
-    # Rewriting ``Host``, for instances that expect their own name in it
-
-    def _choose_host(self, *, needs_new_host: bool) -> None:
-        """Set ``Host`` to the instance's name if that is needed and allowed, else to the caller's.
-
-        A new ``Host`` is needed if the instance expects a certain name, or the caller sent none.
-        """
-        self._has_new_host = needs_new_host and self._may_replace_host()
-        host = self.pool.authority if self._has_new_host else self._callers_host
-        self.request.authority = host
-        self._match_origin_to(host)
-
-    def _match_origin_to(self, host: bytes | None) -> None:
-        """Make ``Origin`` name ``host``, if the caller's ``Origin`` has named its own ``Host``.
-
-        WebSocket clients derive both headers from the URL, and servers check that they agree.
-        """
-        # A retry no longer sees the caller's Origin if it was replaced, so remember the match.
-        origin = self.request.by_name.get(b"origin")
-        if self._callers_host and origin == b"http://" + self._callers_host:
-            self._origin_follows_host = True
-
-        if self._origin_follows_host and host:
-            uses_tls = self._has_new_host and self.pool.to.has_own_tls
-            scheme = b"https://" if uses_tls else b"http://"
-            self.request.set(b"Origin", scheme + host)
-
-    def _may_replace_host(self) -> bool:
-        """Return False if ``Host`` names a site instead of the proxy, or a signature covers it."""
-        is_signed = bool(self._callers_host) and has_signed_host(self.request)
-        return self._host_names_proxy and not is_signed
-
-    def _point_redirect_to_proxy(self, response: Response) -> None:
-        """Rewrite a redirect to the instance's own name, so that it leads back to the proxy."""
-        location = response.by_name.get(b"location")
-        if not location:
-            return
-
-        proxy = self._callers_host or join_host_port(*self._local_address).encode()
-        new_location = through_proxy(location, self.port.upstream.host, self.pool.to, proxy)
-        if new_location != location:
-            response.set(b"Location", new_location)
 
     # The methods that ``BalancedCall`` requires. What it calls a response is an ``Attempt`` here.
 
@@ -456,8 +375,9 @@ class HttpCall(ProxyCall[Attempt]):
 
     def has_open_body(self, attempt: Attempt, /) -> bool:
         """Return True if the response is still arriving, or its request is still being sent."""
-        return not attempt.is_complete or self.forwarder.attempt is attempt
+        return not attempt.has_whole_response or self.forwarder.attached is attempt
 
     def follow(self, response: Attempt, body: OpenBody) -> None:
+        """Let an accepted attempt report its own outcome, once its response has ended."""
         response.open_body = body
         self.port.open_calls.add(response)

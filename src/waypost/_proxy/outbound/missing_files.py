@@ -12,15 +12,16 @@ from waypost._calls.call import BalancedCall
 from waypost._calls.failover import Step
 from waypost._client.consumer.service import StartedCall
 from waypost._protocol.reports.statuses import status_of_http
-from waypost._protocol.reports.tally import PagePart
 from waypost._proxy.forward import Attempt
-from waypost._proxy.outbound.pages import PageRequest
+from waypost._proxy.outbound.pages import NO_PAGE_LOAD, PageRequest
 
 
 def after_page_response(
     call: BalancedCall[Attempt], page: PageRequest, started: StartedCall, attempt: Attempt
 ) -> Step | None:
     """Record a response to a browser, and return the call's next step.
+
+    ``attempt`` has the response, and ``started`` is the balancer's record of that attempt.
 
     Return None if the caller gets this response. If the version lacks the requested file, the next
     step is an instance of another version. That happens at most once in a call.
@@ -32,16 +33,16 @@ def after_page_response(
     if not page.is_lacking(response) or not call.can_resend:
         return call.after_response(started, attempt)
 
-    earlier = page.attempt_without_file
-    if earlier is None:
+    first_miss = page.started_without_file
+    if first_miss is None:
         other = _pick_other_version(call, started)
         if other is not None:
-            page.attempt_without_file = started
+            page.started_without_file = started
             _end_outside_page_load(call, started, response.status)
             return other
-    elif earlier.instance.version != started.instance.version:
+    elif first_miss.instance.version != started.instance.version:
         # Both versions lack the file, so it is really missing. Count the earlier attempt too.
-        started.service.traffic.count_missing_file(earlier)
+        started.service.traffic.count_missing_file(first_miss)
     return call.after_response(started, attempt)
 
 
@@ -60,9 +61,9 @@ def _end_outside_page_load(call: BalancedCall[Attempt], started: StartedCall, co
     Versions normally differ in their files, so a rollout must not hold this against one.
     """
     started.service.traffic.note_response(started)
-    without_page = replace(started, page_part=PagePart())
+    without_page = replace(started, page_part=NO_PAGE_LOAD)
 
     status = status_of_http(code)  # This is "" if the code means success.
     outcome: Outcome = "client_error" if status else "success"
     call.end(without_page, outcome, status=status, error=status, has_response=True)
-    call.limit_to_time_left()
+    call.limit_to_time_left()  # The next attempt must end by the deadline of the call.

@@ -1,5 +1,8 @@
 """Tells from a request's headers whether a browser wants a page, code or an image.
 
+While several versions of a service get calls, the balancer picks a version for each "page", and the
+browser's other requests follow it. See ``pages``.
+
 Source: W3C Fetch Metadata Request Headers.
 """
 
@@ -41,7 +44,9 @@ def purpose_of(request: Request) -> Purpose:
     if purpose == "page":
         # A prefetch must not move the page that is still open to another version.
         return "page" if is_get and not _is_prefetch(request) else "dependent page"
-    return purpose if is_get or purpose == "dependent page" else "other"
+    if purpose in ("code", "image") and not is_get:
+        return "other"
+    return purpose
 
 
 def _guess_purpose(request: Request) -> Purpose:
@@ -65,6 +70,7 @@ def _guess_purpose(request: Request) -> Purpose:
         return "image"
     if accepted.startswith(b"text/css") or path.endswith(_CODE_SUFFIXES):
         return "code"
+    # A prefetch whose path names no known type of file is probably for a page.
     return "page" if is_like_page else "other"
 
 

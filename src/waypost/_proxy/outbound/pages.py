@@ -2,12 +2,23 @@
 
 A *page load* is the request for a page, together with the requests that the page then makes.
 
-1. The balancer picks a version for each new page load. The response sets a cookie, which sends the
-   page's other requests to the same version. See ``page_cookies``.
-2. If a version lacks a script, a style, a font or an image, the proxy asks another version. See
+1. The balancer picks a version for each new page load. The response sets the *page cookie*, which
+   sends the page's other requests to the same version. See ``page_cookies``.
+2. If the response is a redirect, it sets the short-lived *redirect cookie* instead, which keeps the
+   browser's next request for a page on that version. It also counts the redirects, to end a loop.
+3. If a version lacks a script, a style, a font or an image, the proxy asks another version. See
    ``missing_files``.
-3. A rollout counts a page load as one call. The page's other requests do not count as calls, but
+4. A rollout counts a page load as one call. The page's other requests do not count as calls, but
    their errors can make the page load fail.
+
+The *purpose* of a request decides how it is treated. A *dependent page* is one that belongs to the
+page that has requested it, such as a frame or the result of a form.
+
+    Purpose          Kind         Follows                                    Sets cookies
+    page             navigation   the redirect cookie                        yes
+    dependent page   navigation   the redirect cookie, or else the page's    yes
+    code, image      file         the page cookie                            no
+    other                         the page cookie                            no
 
 A cookie can select only a version that gets calls anyway.
 
@@ -16,7 +27,7 @@ Source: RFC 9111 (caching).
 
 from typing import Final
 
-from waypost._client.consumer.service import StartedCall
+from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._net.http.stream import Request, Response
 from waypost._protocol.calls.call_target import PAGE_HEADER
 from waypost._protocol.reports.tally import PagePart
@@ -28,9 +39,14 @@ from waypost._proxy.outbound.page_cookies import (
     load_in,
     new_load_id,
     set_cookie,
+    take_cookies,
 )
-from waypost._proxy.outbound.page_purpose import Purpose
+from waypost._proxy.outbound.page_purpose import Purpose, purpose_of
 
+NO_PAGE_LOAD: Final = PagePart()
+"""Marks an attempt that a rollout counts neither as a call nor as a part of any page load."""
+_NAVIGATIONS: Final = "page", "dependent page"
+_FILES: Final = "code", "image"
 _PAGE_COOKIE_S: Final = 3_600
 """How long a page follows its version. That covers a release, and the cookie then disappears."""
 _REDIRECT_COOKIE_S: Final = 10
@@ -47,28 +63,42 @@ _SHARED_CACHE_HEADERS: Final = frozenset((
 ))  # fmt: skip
 """The headers that override ``Cache-Control`` in a CDN or in nginx."""
 _PAGE_HEADER: Final = PAGE_HEADER.encode()
+"""The header with which the proxy marks a page's other requests."""
 
 
-def remove_page_header(request: Request) -> None:
-    """Remove the header with which the proxy marks a page's requests, if a caller has sent it.
+def page_request_of(
+    request: Request, service: LiveService, *, has_key: bool
+) -> "PageRequest | None":
+    """Remove the proxy's cookies from a request. Return None if it is not a part of a page load.
 
-    Otherwise, a caller could hide its request from a rollout's comparison of the versions.
+    ``has_key`` is True if the call has an affinity key. The cookies are then ignored, because the
+    key selects the instance that has the visitor's state.
     """
+    # With this header, a caller could hide its request from a rollout's comparison of the versions.
     if _PAGE_HEADER in request.by_name:
         request.remove((_PAGE_HEADER,))
+
+    versions = service.pool.shared_versions
+    cookies = take_cookies(request, service.name)
+    if not versions and not cookies:
+        return None
+
+    purpose = purpose_of(request)
+    if purpose == "other" and not cookies:
+        return None
+    return PageRequest(request, purpose, service.name, cookies, versions, uses_cookies=not has_key)
 
 
 class PageRequest:
     """One request of a browser: the version that it must go to, and the cookies of its response.
 
     The call sends the request to ``version``, counts each attempt as ``part_for`` says, and passes
-    each response to ``mark``. A *navigation* is a request for a page or a dependent page, and a
-    *file* is code or an image.
+    each response to ``mark``.
 
     Attributes:
         version: The version that the request follows, or None if the balancer picks one.
-        attempt_without_file: The attempt whose version lacked the requested file, so that another
-            version was asked. It is None unless that has happened.
+        started_without_file: The record of the attempt whose version lacked the requested file, so
+            that another version was asked. It is None unless that has happened.
     """
 
     def __init__(
@@ -79,85 +109,86 @@ class PageRequest:
         cookies: dict[bytes, bytes],
         versions: frozenset[str],
         *,
-        has_key: bool,
+        uses_cookies: bool,
     ) -> None:
         """Find the page load that a request follows, and prepare the request for its instance.
 
-        ``versions`` are those that share the calls, and are empty if one version gets them all.
-        ``has_key`` is True if the call has an affinity key. The cookies are then ignored, because
-        the key selects the instance that has the visitor's state.
+        ``cookies`` are the proxy's own cookies that the request has carried. ``versions`` are those
+        that share the calls, and are empty if one version gets them all.
         """
         self._purpose = purpose
         self._cookies = cookies
-        self._has_choice = bool(versions)
-        """Whether several versions get calls."""
-        self._uses_cookies = not has_key
+        self._versions = versions
+        self._uses_cookies = uses_cookies
         self._page_cookie, self._redirect_cookie = cookie_names(service)
+        self.started_without_file: StartedCall | None = None
 
-        self._is_navigation = purpose in ("page", "dependent page")
-        self._is_file = purpose in ("code", "image")
-        self._was_redirected = self._is_navigation and self._redirect_cookie in cookies
-        self.attempt_without_file: StartedCall | None = None
-
-        self._load: Load | None = None
+        self._load: Load | None
         """The page load that the request belongs to, or None if it follows no cookie."""
-        if self._uses_cookies and self._was_redirected:
+        if not uses_cookies:
+            self._load = None
+        elif purpose in _NAVIGATIONS and self._redirect_cookie in cookies:
             self._load = load_in(cookies[self._redirect_cookie], versions)
-        elif self._uses_cookies and purpose != "page":
+        elif purpose == "page":  # It begins a new page load.
+            self._load = None
+        else:
             self._load = load_in(cookies.get(self._page_cookie, b""), versions)
 
         self.version = None if self._load is None else self._load.version
-        self._redirects = 0 if self._load is None else self._load.redirects
-        self._may_redirect = self._redirects + 1 < _LOOP_REDIRECTS
-        """Whether one more redirect stays below ``_LOOP_REDIRECTS``."""
+        self._next_redirect = 1 if self._load is None else self._load.redirects + 1
+        """The number of redirects in a row if the response is another one."""
 
-        if self._has_choice:
+        if versions:
             self._prepare(request)
 
     def _prepare(self, request: Request) -> None:
         """Remove the headers for cache validation, and mark a request that is a part of a page."""
         # The browser's cached copy may be from another version, so the instance must not confirm it
-        # with a 304. Even the ETag of a page can match, because servers derive it from the size and
-        # the time, which are often equal in two builds.
-        if self._is_navigation and request.method == b"GET":
+        # with a 304. A date cannot tell versions apart. The ETag is trusted for code, but that of a
+        # page often matches, because servers derive it from the size and the time, which are often
+        # equal in two builds. An outdated image does not break a page, so it keeps both headers.
+        if self._purpose in _NAVIGATIONS and request.method == b"GET":
             request.remove((b"if-modified-since", b"if-none-match"))
         elif self._purpose == "code":
             request.remove((b"if-modified-since",))
 
-        if self._load is not None or self._is_file:
+        if self._load is not None or self._purpose in _FILES:
             request.set(_PAGE_HEADER, b"1")
 
     def part_for(self, version: str) -> PagePart | None:
         """Return how an attempt on a version counts, or None if it is a call of its own."""
-        has_asked_other = self.attempt_without_file is not None
-        if self._load is not None and self._load.version == version and not has_asked_other:
-            is_image = self._purpose == "image"
-            return PagePart(self._load.id, may_be_missing=is_image, may_redirect=self._may_redirect)
-        if self._load is not None or has_asked_other:
-            return PagePart()  # The request has left its page's version, so a rollout ignores it.
-        return None
+        if self.started_without_file is not None:  # The proxy is asking another version.
+            return NO_PAGE_LOAD
+        if self._load is None:
+            return None
+        if self._load.version != version:  # The request has left its page's version.
+            return NO_PAGE_LOAD
+
+        is_image = self._purpose == "image"
+        may_redirect = self._next_redirect < _LOOP_REDIRECTS
+        return PagePart(self._load.id, may_be_missing=is_image, may_redirect=may_redirect)
 
     def is_lacking(self, response: Response) -> bool:
         """Return True if a response shows that its version lacks the requested file."""
         # The server of a single-page application responds to any unknown path with the page.
         is_substitute = response.status == 200 and _is_html(response)
-        return self._is_file and (response.status == 404 or is_substitute)
+        return self._purpose in _FILES and (response.status == 404 or is_substitute)
 
     def mark(self, response: Response, version: str) -> None:
         """Set the cookies and the caching headers of a response from this version."""
         if self.is_lacking(response):  # The file may exist after a release or a rollback.
             _forbid_caching(response)
-        elif not self._has_choice:
+        elif not self._versions:  # One version gets all calls again.
             self._expire_cookies(response)
-        elif self._is_navigation and response.status in _REDIRECTS:
+        elif self._purpose in _NAVIGATIONS and response.status in _REDIRECTS:
             self._mark_redirect(response, version)
-        elif self._is_navigation:
+        elif self._purpose in _NAVIGATIONS:
             self._end_redirects(response)
             if _is_html(response):
                 self._mark_page(response, version)
 
     def _expire_cookies(self, response: Response) -> None:
-        """Delete old cookies with a new page, because a rollback may start their version again."""
+        """Delete the proxy's cookies with a new page, since a rollback may revive their version."""
         if self._purpose == "page":
             for name in self._cookies:
                 expire_cookie(response, name)
@@ -165,15 +196,15 @@ class PageRequest:
     def _mark_redirect(self, response: Response, version: str) -> None:
         """Keep the next navigation on this version, because others may lack the target URL."""
         _forbid_caching(response)
-        if not self._may_redirect:
+        if self._next_redirect >= _LOOP_REDIRECTS:
             self._end_redirects(response)
         elif self._uses_cookies:
-            value = b"%s.%d" % (self._cookie_value(response, version), self._redirects + 1)
+            value = b"%s.%d" % (self._cookie_value(response, version), self._next_redirect)
             set_cookie(response, self._redirect_cookie, value, _REDIRECT_COOKIE_S)
 
     def _end_redirects(self, response: Response) -> None:
         """Delete a redirect's cookie, so that the balancer picks the next page's version."""
-        if self._was_redirected:
+        if self._redirect_cookie in self._cookies:
             expire_cookie(response, self._redirect_cookie)
 
     def _mark_page(self, response: Response, version: str) -> None:

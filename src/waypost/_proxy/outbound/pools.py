@@ -1,33 +1,18 @@
-"""The pools of HTTP/1.1 and HTTP/2 connections to one instance.
+"""The interface of a pool of connections to one instance. See ``http1_pool`` and ``http2_pool``.
 
 A call first tries ``take``, which never waits. If that returns None, it awaits ``acquire``.
 """
 
-import asyncio
 from abc import ABC, abstractmethod
-from functools import partial
-from math import inf
-from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Protocol
 
 from waypost._balance.endpoint import TrackedEndpoint
-from waypost._calls.instance_pools import UNUSED_S
-from waypost._calls.reuse import is_event_stream, is_too_old, reuse_of
-from waypost._net.connection import Connections
 from waypost._net.host_names import is_ip_address
-from waypost._net.http.h1_client import Http1Client
-from waypost._net.http.h1_codec import Http1Response
 from waypost._net.http.stream import ClientStream
 from waypost._protocol.calls.call_target import target_of
 from waypost._protocol.calls.destinations import Destination
 from waypost._proxy.outbound.dialer import Dialer
 from waypost.model import Instance
-
-if TYPE_CHECKING:
-    from waypost._net.http.h2_client import Http2Client
-
-_OPENING_S: Final = 20.0
-"""The timeout for opening an HTTP/2 connection, as in gRPC. A call may stop waiting earlier."""
 
 
 class ClientConnection(Protocol):
@@ -55,7 +40,10 @@ class Pool(ABC):
         self.needs_name = to.has_own_tls or not is_ip_address(to.host)
         """Whether the instance may route by ``Host``, as an ingress or a server with TLS does."""
         self.target = target_of(instance.service, instance.host, instance.port).encode()
-        """The header value by which an instance's hook recognizes a call for another service."""
+        """The intended service and address, which each request carries in a header.
+
+        If another service has taken over the address, its server can then reject the request.
+        """
 
     @abstractmethod
     def take(self, endpoint: TrackedEndpoint, checks_age: bool, /) -> ClientConnection | None:
@@ -65,190 +53,12 @@ class Pool(ABC):
     async def acquire(
         self, endpoint: TrackedEndpoint, checks_age: bool, limit_s: float
     ) -> ClientConnection:
-        """Return an open or a new connection, or raise ``OSError``. See ``Dialer.dial``."""
+        """Return an open or a new connection, or raise ``OSError``.
+
+        ``limit_s`` is how long the call will wait for the connection. The call enforces that limit
+        itself, and ``Dialer.dial`` only uses it to divide the time between its steps.
+        """
 
     @abstractmethod
     def close(self) -> None:
         """Close the connections that carry no request."""
-
-
-class Http2Pool(Pool):
-    """One shared connection, and further ones while it has no room for another stream.
-
-    The age of a connection does not matter, because a server announces its end with a GOAWAY.
-    """
-
-    def __init__(self, dialer: Dialer, instance: Instance, to: Destination) -> None:
-        super().__init__(dialer, instance, to)
-        self._connections: list[Http2Client] = []
-        self._opening: asyncio.Task[Http2Client] | None = None
-        """The task that opens the newest connection, for which several calls may wait."""
-        self._streams_max = inf
-        """The number of concurrent streams that the latest connection allows."""
-        self._waiters_left = inf
-        """How many more calls may wait for ``_opening``. The next call opens another connection."""
-
-    def take(self, _endpoint: TrackedEndpoint, _checks_age: bool, /) -> "Http2Client | None":
-        for connection in self._connections:
-            if connection.has_room:
-                return connection
-        return None
-
-    async def acquire(
-        self, endpoint: TrackedEndpoint, checks_age: bool, limit_s: float
-    ) -> "Http2Client":
-        """Return a connection with room for a stream. Concurrent calls share a new connection."""
-        while (connection := self.take(endpoint, checks_age)) is None:
-            if self._opening is None or self._opening.done() or not self._waiters_left:
-                self._opening = asyncio.create_task(self._open(limit_s))
-                self._waiters_left = self._streams_max
-                self._opening.add_done_callback(_retrieve_error)
-
-            opening = self._opening
-            self._waiters_left -= 1
-            await asyncio.wait((opening,))  # Canceling this call must not cancel the shared task.
-            opened = opening.result()
-            if not opened.is_usable:
-                return opened  # It refuses the stream, and the call decides whether to try again.
-        return connection
-
-    async def _open(self, limit_s: float) -> "Http2Client":
-        """Add a new connection to the pool, and forget those that are no longer usable."""
-        connection = await self._connect(limit_s)
-        self._connections = [other for other in self._connections if other.is_usable]
-        self._connections.append(connection)
-        self._streams_max = connection.streams_max
-        return connection
-
-    async def _connect(self, limit_s: float = _OPENING_S) -> "Http2Client":
-        from waypost._net.http.h2_client import Http2Client  # It imports ngh2.
-
-        scheme = b"https" if self.to.has_own_tls else b"http"
-        make = partial(Http2Client, scheme=scheme, unused_s=UNUSED_S, connect_again=self._connect)
-        async with asyncio.timeout(_OPENING_S):
-            connection = await self._dialer.dial(self.to, make, limit_s, ("h2",))
-            try:
-                # The kernel of a frozen instance accepts connections, but sends no settings.
-                await connection.ready
-            except BaseException:
-                connection.transport.abort()
-                raise
-        return connection
-
-    def close(self) -> None:
-        for connection in self._connections:
-            connection.close_if_idle()
-
-
-def _retrieve_error(task: "asyncio.Task[Http2Client]") -> None:
-    """Keep asyncio from logging the error of a task for which no call waits anymore."""
-    if not task.cancelled():
-        task.exception()
-
-
-class Http1Pool(Pool):
-    """The idle HTTP/1.1 connections to an instance, of which the newest is reused first.
-
-    Some servers close a connection right after a chunked response, without announcing it. A request
-    that is sent at that moment is lost. The pool therefore reuses no such connection if the server
-    is known to do that. After an event stream, ``acquire`` first waits briefly to find out.
-    """
-
-    def __init__(self, dialer: Dialer, instance: Instance, to: Destination) -> None:
-        super().__init__(dialer, instance, to)
-        self.reuse = reuse_of(to.host, to.port)
-        """The record of whether this server closes connections after chunked responses."""
-        self.idle: dict[PooledConnection, None] = {}
-        """The idle connections. The dictionary serves as an ordered set."""
-
-    def take(
-        self, endpoint: TrackedEndpoint, checks_age: bool, /, can_wait: bool = False
-    ) -> "PooledConnection | None":
-        """Return an idle connection that the instance is unlikely to be closing. See ``reuse``.
-
-        With ``can_wait``, the result may be a connection that must first pass ``stays_open``.
-        """
-        while self.idle:
-            connection, _ = self.idle.popitem()
-            is_old = checks_age and is_too_old(
-                endpoint, connection.received_s, is_open=lambda: True
-            )
-            is_safe = not is_old
-
-            chunked_type = connection.chunked_type
-            if is_safe and chunked_type is not None:
-                if self.reuse.is_distrusted:  # The server closes after chunked responses.
-                    is_safe = False
-                elif not can_wait and is_event_stream(chunked_type):
-                    self.idle[connection] = None  # Put it back for ``acquire``, which can wait.
-                    return None
-
-            if is_safe and not connection.transport.is_closing():
-                return connection
-            connection.close()
-        return None
-
-    async def acquire(
-        self, endpoint: TrackedEndpoint, checks_age: bool, limit_s: float
-    ) -> "PooledConnection":
-        while connection := self.take(endpoint, checks_age, can_wait=True):
-            if await connection.stays_open():
-                return connection
-        return await self._dialer.dial(self.to, partial(PooledConnection, pool=self), limit_s)
-
-    def close(self) -> None:
-        while self.idle:
-            connection, _ = self.idle.popitem()
-            connection.close()
-
-
-class PooledConnection(Http1Client):
-    """A connection that returns to its pool."""
-
-    def __init__(self, open_connections: Connections, pool: Http1Pool) -> None:
-        super().__init__(open_connections)
-        self._pool = pool
-        self.chunked_type: str | None = None
-        """The content type of the previous response, if that response was chunked."""
-
-    @property
-    def is_usable(self) -> bool:
-        return not self.transport.is_closing()
-
-    async def stays_open(self) -> bool:
-        """Return True unless the instance closes the connection after its previous response.
-
-        This may wait briefly. A connection that is not safe to reuse is aborted.
-        """
-        is_closing = self.transport.is_closing
-        is_open = False
-        try:
-            if self.chunked_type is None:
-                is_open = True
-            else:
-                is_open = await self._pool.reuse.allows_async(self.chunked_type, is_closing)
-        finally:
-            if not is_open:
-                self.abort()
-        return not is_closing()
-
-    def on_reusable(self, response: Http1Response) -> None:
-        self.chunked_type = response.content_type if response.framing == "chunks" else None
-        self._pool.idle[self] = None
-
-    def on_request_lost(self) -> None:
-        if self.chunked_type is not None:
-            self._pool.reuse.note_closed()
-
-    def abort(self) -> None:
-        self._pool.idle.pop(self, None)
-        super().abort()
-
-    def close_if_unused(self) -> None:
-        if monotonic() - self.received_s > UNUSED_S:
-            self.close_if_idle()
-
-    def close_if_idle(self) -> None:
-        if self in self._pool.idle:
-            del self._pool.idle[self]
-            self.close()

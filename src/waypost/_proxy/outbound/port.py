@@ -27,7 +27,9 @@ from waypost._proxy.errors import ProxyError
 from waypost._proxy.forward import Attempt
 from waypost._proxy.loop_errors import LOG_EVERY_S
 from waypost._proxy.outbound.dialer import Dialer
-from waypost._proxy.outbound.pools import Http1Pool, Http2Pool, Pool
+from waypost._proxy.outbound.http1_pool import Http1Pool
+from waypost._proxy.outbound.http2_pool import Http2Pool
+from waypost._proxy.outbound.pools import Pool
 from waypost._proxy.outbound.resetter import Resetter
 from waypost._proxy.outbound.upstreams import Upstream
 from waypost._proxy.tunnel import CallTunnel
@@ -114,11 +116,12 @@ class LocalPort:
 
     async def watch(self) -> None:
         """Load the service and keep it loaded, so that a first call needs no registry."""
-        routers: list[CallRouter] = []
-        if not self.upstream.is_http:
-            routers.append(self.tcp_router)
-        if self.upstream.scheme != "tcp":
-            routers.append(self.router)
+        if self.upstream.is_http:
+            routers = [self.router]
+        elif self.upstream.detects_http2:  # Each caller may turn out to speak TCP or HTTP/2.
+            routers = [self.tcp_router, self.router]
+        else:
+            routers = [self.tcp_router]
 
         try:
             for router in routers:
@@ -149,6 +152,7 @@ class LocalPort:
                 connection.time_out()
 
         if not self.connections.is_patient:  # The service does not set keep_connections.
+            # An instance is wrong if it was replaced or its version was rejected, for example.
             self._resetter.reset_wrong_calls(self.open_calls)
             self._resetter.reset_dead_connections(self.connections)
 

@@ -6,10 +6,11 @@ error means, and ``ProxyCall`` answers those questions for a ``ProxyError``.
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import TypeVar
 
 from waypost._balance.outcome import Outcome
-from waypost._calls.call import BalancedCall, shorter
+from waypost._calls.call import BalancedCall
 from waypost._calls.failover import Step
 from waypost._client.consumer.service import StartedCall
 from waypost._protocol.calls.destinations import Destination
@@ -33,11 +34,16 @@ class ProxyCall(BalancedCall[_Response]):
         ``dial`` opens the connection. Its argument is the timeout in seconds.
         """
         limit_s = min(self.connect_s, self.limit_s)
+        timeout_s = limit_s if limit_s < inf else None
         try:
-            async with asyncio.timeout(shorter(None, limit_s)):
+            async with asyncio.timeout(timeout_s):
                 return await dial(limit_s)
         except OSError as error:
             raise connect_error(error, to) from error
+
+    def set_error(self, error: ProxyError) -> None:
+        """Make ``result`` raise this error, whatever the earlier attempts have produced."""
+        self._result = error
 
     def after_error(self, started: StartedCall, error: BaseException) -> Step:
         if isinstance(error, ProxyError):

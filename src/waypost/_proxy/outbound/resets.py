@@ -24,39 +24,39 @@ LONG_LIVED_S: Final = 60
 
 
 def why_wrong(
-    connected: Instance, now: Record | None, query: Query, rule: RoutingRule | None
+    connected: Instance, current: Record | None, query: Query, rule: RoutingRule | None
 ) -> str:
     """Return the reason why a connection's instance is the wrong one, or "".
 
-    ``connected`` is the instance as it was when the connection was opened. ``now`` is the current
-    record with the same id, or None if there is none.
+    ``connected`` is the instance as it was when the connection was opened. ``current`` is the
+    registry's record with the same id, or None if there is none.
     """
-    if now is None or is_unconfirmed(now):
+    if current is None or is_unconfirmed(current):
         return ""
-    if now.site != connected.meta.get(SITE_KEY, ""):  # Two sites can use the same id.
+    if current.site != connected.meta.get(SITE_KEY, ""):  # Two sites can use the same id.
         return ""
 
-    if _address_of(now.instance) != _address_of(connected):
+    if _address_of(current.instance) != _address_of(connected):
         return "it was replaced at another address"
-    if not matching([now], query):
+    if not matching([current], query):
         return "it no longer has the upstream's tag"
-    if tier_of(rule, now.instance.version) == REJECTED:
+    if tier_of(rule, current.instance.version) == REJECTED:
         return "its version was rejected"
 
     # Many programs fail their check on purpose while they finish their connections.
-    is_stopping = now.health == "draining" and not is_maintenance(now.cause)
-    if now.has_failed_check and not is_stopping:
+    is_stopping = current.health == "draining" and not is_maintenance(current.cause)
+    if current.has_failed_check and not is_stopping:
         return "it has answered its health check with a failure"
     return ""
 
 
-def is_doubted(connected: Instance, now: Record | None) -> bool:
+def is_doubted(connected: Instance, current: Record | None) -> bool:
     """Return True if the registry has removed or moved an instance, or finds it unhealthy."""
     return (
-        now is None
-        or now.suspect
-        or now.health == "critical"
-        or now.instance.host != connected.host
+        current is None
+        or current.suspect
+        or current.health == "critical"
+        or current.instance.host != connected.host
     )
 
 

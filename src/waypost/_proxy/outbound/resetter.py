@@ -69,7 +69,7 @@ class Resetter:
             return ""
         record = view.view.records.get((instance.service, instance.id))
         why = why_wrong(instance, record, service.query, view.rule)
-        return why if why and self._may_reset(service, instance, why) else ""
+        return why if why and self._approve_and_log_reset(service, instance, why) else ""
 
     def reset_dead_connections(self, connections: Connections) -> None:
         """Time out the connections to a silent machine, if the registry also suggests a failure."""
@@ -83,7 +83,7 @@ class Resetter:
             service, instance = connection.label
             is_suspected = self._suggests_failure(service, instance, now_s)
             is_dead = is_suspected and is_unacknowledged(connection.transport)
-            if is_dead and self._may_reset(service, instance, _DEAD):
+            if is_dead and self._approve_and_log_reset(service, instance, _DEAD):
                 connection.time_out()
 
     def _update_arrivals(self, services: set[LiveService], now_s: float) -> None:
@@ -101,10 +101,12 @@ class Resetter:
             return False
 
         record = view.view.records.get((instance.service, instance.id))
+        # A new instance may be a standby that has taken over, before the registry notices the
+        # failure. After ``SILENCE_S``, the keepalive ends a connection to a dead machine anyway.
         has_newcomer = now_s - self._arrivals[service].latest_s < SILENCE_S
         return has_newcomer or is_doubted(instance, record)
 
-    def _may_reset(self, service: LiveService, instance: Instance, why: str) -> bool:
+    def _approve_and_log_reset(self, service: LiveService, instance: Instance, why: str) -> bool:
         """Return True, and log the reason, if a new connection would reach a healthy instance."""
         now_ns = monotonic_ns()
         not_ejected = (

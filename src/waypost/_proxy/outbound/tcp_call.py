@@ -13,7 +13,7 @@ has spoken.
 import asyncio
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, Literal
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.failover import Step
@@ -53,18 +53,19 @@ class TcpCaller(TunnelEnd):
     """A caller's TCP connection, which is one call unless it turns out to be HTTP/2.
 
     Attributes:
-        may_be_http2: Whether the caller can still switch to HTTP/2.
-        is_http2: Whether it has done so.
+        mode: How the connection is served. "undecided" becomes "http2" if the caller sends the
+            preface. It becomes "tunnel" if the caller sends anything else, or if the tunnel calls
+            ``rule_out_http2``. With ``tcp://``, the mode is "tunnel" from the start.
     """
 
+    mode: Literal["undecided", "tunnel", "http2"]
     _task: asyncio.Task[None]
 
     def __init__(self, port: LocalPort) -> None:
         super().__init__(port.connections)
         self._port = port
         self._accepted_s = self.loop.time()
-        self.may_be_http2 = port.upstream.detects_http2
-        self.is_http2 = False
+        self.mode = "undecided" if port.upstream.detects_http2 else "tunnel"
         self._has_spoken = False
         """Whether the caller has sent data that cannot be the beginning of an HTTP/2 preface."""
 
@@ -74,25 +75,35 @@ class TcpCaller(TunnelEnd):
 
     def data_received(self, data: bytes) -> None:
         """Look for a preface in the first bytes, and pass all other data on to the tunnel."""
-        if not self._has_spoken:
+        if self.mode == "undecided":
             received = self.input + data
-            if self.may_be_http2 and received.startswith(HTTP2_PREFACE):
+            if received.startswith(HTTP2_PREFACE):
                 self._switch_to_http2(received)
                 return
-            if self.may_be_http2 and HTTP2_PREFACE.startswith(received):
+            if HTTP2_PREFACE.startswith(received):
                 self.input = received  # The preface may still be incomplete.
                 return
+            self.mode = "tunnel"
 
+        if not self._has_spoken:
             self._has_spoken = True
-            self.may_be_http2 = False
-            if received.startswith(HTTP2_PREFACE) and not self._port.upstream.detects_http2:
-                self._port.log_once(_HTTP2_IN_TUNNEL)
-            elif not self._port.upstream.scheme and is_tls_hello(received):
-                self._port.log_once(_TLS_IN_TUNNEL)
+            self._warn_of_unbalanced_protocol(self.input + data)
         super().data_received(data)
 
+    def _warn_of_unbalanced_protocol(self, first_bytes: bytes) -> None:
+        upstream = self._port.upstream
+        if first_bytes.startswith(HTTP2_PREFACE) and not upstream.detects_http2:
+            self._port.log_once(_HTTP2_IN_TUNNEL)
+        elif not upstream.scheme and is_tls_hello(first_bytes):
+            self._port.log_once(_TLS_IN_TUNNEL)
+
+    def rule_out_http2(self) -> None:
+        """Stop looking for a preface, because the tunnel has to begin copying."""
+        self.mode = "tunnel"
+
     def _switch_to_http2(self, received: bytes) -> None:
-        self.is_http2 = True
+        """Cancel the TCP call, and hand the connection over to a server for HTTP/2."""
+        self.mode = "http2"
         self._task.cancel()
         if isinstance(self.tunnel, _TcpTunnel):
             self.tunnel.discard()
@@ -107,22 +118,24 @@ class TcpCaller(TunnelEnd):
         port = self._port
         try:
             route = await port.route(port.tcp_router)
-            if not route.service.pool.serving:  # Don't fail a TCP call that may be HTTP/2.
-                await self._wait_for_preface()
+            if not route.service.pool.serving:
+                # The TCP call would count as failed, although an HTTP/2 caller never wanted it.
+                await self._allow_time_for_preface()
             await _TcpCall(port, route, self).run()
         except ProxyError as error:
-            await self._wait_for_preface()
+            await self._allow_time_for_preface()  # HTTP/2 can carry an error, unlike a reset.
             port.warn(error)
         finally:
-            if self.tunnel is None and not self.is_http2:
+            if self.tunnel is None and self.mode != "http2":
                 self.reset()
 
-    async def _wait_for_preface(self) -> None:
-        """Give the caller time to switch to HTTP/2, which cancels this task.
+    async def _allow_time_for_preface(self) -> None:
+        """Sleep until the connection is ``_PREFACE_S`` old, if it may still switch to HTTP/2.
 
-        There is no wait once an instance has responded in a tunnel of this port.
+        A preface cancels the task, so this method returns only if none has arrived. It does not
+        wait if a tunnel of this port has ever had a response, which shows another protocol.
         """
-        if self.may_be_http2 and not self._port.has_tcp_responses:
+        if self.mode == "undecided" and not self._port.has_tcp_responses:
             deadline_s = self._accepted_s + _PREFACE_S
             await asyncio.sleep(deadline_s - self.loop.time())
 
@@ -131,7 +144,8 @@ class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
     """The attempts to connect one caller.
 
     The inherited ``run`` calls ``send`` for each instance that it tries. It treats the resulting
-    connection as the response, and passes it to ``follow``, which starts the tunnel.
+    connection, ``server``, as the response. It passes that to ``follow``, which starts the tunnel,
+    together with ``open_body``, the balancer's record that the tunnel ends with its outcome.
     """
 
     def __init__(self, port: LocalPort, route: Route, caller: TcpCaller) -> None:
@@ -149,28 +163,28 @@ class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
         instance = endpoint.instance
         to = tcp_destination_of(instance, self.port.upstream.port)
         to = secured(to, instance, self.route.service)
-        end = await self.connect(to, partial(self.port.dialer.dial, to, TunnelEnd))
-        end.label = self.route.service, instance
-        return end
+        server = await self.connect(to, partial(self.port.dialer.dial, to, TunnelEnd))
+        server.label = self.route.service, instance
+        return server
 
     def after_error(self, started: StartedCall, error: BaseException) -> Step:
-        if not self._caller.is_http2:
+        if self._caller.mode != "http2":
             return super().after_error(started, error)
         self.forget(started)  # The switch to HTTP/2 has canceled the attempt, which was no call.
         raise error
 
     def finish(self) -> None:
-        if not self._caller.is_http2:
+        if self._caller.mode != "http2":
             super().finish()
 
     def method_and_target(self) -> tuple[str, str]:
         return "TCP", ""
 
-    def has_open_body(self, _response: TunnelEnd, /) -> bool:
+    def has_open_body(self, _server: TunnelEnd, /) -> bool:
         return True
 
-    def follow(self, response: TunnelEnd, body: OpenBody) -> None:
-        tunnel = _TcpTunnel(self._caller, response, body, self.port)
+    def follow(self, server: TunnelEnd, open_body: OpenBody, /) -> None:
+        tunnel = _TcpTunnel(self._caller, server, open_body, self.port)
         self.port.open_calls.add(tunnel)
         tunnel.start()
 
@@ -183,27 +197,27 @@ class _TcpTunnel(CallTunnel):
     """
 
     def __init__(
-        self, caller: TcpCaller, instance: TunnelEnd, attempt: OpenBody, port: LocalPort
+        self, caller: TcpCaller, server: TunnelEnd, open_body: OpenBody, port: LocalPort
     ) -> None:
-        super().__init__(caller, instance, attempt)
+        super().__init__(caller, server, open_body)
         self._port = port
         self._awaits_first_response = True
         """Whether the instance has sent nothing so far, and the caller has not given up."""
-        self._caller_sent_s = inf
-        """The time of the caller's latest data during that wait, or infinity before any."""
+        self._caller_sent_s: float | None = None
+        """The time of the caller's latest data during that wait, or None before any."""
         self._caller = caller
 
     def copy(self) -> None:
         """Pass on the input of both sides, unless the caller may still switch to HTTP/2."""
         caller = self._caller
         server = self._server
-        if caller.may_be_http2:
+        if caller.mode == "undecided":
             has_ended = caller.has_eof or caller.is_lost or server.has_eof or server.is_lost
             may_serve_http2 = not server.input or HTTP2_SETTINGS.match(server.input)
             if may_serve_http2 and not has_ended:  # Hold back its settings until the caller speaks.
                 server.set_reading(not server.input)
                 return
-            caller.may_be_http2 = False
+            caller.rule_out_http2()
         super().copy()
 
     def discard(self) -> None:
@@ -213,17 +227,23 @@ class _TcpTunnel(CallTunnel):
         self.open_body.forget()
         self._server.close()
 
-    def observe(self, client: TunnelEnd, server: TunnelEnd) -> None:
-        port = self._port
+    def observe(self, caller: TunnelEnd, server: TunnelEnd, /) -> None:
+        """Follow the wait for the first response. ``copy`` calls this before it passes data on."""
         if server.input:
             self._awaits_first_response = False
-            port.has_tcp_responses = True
-        elif self._awaits_first_response and client.input:
-            self._caller_sent_s = port.loop.time()
+            self._port.has_tcp_responses = True
+        elif self._awaits_first_response:
+            if caller.input:
+                self._caller_sent_s = self._port.loop.time()
+            if caller.has_eof or caller.is_lost:
+                self._awaits_first_response = False
+                self._report_if_abandoned()
+        super().observe(caller, server)
 
-        if self._awaits_first_response and (client.has_eof or client.is_lost):
-            self._awaits_first_response = False
-            if port.has_tcp_responses and port.loop.time() - self._caller_sent_s >= PATIENCE_S:
-                # The caller has given up after a long wait, so the instance may be frozen.
-                self.open_body.fail(asyncio.CancelledError())
-        super().observe(client, server)
+    def _report_if_abandoned(self) -> None:
+        """Count the attempt as abandoned if the caller has waited for long before it gave up."""
+        if self._caller_sent_s is None or not self._port.has_tcp_responses:
+            return
+        waited_s = self._port.loop.time() - self._caller_sent_s
+        if waited_s >= PATIENCE_S:
+            self.open_body.fail(asyncio.CancelledError())  # It records a cancellation as abandoned.
