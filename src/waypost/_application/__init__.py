@@ -6,6 +6,7 @@ A program's table takes three forms:
 2. ``programs`` checks a table's constant values, and turns the table into a ``FileProgram``, which
    is the same on every machine.
 3. ``local_programs`` fills in the ``variables`` of one machine, which gives a ``LocalProgram``.
+   ``scope`` holds those variables, and ``local_upstreams`` expands the upstreams with them.
 
 ``options`` declares the options that a table shares with ``waypost run``, and validates them.
 ``value_types`` and ``upstreams`` have the syntax of the values.

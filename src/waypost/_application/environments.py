@@ -37,13 +37,7 @@ def in_environment(production: Configuration, environment: str) -> Configuration
         return production
 
     programs = _moved_programs(production.programs, environment)
-
-    moved_identity_names = dict[str, str]()  # By the name of the identity in production.
-    for program in production.programs.values():
-        moved = program_in(program, environment)
-        moved_name, _ = moved.identity(moved.namespace)
-        name, _ = program.identity(program.namespace)
-        moved_identity_names[name] = moved_name
+    moved_identity_names = _moved_identity_names(production.programs, environment)
 
     entries = dict[EntryKey, Written]()
     for (kind, name), written in production.entries.items():
@@ -120,6 +114,17 @@ def _moved_programs(programs: dict[str, FileProgram], environment: str) -> dict[
         moved_program = program_in(program, environment)
         moved[_moved_name(name, environment, program.place)] = moved_program
     return moved
+
+
+def _moved_identity_names(programs: dict[str, FileProgram], environment: str) -> dict[str, str]:
+    """Map the name of each program's identity in production to its name in an environment."""
+    names = dict[str, str]()
+    for program in programs.values():
+        moved = program_in(program, environment)
+        moved_name, _grants = moved.identity(moved.namespace)
+        name, _grants = program.identity(program.namespace)
+        names[name] = moved_name
+    return names
 
 
 def _moved_name(name: str, environment: str, place: str) -> str:

@@ -106,8 +106,8 @@ def read_configuration(
         for key, written in _entries_of(file, document, namespace, environment):
             _add_once(entries, key, written)
         for written_program in _programs_of(file, document):
-            # A program records only a namespace that the files name, and must then have a name
-            # without one. The caller's default namespace just completes the full name.
+            # The program stores the namespace that the files declare, if they declare one. The
+            # caller's default namespace is not stored, and is used only for ``full_name``.
             program = _in_namespace(written_program, own_namespace)
             check_constant_options(program)
             full_name = qualified(program.name, namespace).lower()

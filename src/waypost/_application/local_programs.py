@@ -1,19 +1,22 @@
-"""A program of a file as it runs on this machine, with the values of its variables.
+"""A program of ``services.toml`` as it runs on this machine, with the values of its variables.
 
-An *upstream* is a key of the table ``upstreams``: a variable, or a fixed port, with an address that
-the program calls. The address normally names a service, and leads through the proxy. It is an
-*outside* address if a variable has replaced it with one that bypasses the proxy. In this module,
-``known`` holds the variables that a value may use.
+The values in a program's table may use variables, as in ``replicas = "${N:-2}"``. A ``Scope`` holds
+the variables and expands the values. An *upstream* is an address that the program calls, normally
+through the proxy (see ``local_upstreams``).
 """
 
-from collections.abc import Collection, Container, Mapping
-from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
 from waypost._application import variables
+from waypost._application.local_upstreams import (
+    OutsideAddress,
+    expand_addresses,
+    find_outside_addresses,
+    upstream_arguments,
+)
 from waypost._application.options import (
     TIMED_OUT,
     OptionValues,
@@ -28,10 +31,9 @@ from waypost._application.programs import (
     option_texts,
     parse_texts,
 )
-from waypost._application.upstreams import names_a_service, outside_host, services_of_upstreams
+from waypost._application.scope import Scope
 from waypost._application.variables import Environment
 from waypost._protocol.native.applications import MACHINE_REPLICAS_MAX
-from waypost._proxy.outbound.upstreams import services_in
 from waypost.errors import Invalid
 
 _SHUTDOWN_S: Final = 5.0
@@ -41,16 +43,6 @@ With the default drain, the sum is about the 30 s that Kubernetes allows.
 """
 _EXIT_S: Final = 1.0
 """How long ``waypost run`` may take to send its last reports after a worker or a job has ended."""
-
-
-class OutsideAddress(NamedTuple):
-    """An address that has replaced an upstream's default under ``.waypost``."""
-
-    variable: str
-    origin: str
-    """Where the variable is set, for messages."""
-    host: str
-    """The address's host, or "an unknown host". The rest may be a secret."""
 
 
 class LocalProgram(FileProgram, frozen=True, kw_only=True):
@@ -91,16 +83,16 @@ class LocalProgram(FileProgram, frozen=True, kw_only=True):
 
     def expanded_env(self, environment: Environment) -> dict[str, str]:
         """Return the table's variables, each of which can use those before it."""
-        known = {**self.from_env_file, **environment}
+        scope = Scope(self, self.from_env_file, environment)
 
         env = dict[str, str]()
         for name, text in self.table.env.items():
-            env[name] = _expanded(self, f"env.{name}", str(text), known | env)
+            env[name] = scope.adding(env).expand(f"env.{name}", str(text))
         return env
 
     def expanded_command(self, environment: Environment) -> tuple[str, ...]:
-        known = {**self.from_env_file, **environment}
-        return tuple(_expanded(self, "command", word, known) for word in self.command)
+        scope = Scope(self, self.from_env_file, environment)
+        return tuple(scope.expand("command", word) for word in self.command)
 
 
 def on_this_machine(
@@ -117,84 +109,51 @@ def on_this_machine(
         Invalid: A variable is not set, or a value is invalid.
     """
     flags = flags or {}
-    from_env_file = _from_env_file(program, program.variable_names, environment)
-    known = {**from_env_file, **environment}
+    scope = Scope.load(program, environment, program.variable_names)
 
-    directory = _directory_of(program, known)
-    replicas = _replicas_of(program, known)
-    options = _options_of(program, known, flags)
+    directory = _directory_of(program, scope)
+    replicas = _replicas_of(program, scope)
+    options = _options_of(program, scope, flags)
 
-    known["PWD"] = str(directory)
-    outside = _outside_addresses(program, known, environment)
-    upstreams = _upstreams_of(program, known)
-    if proxied := _proxied(program, upstreams, outside):
-        options["upstream"] = *proxied, *options.get("upstream", ())
+    # In the remaining values, $PWD is the program's directory. The upstreams may also use the
+    # entries of the table's ``env``.
+    scope_in_directory = scope.adding({"PWD": str(directory)})
+    upstream_scope = scope_in_directory.adding_env_entries()
+
+    outside = find_outside_addresses(upstream_scope)
+    addresses = expand_addresses(upstream_scope)
+    arguments = upstream_arguments(program, addresses, outside)
+    if arguments:
+        options["upstream"] = *arguments, *options.get("upstream", ())
     _validate(program, options, flags)
 
-    upstream_variables = {key: value for key, value in upstreams.items() if not key.isdecimal()}
+    # A key that is a number is a fixed port, and not a variable.
+    upstream_variables = {key: address for key, address in addresses.items() if not key.isdecimal()}
     return LocalProgram(
         **msgspec.structs.asdict(program),
-        from_env_file=from_env_file,
+        from_env_file=scope.from_env_file,
         directory=directory,
         data_folder=_data_folder_of(program, environment),
         replicas=replicas,
         options=options,
         upstreams=upstream_variables,
         outside=outside,
-        times=_times_of(program, known),
+        times=_times_of(program, scope_in_directory),
     )
 
 
-def fixed_port(program: FileProgram, environment: Environment) -> str:
+def port_in_table(program: FileProgram, environment: Environment) -> str:
     """Return the value of a program's ``port``, or "". Its other values may use it as ``$PORT``."""
     written = getattr(program.table, "port", msgspec.UNSET)
     if written is msgspec.UNSET:
         return ""
 
-    from_env_file = _from_env_file(program, variables.names_in(str(written)), environment)
-    return _expanded(program, "port", str(written), {**from_env_file, **environment})
+    scope = Scope.load(program, environment, variables.names_in(str(written)))
+    return scope.expand("port", str(written))
 
 
-def outside_addresses(program: FileProgram, environment: Environment) -> dict[str, OutsideAddress]:
-    """Return the upstreams that bypass the proxy, by key. Other variables need not be set."""
-    from_env_file = _from_env_file(program, program.variable_names, environment)
-    return _outside_addresses(program, {**from_env_file, **environment}, environment)
-
-
-def replaceable_variables(program: FileProgram) -> list[str]:
-    """Return the variables that could replace an upstream's default with an outside address."""
-    names = set[str]()
-    for text in program.table.upstreams.values():
-        names.update(_replaceable_in(str(text)))
-    return sorted(names)
-
-
-def _replaceable_in(text: str) -> list[str]:
-    """Return the variables in a text whose default names a service."""
-    return [name for name, default in variables.references_in(text) if names_a_service(default)]
-
-
-def _from_env_file(
-    program: FileProgram, names: Collection[str], environment: Environment
-) -> dict[str, str]:
-    """Return the values in ``.env`` of those names that the environment lacks."""
-    missing = {name for name in names if name not in environment}
-    if not missing:
-        return {}
-
-    values = variables.read_env_file(program.env_file, environment)
-    return {name: value for name, value in values.items() if name in missing}
-
-
-def _expanded(program: FileProgram, key: str, text: str, known: Environment) -> str:
-    try:
-        return variables.expanded(text, known, program.env_file.name)
-    except Invalid as error:
-        raise program.invalid(key, error.message) from None
-
-
-def _directory_of(program: FileProgram, known: Environment) -> Path:
-    relative = _expanded(program, "directory", program.table.directory, known)
+def _directory_of(program: FileProgram, scope: Scope) -> Path:
+    relative = scope.expand("directory", program.table.directory)
     directory = (program.file.parent / relative).absolute()
     if not directory.is_dir():
         raise program.invalid("directory", f"{directory} does not exist. Correct it.")
@@ -207,15 +166,15 @@ def _data_folder_of(program: FileProgram, environment: Environment) -> Path:
     return program.file.absolute().with_name(".waypost") / program.name.replace("/", ".")
 
 
-def _replicas_of(program: FileProgram, known: Environment) -> int:
-    text = _expanded(program, "replicas", str(program.table.replicas), known)
+def _replicas_of(program: FileProgram, scope: Scope) -> int:
+    text = scope.expand("replicas", str(program.table.replicas))
     if not (text.isdecimal() and 1 <= int(text) <= MACHINE_REPLICAS_MAX):
         raise program.invalid("replicas", f"The value is invalid. Use 1 to {MACHINE_REPLICAS_MAX}.")
     return int(text)
 
 
-def _times_of(program: FileProgram, known: Environment) -> str:
-    times = _expanded(program, "schedule", program.schedule, known)
+def _times_of(program: FileProgram, scope: Scope) -> str:
+    times = scope.expand("schedule", program.schedule)
     try:
         check_schedule(times)
     except Invalid as error:
@@ -223,7 +182,7 @@ def _times_of(program: FileProgram, known: Environment) -> str:
     return times
 
 
-def _options_of(program: FileProgram, known: Environment, flags: OptionValues) -> dict[str, Any]:
+def _options_of(program: FileProgram, scope: Scope, flags: OptionValues) -> dict[str, Any]:
     """Return the parsed options of the table, with those in ``flags`` taking precedence."""
     options = dict[str, Any]()
     if program.mtls:
@@ -233,7 +192,7 @@ def _options_of(program: FileProgram, known: Environment, flags: OptionValues) -
         if option.key in flags:  # Its variables need not be set.
             continue
 
-        texts = [_expanded(program, option.key, text, known) for text in written]
+        texts = [scope.expand(option.key, text) for text in written]
         if option.type.is_path:
             texts = [str(program.file.parent / text) for text in texts if text]
 
@@ -256,78 +215,3 @@ def _validate(program: FileProgram, options: OptionValues, flags: OptionValues) 
         if error.field in flags:
             raise
         raise program.invalid(error.field, error.message) from None
-
-
-def _with_env(program: FileProgram, known: Environment) -> dict[str, str]:
-    """Return ``known`` together with the entries of ``env`` that can already be expanded.
-
-    An entry is left out if it needs a variable that is not in ``known``. That is normal for an
-    entry that uses the variable of an upstream, because the upstreams are expanded afterward.
-    """
-    known = dict(known)
-    for name, text in program.table.env.items():
-        with suppress(Invalid):
-            known[name] = variables.expanded(str(text), known)
-    return known
-
-
-def _upstreams_of(program: FileProgram, known: Environment) -> dict[str, str]:
-    known = _with_env(program, known)
-    return {
-        key: _expanded(program, f"upstreams.{key}", str(text), known)
-        for key, text in program.table.upstreams.items()
-    }
-
-
-def _outside_addresses(
-    program: FileProgram, known: Environment, environment: Environment
-) -> dict[str, OutsideAddress]:
-    known = _with_env(program, known)
-
-    addresses = dict[str, OutsideAddress]()
-    for key, text in program.table.upstreams.items():
-        for name in _replaceable_in(str(text)):
-            value = known.get(name, "").strip()
-            host = outside_host(value) if value else ""
-            if host:
-                addresses[key] = OutsideAddress(name, _origin_of(name, program, environment), host)
-                break
-    return addresses
-
-
-def _origin_of(name: str, program: FileProgram, environment: Environment) -> str:
-    if name in environment:
-        return "the environment"
-    return "env" if name in program.table.env else program.env_file.name
-
-
-def _proxied(program: FileProgram, values: Mapping[str, str], outside: Container[str]) -> list[str]:
-    """Return the values of ``--upstream``, or raise ``Invalid``."""
-    proxied = dict[str, str]()
-    is_proxied = True
-    for key, value in values.items():
-        if key.isdecimal() and key in outside:
-            message = "A fixed port leads only to a service. Pass the address in a variable."
-            raise program.invalid(f"upstreams.{key}", message)
-
-        # With DB_HOST = "db.waypost" and DB_PORT = "5432", the second key names no service. The
-        # port must be treated like its host, so ``is_proxied`` keeps its value from DB_HOST.
-        if program.upstream_services[key]:
-            # An outside address can be a list of hosts, some of which are still under .waypost.
-            is_proxied = key not in outside or bool(services_in(value))
-        if is_proxied:
-            proxied[key] = value
-
-    try:
-        services_of_upstreams(proxied)
-    except Invalid as error:
-        message = error.message
-        if "@" in values[error.field.removeprefix("upstreams.")]:
-            message += " In a password, write / ? # and spaces as %2F %3F %23 and %20."
-        raise program.invalid(error.field, message) from None
-
-    arguments = list[str]()
-    for key, value in proxied.items():
-        is_fixed_port = key.isdecimal()
-        arguments.append(f"{value}:{key}" if is_fixed_port else key)
-    return arguments

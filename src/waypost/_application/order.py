@@ -9,7 +9,7 @@ All programs and services are identified by their full names, which include the 
 
 from collections.abc import Iterable, Mapping
 
-from waypost._application.local_programs import outside_addresses
+from waypost._application.local_upstreams import outside_addresses
 from waypost._application.programs import FileProgram
 from waypost._application.variables import Environment
 from waypost._protocol.access.identities import covers_service
@@ -60,9 +60,10 @@ def prerequisites(programs: _Programs, environment: Environment) -> dict[str, se
     1. A program always waits for the jobs in its ``after``.
     2. A program waits for each program that it needs, unless that program needs it in turn. Two
        services that call each other therefore start together.
-    3. A job also waits for a service that needs it in turn, if the job's table names the service,
-       and if waiting causes no deadlock. A service can keep running until its callee is up, but a
-       job may have ended by then.
+    3. A job also waits for a service that needs it in turn, if that causes no deadlock. A service
+       that starts too early can keep running until its callee is up, but a job would fail and
+       exit. The job's table must have the service's exact name, because a pattern such as "*"
+       permits calls without showing that the job makes them.
     """
     direct_needs = _direct_needs(programs, environment)
     all_needs = {name: _reachable(direct_needs, [name]) - {name} for name in programs}

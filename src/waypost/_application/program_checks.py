@@ -1,4 +1,4 @@
-"""Finds the mistakes that would keep a program of a file from starting on this machine."""
+"""Finds the mistakes that keep a program of ``services.toml`` from starting on this machine."""
 
 import os
 import shutil
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from waypost._application.local_programs import LocalProgram, fixed_port, on_this_machine
+from waypost._application.local_programs import LocalProgram, on_this_machine, port_in_table
 from waypost._application.options import value_of
 from waypost._application.programs import FileProgram
 from waypost._application.variables import Environment
@@ -41,7 +41,7 @@ def checked_program(
         Invalid: The program cannot start.
     """
     if written.kind == "service":
-        environment = {**environment, "PORT": fixed_port(written, environment) or _ANY_PORT}
+        environment = {**environment, "PORT": port_in_table(written, environment) or _ANY_PORT}
     program = on_this_machine(written, environment)
 
     if "upstream" in program.options or "mtls" in program.options:

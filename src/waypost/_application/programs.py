@@ -145,6 +145,7 @@ def program_of(
     is_canary = False
     if service is not None:
         mtls = service.mtls or ""
+        # ``automatic`` may be unset. A deploy uses a canary unless it is explicitly false.
         is_canary = service.rollout is UNSET or service.rollout.automatic is not False
 
     program = FileProgram(
@@ -199,27 +200,28 @@ def parse_texts(option: Option, texts: Sequence[str]) -> dict[str, Any]:
 
 def check_constant_options(program: FileProgram) -> None:
     """Raise ``Invalid`` if the options cannot work, whatever values the variables have."""
-    values = dict[str, Any]()
+    constant_options = dict[str, Any]()
     if program.mtls:
-        values["mtls"] = True
+        constant_options["mtls"] = True
 
-    unknown = set[str]()  # The options whose values depend on the machine.
+    machine_dependent = set[str]()  # The options whose values are not known yet.
     if program.table.upstreams:
-        unknown.add("upstream")
+        machine_dependent.add("upstream")
 
     try:
         for option, texts in option_texts(program.table):
             # These texts have no variables, so expanding them only turns $$ into $.
             constants = [variables.expanded(text, {}) for text in texts if not variables_in(text)]
             if len(constants) < len(texts):
-                unknown.add(option.key)
+                machine_dependent.add(option.key)
 
             if not option.type.is_path:
-                values |= parse_texts(option, constants)
+                constant_options |= parse_texts(option, constants)
             elif any(constants):
-                values[option.key] = None  # It is set, but only the program's machine has the file.
+                # Record only that the option is set. The file is on the program's machine.
+                constant_options[option.key] = None
 
-        validate_options(values, has_name=True, unknown=unknown)
+        validate_options(constant_options, has_name=True, unknown=machine_dependent)
     except Invalid as error:
         raise program.invalid(error.field, error.message) from None
 
@@ -249,9 +251,9 @@ def _texts_in(value: Any) -> Iterator[str]:
 
 
 def _check_variables(table: RunTable) -> None:
-    """Raise ``Invalid`` if a variable is malformed, forbidden in its key, or missing from it.
+    """Raise ``Invalid`` if a variable is malformed, or is in a key that allows none.
 
-    A key that expects a number or a boolean accepts a text only if that has a variable.
+    Also reject a text without a variable, such as "2", in a key that expects a number or a boolean.
     """
     for key in "calls", "after":
         if variables_in(getattr(table, key)):

@@ -84,7 +84,7 @@ def _describe_invalid_value(inner_key: tuple[str, ...], problem: str) -> str:
         return INVALID_MACHINES
     if inner_key == ("mtls",):
         return 'The value is invalid. Write "enforced" or "optional".'
-    if name == "only" and "$" in problem:
+    if name == "only" and "$" in problem:  # msgspec quotes the value, which has a variable.
         return NO_VARIABLES
     if name == "only":
         return 'The value is invalid. Write "up" or "production".'
@@ -102,7 +102,15 @@ def _type_name(quoted_type: re.Match[str]) -> str:
 def _fix_for_unknown_key(
     unknown: str, table_key: tuple[str, ...], table_type: type[msgspec.Struct]
 ) -> str:
-    """Return the advice for an unknown key in a table, with a leading space."""
+    """Return the advice for an unknown key in a table, with a leading space.
+
+    Most unknown keys belong in another table. A service's program is in an inner table, but that of
+    a worker or a job is not::
+
+        [services.web]          # mtls, min_instances, ...
+        [services.web.run]      # command, port, ...
+        [workers.mail]          # command, ...
+    """
     section, name = table_key[:2]
     outer_table = key_text(table_key[:-1])
 

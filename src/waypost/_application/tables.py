@@ -1,6 +1,10 @@
 """The tables of a configuration file.
 
 The JSON Schema and the reference page are generated from these structs.
+
+Most structs are ordinary classes. Those of programs (``RunTable``, ``WorkerTable`` and
+``JobTable``) are created at run time, because they have a key for each option of ``waypost run``
+that applies to their kind of program. The lists of options below select those keys.
 """
 
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias, cast
@@ -302,7 +306,7 @@ class _ProgramTable(_Table, frozen=True, kw_only=True):
 
 
 class DeclaredWorkerTable(_Table, frozen=True, kw_only=True):
-    """A worker without its program, as an export has it."""
+    """A worker without its program, as it appears in a file exported from the registry."""
 
     min_instances: Annotated[
         int,
@@ -315,7 +319,7 @@ class DeclaredWorkerTable(_Table, frozen=True, kw_only=True):
 
 
 class DeclaredJobTable(_Table, frozen=True, kw_only=True):
-    """A job without its program, as an export has it."""
+    """A job without its program, as it appears in a file exported from the registry."""
 
 
 class _ScheduleTable(_Table, frozen=True, kw_only=True):

@@ -257,11 +257,11 @@ def _on_this_machine(written: "FileProgram", flags: OptionValues) -> "LocalProgr
 
 def _port_of(service: "FileProgram", flags: OptionValues) -> str:
     """Return the first of these: ``--port``, the file's ``port``, ``$PORT``, or a free port."""
-    from waypost._application.local_programs import fixed_port
+    from waypost._application.local_programs import port_in_table
 
     if flags.get("port"):
         return str(flags["port"])
-    if port_in_file := fixed_port(service, os.environ):
+    if port_in_file := port_in_table(service, os.environ):
         return port_in_file
 
     from waypost._net.free_ports import free_ports

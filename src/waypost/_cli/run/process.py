@@ -230,10 +230,10 @@ def _server_of(
         )
 
     if program is not None and not is_given("port"):
-        from waypost._application.local_programs import fixed_port
+        from waypost._application.local_programs import port_in_table
 
         # The server's error messages name the setting that has chosen the port.
-        server.port_source = "port" if fixed_port(program, os.environ) else "$PORT"
+        server.port_source = "port" if port_in_table(program, os.environ) else "$PORT"
     return server
 
 

@@ -6,8 +6,8 @@ from waypost._application import program_checks
 from waypost._application.files import Configuration
 from waypost._application.local_programs import (
     LocalProgram,
-    outside_addresses,
 )
+from waypost._application.local_upstreams import outside_addresses
 from waypost._application.order import callees_of
 from waypost._application.programs import FileProgram
 from waypost._cli.up.selection import Selection
