@@ -7,9 +7,10 @@ policy with latency estimates (``latency``), outlier ejection (``outliers``), re
 continues after a failure, within the ``budget``. ``load_weights`` runs in the registry.
 ``waypost.balance`` is the public part.
 
-The pool has three helpers: ``outlier_detector`` decides on ejections, ``postponement`` limits the
-changes that a large pool applies late, and ``explainer`` describes a pick. ``rollout_trust``
-decides whether a failing canary is left to its rollout.
+The pool has four helpers: ``membership`` selects the instances that may get calls,
+``outlier_detector`` decides on ejections, ``postponement`` limits the changes that a large pool
+applies late, and ``explainer`` describes a pick. ``rollout_trust`` decides whether a failing canary
+is left to its rollout. ``affinity`` and ``caller_affinity`` keep related calls on one instance.
 
 The package performs no I/O. Its clock and random numbers are injected, so simulations run the same
 code.

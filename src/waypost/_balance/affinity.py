@@ -12,7 +12,7 @@ Sources: Thaler and Ravishankar, Using Name-Based Mappings to Increase Hit Rates
 1998). Schindelhauer and Schomaker, Weighted Distributed Hash Tables (SPAA 2005).
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from hashlib import blake2b, shake_128
 from heapq import heappop, heappush
 from math import log
@@ -24,53 +24,9 @@ from waypost._protocol.generated_ids import lasting_name
 AffinityKey = str | bytes | int
 """A value that identifies related calls. A number or a string equals its text in UTF-8."""
 
-_BROKEN_FAILURES: Final = 5
-"""The number of consecutive failures after which a caller may leave its instance.
-
-Leaving ends the caller's sessions, so a few bad requests must not be enough.
-"""
-_BROKEN_NS: Final = 2_000_000_000
-"""How long the instance must also have kept failing, so that a brief fault is not enough."""
 _COLUMNS: Final = 1024
 """The number of precomputed bytes per instance. The instances' shares of the keys vary by 3%."""
 _LEVELS: Final = bytes(range(256))
-
-
-class CallerKey(str):
-    """The key of a whole process, which keeps its instance even if its hash prefers a new one."""
-
-    __slots__ = ()
-
-
-class CallersInstance:
-    """The instance of a ``CallerKey``, and its consecutive failures.
-
-    The usual rules for an ejection compare an instance with its peers, which this process rarely
-    calls. Their statistics are missing or outdated, so this class has a rule of its own.
-    """
-
-    def __init__(self, endpoint: TrackedEndpoint) -> None:
-        self.endpoint = endpoint
-        self._failures = 0
-        self._began_ns = 0
-        """The time of the first of the consecutive failures."""
-
-    def note_served(self) -> None:
-        self._failures = 0
-
-    def note_failure(self, peers: Sequence[TrackedEndpoint], now_ns: int) -> str:
-        """Record a failed or rejected call, and return the reason to eject the instance, or ""."""
-        if not self._failures:
-            self._began_ns = now_ns
-        self._failures += 1
-
-        is_broken = self._failures >= _BROKEN_FAILURES and now_ns - self._began_ns >= _BROKEN_NS
-        # A peer is an alternative if it has neither failed nor been overloaded in the meantime.
-        has_alternative = any(
-            max(peer.ejection.last_failure_ns, peer.overload.until_ns) < self._began_ns
-            for peer in peers
-        )
-        return "it failed several calls in a row" if is_broken and has_alternative else ""
 
 
 def digest_of(key: AffinityKey) -> bytes:
@@ -89,7 +45,8 @@ def fraction_of(digest: bytes, name: str) -> float:
 def distance(fraction: float) -> float:
     """Convert a uniform number in [0, 1) to an exponentially distributed number.
 
-    If such numbers are divided by weights, each is the smallest in proportion to its weight.
+    If each of several such numbers is divided by a weight, the probability that one of them is the
+    smallest is proportional to its weight.
     """
     return -log(1 - fraction)
 
@@ -97,9 +54,16 @@ def distance(fraction: float) -> float:
 class Ranking:
     """The order in which each key prefers a fixed set of instances.
 
-    Hashing the key with every instance would take a millisecond in a large pool. The first byte of
-    each hash, its *level*, therefore comes from a table, in which the key selects a column and an
-    offset. Only the few instances on the lowest levels need the rest of their hash.
+    For a key, each instance gets a pseudorandom ``fraction`` from 0 to 1, and from that a score.
+    The instance with the lowest score is the key's first choice::
+
+        score = distance(fraction) / weight
+        fraction = (level + rest) / 256
+
+    The *level* is a number from 0 to 255 that is cheap to look up in a table. The *rest* is a
+    number from 0 to 1 that needs a hash of the key and the instance's name. Hashing every instance
+    would take a millisecond in a large pool. A low score needs a low level, however, so ``of`` goes
+    through the levels in ascending order, and usually hashes only a few instances.
     """
 
     def __init__(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
@@ -124,33 +88,35 @@ class Ranking:
 
     def _levels_for(self, digest: bytes) -> bytes:
         """Return each instance's level for a key, as one byte per instance."""
+        # The key selects one column of the table, which has a byte for each instance.
         column_index = int.from_bytes(digest[:4]) % _COLUMNS
         column = self._table[column_index::_COLUMNS]
 
-        # Add the key's offset to every byte, modulo 256. ``translate`` does so without a loop, by
-        # looking each byte up in a table. For an offset of 2, the table is 2, 3, ..., 255, 0, 1.
+        # Many keys share a column, and would all rank the instances alike. The key therefore also
+        # selects an offset, which is added to every byte, modulo 256. ``translate`` does that by
+        # looking each byte up in ``add_offset``. For an offset of 2, that is 2, 3, ..., 255, 0, 1.
         offset = digest[4]
         add_offset = _LEVELS[offset:] + _LEVELS[:offset]
         return column.translate(add_offset)
 
     def of(self, digest: bytes) -> Iterator[TrackedEndpoint]:
-        """Yield all instances by ascending weighted distance. The key's first choice is nearest."""
+        """Yield all instances by ascending score, beginning with the key's first choice."""
         levels = self._levels_for(digest)
 
         # Sorting pays off only if most levels have no instance.
         is_large = len(levels) > len(_LEVELS) // 4
         ascending_levels = _LEVELS if is_large else sorted(set(levels))
 
-        # The distance and the index of each instance that has been hashed, but not yet yielded.
+        # The score and the index of each instance that has been hashed, but not yet yielded.
         heap: list[tuple[float, int]] = []
         for level in ascending_levels:
-            # No instance on this level or a higher one can be nearer than the heaviest instance
-            # would be at the start of this level. Yield the instances that are within that bound.
+            # The lowest score that is still possible is that of the heaviest instance, with this
+            # level and a rest of 0. Yield the instances whose score is at least as good.
             while heap and heap[0][0] <= distance(level / 256) / self._heaviest:
                 _, index = heappop(heap)
                 yield self._endpoints[index]
 
-            # Compute the exact distance of each instance on this level.
+            # Compute the score of each instance on this level.
             index = levels.find(level)
             while index >= 0:
                 endpoint = self._endpoints[index]

@@ -1,8 +1,8 @@
 """The retry budget, which limits the retries while many instances of a service fail.
 
 A retry helps if only some instances fail. If all of them do, it just adds load. An instance counts
-as *failing* if a call to it has recently failed or timed out. ``RetryBudget.to_avoid`` decides
-about each retry in three steps:
+as *failing* if a call to it has recently failed or timed out. ``RetryBudget.judge_retry``
+decides about each retry in three steps:
 
 1. If at most three instances are failing, and at most half of them, the retry is allowed.
 2. If some instances are likely to work, the retry is allowed, and should go to one of those.
@@ -19,7 +19,7 @@ Sources: the retry throttling of gRFC A6, and the retry quota of the AWS SDKs.
 from collections.abc import Mapping, Sequence
 from math import inf
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -66,28 +66,37 @@ _FAILURE_DOMAINS: Final = (attrgetter("instance.version"), attrgetter("instance.
 """Instances that have the same version, or the same zone, often fail together."""
 
 
+class RetryVerdict(NamedTuple):
+    """The budget's decision about one retry."""
+
+    is_allowed: bool
+    avoided: frozenset[InstanceId] = frozenset()
+    """The instances that the retry should use only if no other is left."""
+
+
 class _History(msgspec.Struct):
     """The times of an instance's latest response, timeout and error.
 
-    An error is any failure other than a timeout.
+    A timeout is the expiry of the time for the whole call (the kind "timeout") or for one attempt
+    ("attempt_timeout"). An error is any other failure.
     """
 
-    served_s: float = -inf
-    timeout_s: float = -inf
-    error_s: float = -inf
+    served_at_s: float = -inf
+    timed_out_at_s: float = -inf
+    erred_at_s: float = -inf
     responses_owed: int = 0
     """The number of responses that the instance needs to make up for its latest error."""
 
     def is_stalled(self, now_s: float) -> bool:
         """Return True if the instance counts as failing because of a timeout."""
-        is_settling = self.timeout_s > now_s - _SETTLING_S
-        is_remembered = self.timeout_s > now_s - _FAILURE_MEMORY_S
-        has_responded_since = self.served_s >= self.timeout_s
+        is_settling = self.timed_out_at_s > now_s - _SETTLING_S
+        is_remembered = self.timed_out_at_s > now_s - _FAILURE_MEMORY_S
+        has_responded_since = self.served_at_s >= self.timed_out_at_s
         return is_settling or (is_remembered and not has_responded_since)
 
     def has_errors(self, now_s: float) -> bool:
         """Return True if the instance counts as failing because of an error."""
-        return self.responses_owed > 0 and self.error_s > now_s - _FAILURE_MEMORY_S
+        return self.responses_owed > 0 and self.erred_at_s > now_s - _FAILURE_MEMORY_S
 
 
 _Histories = Mapping[TrackedEndpoint, _History]
@@ -98,8 +107,11 @@ class RetryBudget:
 
     def __init__(self, now_s: float) -> None:
         self._tokens = 1.0
-        """The balance. The part up to 1 is the spare token, and the rest has been earned."""
-        self._aged_s = now_s
+        """The balance. The part up to 1 is the spare token, and the rest has been earned.
+
+        As time passes, ``_age`` moves the balance toward 1, from above or from below.
+        """
+        self._aged_at_s = now_s
         """The time up to which ``_age`` has been applied."""
         self._histories = WeakKeyDictionary[TrackedEndpoint, _History]()
         self._retried: TrackedEndpoint | None = None
@@ -113,11 +125,11 @@ class RetryBudget:
 
     def note_response(self, endpoint: TrackedEndpoint, now_s: float) -> None:
         """Record a success or a client error."""
-        if now_s > self._aged_s + _HALF_LIFE_S:
+        if now_s > self._aged_at_s + _HALF_LIFE_S:
             self._age(now_s)
 
         history = self._ensure_history(endpoint)
-        history.served_s = now_s
+        history.served_at_s = now_s
         history.responses_owed -= 1
 
         self._tokens += 1 / _RESPONSES_PER_FAILURE
@@ -129,17 +141,17 @@ class RetryBudget:
         """Record the failure of a request that has reached its instance."""
         history = self._ensure_history(endpoint)
         if kind in ("timeout", "attempt_timeout"):
-            history.timeout_s = now_s
+            history.timed_out_at_s = now_s
         else:
             history.responses_owed = _RESPONSES_PER_FAILURE
-            history.error_s = now_s
+            history.erred_at_s = now_s
 
         if endpoint is self._retried:
             self._retried = None
 
-    def to_avoid(
+    def judge_retry(
         self, endpoints: Sequence[TrackedEndpoint], kind: FailureKind, began_s: float, now_s: float
-    ) -> frozenset[InstanceId] | None:
+    ) -> RetryVerdict:
         """Decide whether a call may be retried. If the retry is sent, call ``note_retry``.
 
         Args:
@@ -147,27 +159,24 @@ class RetryBudget:
             kind: The kind of the failure, which ``note_failure`` has recorded.
             began_s: The time at which the failed attempt began.
             now_s: The current time.
-
-        Returns:
-            The instances that the retry should avoid, or None if it must not be sent.
         """
         histories = self._known_histories(endpoints)
         failing = _failing(histories, kind, now_s)
 
         are_few_failing = len(failing) <= min(len(endpoints) / 2, _FEW_FAILING_MAX)
         if are_few_failing:
-            return _ids_of(failing)
+            return RetryVerdict(is_allowed=True, avoided=_ids_of(failing))
 
         just_served = _just_served(histories, kind, began_s, now_s)
         likely_working = (just_served - failing) | _in_unaffected_domains(endpoints, failing)
         if likely_working:
-            return _ids_of(set(endpoints) - likely_working)
+            return RetryVerdict(is_allowed=True, avoided=_ids_of(set(endpoints) - likely_working))
 
         # The whole service seems to be failing, so the retry needs a token.
         self._age(now_s)
         if self._tokens >= _cost(kind):
-            return _ids_of(failing)
-        return None
+            return RetryVerdict(is_allowed=True, avoided=_ids_of(failing))
+        return RetryVerdict(is_allowed=False)
 
     def _known_histories(self, endpoints: Sequence[TrackedEndpoint]) -> _Histories:
         histories: dict[TrackedEndpoint, _History] = {}
@@ -189,8 +198,8 @@ class RetryBudget:
 
     def _age(self, now_s: float) -> None:
         """Let the earned tokens expire, or the spare token refill, for the time that has passed."""
-        elapsed_s = max(now_s - self._aged_s, 0)
-        self._aged_s = now_s
+        elapsed_s = max(now_s - self._aged_at_s, 0)
+        self._aged_at_s = now_s
 
         if self._tokens > 1:
             self._tokens = 1 + (self._tokens - 1) * 0.5 ** (elapsed_s / _HALF_LIFE_S)
@@ -224,7 +233,7 @@ def _just_served(
         # An attempt can fail so quickly that no other response arrives while it lasts. A response
         # from shortly before the attempt therefore counts too.
         since_s = min(began_s, now_s - _RECENT_RESPONSE_S)
-    return {endpoint for endpoint, history in histories.items() if history.served_s > since_s}
+    return {endpoint for endpoint, history in histories.items() if history.served_at_s > since_s}
 
 
 def _in_unaffected_domains(

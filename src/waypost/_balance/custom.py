@@ -54,9 +54,9 @@ class Custom:
         self._endpoints = endpoints
 
     def pick(self) -> TrackedEndpoint:
-        return self.choose(self._endpoints)
+        return self.pick_among(self._endpoints)
 
-    def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
+    def pick_among(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
         # Copy the shares, because another thread may update them.
         shares = [endpoint.share for endpoint in endpoints]
         largest = max(shares)

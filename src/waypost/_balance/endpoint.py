@@ -24,6 +24,8 @@ class TrackedEndpoint:
 
     __slots__ = (
         "__weakref__",
+        "abandoned_wait_ns",
+        "calls_left_to_avoid",
         "cost",
         "cost_unit",
         "ejection",
@@ -32,20 +34,18 @@ class TrackedEndpoint:
         "id",
         "in_flight",
         "is_ejected",
-        "is_unmeasured",
         "is_withdrawn",
         "joined_ns",
         "keep_alive_s",
-        "known_until_s",
+        "last_call_succeeded",
         "load_weight",
         "overload",
         "record",
         "sampled_at_ns",
         "seems_down",
         "share",
-        "skips",
+        "skip_recording_until_s",
         "used_ns",
-        "waited_ns",
         "why",
     )
 
@@ -57,12 +57,15 @@ class TrackedEndpoint:
         """The latest record from the registry."""
         self.in_flight = 0
         """The number of calls that have started but not ended."""
-        self.is_unmeasured = False
-        """Whether the latest recorded call was not a success, and so gave no response time."""
-        self.known_until_s = 0.0
+        self.last_call_succeeded = True
+        """Whether the latest recorded call was a success. It is True before the first call."""
+        self.skip_recording_until_s = 0.0
         """The time until which callers need not record fast, successful calls."""
-        self.skips = 0
-        """After a failure, the number of non-repeatable calls that still avoid the instance."""
+        self.calls_left_to_avoid = 0
+        """How many more calls go to another instance, because this one has failed recently.
+
+        This applies only to calls that cannot be retried.
+        """
         self.ejection = Ejection()
         """The evidence against the instance from failures and response times."""
         self.overload = Overload()
@@ -75,7 +78,7 @@ class TrackedEndpoint:
         """The cost of an average instance at the time when ``cost`` was last set."""
         self.sampled_at_ns: int | None = None
         """The time of the latest sample, or None. ``Latency`` has its own clock for this time."""
-        self.waited_ns = 0
+        self.abandoned_wait_ns = 0
         """The total duration of the abandoned calls that have not counted as a failure yet."""
         self.failed_at_ns: int | None = None
         """The time of the first failure since the last response, or None."""
@@ -123,6 +126,10 @@ class TrackedEndpoint:
     def error_rate(self) -> float:
         """The recent fraction of the calls that failed or were rejected."""
         return self.ejection.failure_rate + self.overload.rate
+
+    def ignore_next_sample(self) -> None:
+        """Make ``Latency`` ignore the next response time, and start again from the average."""
+        self.sampled_at_ns = None
 
     def __repr__(self) -> str:
         return f"Endpoint({self.id!r}, in_flight={self.in_flight})"

@@ -6,10 +6,10 @@ panic threshold, overload, slow start and zones never move calls from one versio
 An instance that fails or is slow gets an *ejection*, which lasts until a set time. Two tests tell
 whether an instance is ejected:
 
-- ``_has_ejection_at`` compares that time with the time of a retry. A retry avoids every instance
-  that has an ejection.
-- First attempts do not read the clock, and use the flag ``endpoint.is_ejected``. ``share_out`` sets
-  the flag for at most half of the instances, so that the others keep receiving calls.
+- First attempts do not read the clock, and use the flag ``endpoint.is_ejected``. ``update_shares``
+  sets the flag for at most half of the instances, so that the others keep receiving calls.
+- ``_has_ejection_at`` compares that time with the time of a retry, and so also finds the ejected
+  instances without the flag.
 
 A ``digest`` is the hash of a call's affinity key (see ``affinity``).
 """
@@ -49,7 +49,7 @@ class Group:
         self.next_policy = policy
         """The policy that the group should use. ``Routing.set_policy`` assigns a new one here.
 
-        A new policy cannot pick until it has instances. ``share_out`` therefore passes the
+        A new policy cannot pick until it has instances. ``update_shares`` therefore passes the
         instances to ``next_policy`` first, and only then makes it the ``policy``.
         """
         self._cached_ranking: tuple[tuple[TrackedEndpoint, ...], Ranking] = (), Ranking(())
@@ -64,7 +64,7 @@ class Group:
         self.preferred: tuple[TrackedEndpoint, ...] = ()
         """The instances that the policy picks from. It is empty only if ``endpoints`` is."""
 
-    def share_out(self, zone: str, now_ns: int) -> int:
+    def update_shares(self, zone: str, now_ns: int) -> int:
         """Update the instances' shares and the policy, and return the time of the next update."""
         remaining = [endpoint for endpoint in self.endpoints if not endpoint.is_withdrawn]
         self.endpoints = tuple(remaining)
@@ -81,7 +81,7 @@ class Group:
         self.preferred = preferred
         return due_ns
 
-    def is_ejected(self, now_ns: int) -> bool:
+    def are_all_ejected_at(self, now_ns: int) -> bool:
         """Return True if every instance has an ejection that lasts beyond ``now_ns``."""
         return all(_has_ejection_at(endpoint, now_ns) for endpoint in self.endpoints)
 
@@ -119,7 +119,7 @@ class Group:
         are_most_failing = 2 * len(working) < len(candidates)
         if not working or are_most_failing:
             return None
-        return self.policy.choose(working)
+        return self.policy.pick_among(working)
 
     def pick_except(
         self, skipped: Container[InstanceId], digest: bytes | None, now_ns: int
@@ -150,9 +150,11 @@ class Group:
         self, skipped: Container[InstanceId], now_ns: int
     ) -> TrackedEndpoint | None:
         """Let the policy choose for a retry. Widen the search until an instance is available."""
-        if self.is_ejected(now_ns):
+        if self.are_all_ejected_at(now_ns):
             return None
 
+        # The first two searches use ``preferred``, which already lacks the instances with the flag
+        # ``is_ejected``. Only the third search includes those, so it must test for ejections.
         available = _available(self._retry_candidates(), skipped)
         if not available:
             available = _available(self.preferred, skipped)
@@ -160,7 +162,7 @@ class Group:
             others = _available(self.endpoints, skipped)
             available = [endpoint for endpoint in others if not _has_ejection_at(endpoint, now_ns)]
 
-        return self.policy.choose(available) if available else None
+        return self.policy.pick_among(available) if available else None
 
     def _retry_candidates(self) -> Sequence[TrackedEndpoint]:
         """Return the candidate endpoints for a retry. In a large group, return a random sample."""

@@ -15,6 +15,9 @@ For example, an estimate of 3 is stored as a cost of 6 while the unit is 2. Afte
 is 4, and the unchanged cost means an estimate of 1.5. All endpoints of a pool share the unit, so a
 policy can compare their costs directly.
 
+An endpoint also stores ``cost_unit``, the unit at the time when its cost was last set. With it,
+``least_response_time`` undoes the decay for an instance that may be hanging.
+
 Sources: the EWMA balancers of Finagle and Linkerd (the 10 s time constant and the failure penalty),
 and Cormode, Shkapenyuk, Srivastava and Xu, Forward Decay (ICDE 2009). Normalizing by the pool's
 average is specific to Waypost.
@@ -115,7 +118,7 @@ class Latency:
             if endpoint not in before:
                 self._reset_estimate(endpoint)
                 endpoint.failed_at_ns = None
-                endpoint.waited_ns = 0
+                endpoint.abandoned_wait_ns = 0
         self._endpoints = endpoints
 
     def observe(self, endpoint: TrackedEndpoint, elapsed_ns: int, ok: bool | None) -> bool:
@@ -164,11 +167,11 @@ class Latency:
         A caller may give up early, so one short wait says nothing about the instance. The waits
         count as one failure once their total is longer than a normal response takes.
         """
-        endpoint.waited_ns += elapsed_ns
-        if endpoint.waited_ns <= SLOW_FACTOR * self.usual_ns:
+        endpoint.abandoned_wait_ns += elapsed_ns
+        if endpoint.abandoned_wait_ns <= SLOW_FACTOR * self.usual_ns:
             return False
 
-        endpoint.waited_ns = 0
+        endpoint.abandoned_wait_ns = 0
         self._observe_failure(endpoint, elapsed_ns)
         return True
 
@@ -204,7 +207,8 @@ class Latency:
             endpoint.cost = unit
         else:
             # The old samples have lost weight since the previous one, because the unit has grown.
-            # The new sample gets the weight that they have lost.
+            # The new sample gets the weight that they have lost. In terms of estimates, this is:
+            #     new estimate = (1 - weight) * previous estimate + weight * sample
             weight = 1 - exp((endpoint.sampled_at_ns - self._now_ns) / TAU_NS)
             endpoint.cost += sample * weight * unit
         endpoint.sampled_at_ns = self._now_ns
@@ -217,7 +221,7 @@ class Latency:
 
         self._last_response_ns = self.last_contact_ns
         endpoint.failed_at_ns = None
-        endpoint.waited_ns = 0
+        endpoint.abandoned_wait_ns = 0
 
     def _forgive_outage(self, previous_response_ns: int) -> None:
         """Reset the estimates of the instances that began to fail while no instance responded.

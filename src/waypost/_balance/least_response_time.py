@@ -5,7 +5,7 @@ A pick has three steps:
 1. Sample two instances from the *working set*. That is the subset of the instances which this
    consumer currently calls, so that it can reuse their connections (see ``working_set``).
 2. Keep the instance that is expected to respond sooner. The comparison uses the number of calls in
-   flight, and the ``cost``, which is proportional to the recent response time (see ``latency``).
+   flight, and the ``cost``, which measures the recent response time (see ``latency``).
 3. If that instance is busy, look for a less busy one outside the working set.
 
 The policy does not simply take the best of all instances, because every consumer would then send
@@ -32,7 +32,7 @@ _UNREPORTED_MAX: Final = 1_000
 
 The working set changes its instances only when it learns the outcomes of calls. A consumer that
 reports no outcomes would therefore call the same few instances forever. Ordinary consumers stay
-below this number, although they leave fast calls unreported for 30 ms at a time (``pool.KNOWN_S``).
+below this number, although they leave fast calls unreported for 30 ms at a time.
 """
 
 
@@ -47,7 +47,8 @@ class LeastResponseTime:
         self._tickets: Sequence[TrackedEndpoint] = ()
         """The instances in the working set, which are called its members.
 
-        If their weights differ, each member is repeated in proportion to its weight.
+        A pick draws from this sequence. If the members' weights differ, ``lottery`` has repeated
+        each member in proportion to its weight.
         """
         self._overflow: Mapping[TrackedEndpoint, Sequence[TrackedEndpoint]] = {}
         """For each member, the instances outside the set that may take a call while it is busy."""
@@ -68,24 +69,25 @@ class LeastResponseTime:
         return True
 
     def weigh(self) -> None:
-        """Rebuild ``_tickets`` from the current working set and load weights.
+        """Rebuild ``_tickets``, in which each member has the weight ``portion * load_weight``.
 
-        The registry gives a low load weight to an instance that reports more load than its peers.
+        The portion is the relative amount of calls that the working set assigns to the member. The
+        load weight comes from the registry, and is low if the instance reports a high load.
         """
-        shares, self._overflow = self._working_set.select()
-        measured = [member.load_weight for member in shares if not member.is_unmeasured]
-        usual_load_weight = sum(measured) / len(measured) if measured else 1.0
+        portions, self._overflow = self._working_set.select()
+        load_weights = [member.load_weight for member in portions if member.last_call_succeeded]
+        usual_load_weight = sum(load_weights) / len(load_weights) if load_weights else 1.0
 
         weights: list[float] = []
-        for member, share in shares.items():
+        for member, portion in portions.items():
             load_weight = member.load_weight
-            if member.is_unmeasured:
-                # Its latest call did not succeed. An instance that returns errors at once reports
-                # no load, and must not get more calls than the others for that.
+            if not member.last_call_succeeded:
+                # An instance that returns errors at once reports no load, and must not get more
+                # calls than the others for that.
                 load_weight = min(load_weight, usual_load_weight)
-            weights.append(share * load_weight)
+            weights.append(portion * load_weight)
 
-        members = tuple(shares)
+        members = tuple(portions)
         is_even = min(weights) == max(weights)
         self._tickets = members if is_even else lottery(members, weights, self._random())
 
@@ -103,11 +105,13 @@ class LeastResponseTime:
         best = self._better_of_two(self._tickets)
 
         # The working set regularly resets ``calls`` while outcomes arrive. If none arrive, give the
-        # instances outside the set a chance, by comparing the winner with a random similar one.
+        # instances outside the set a chance: a random instance that is similar to the winner
+        # becomes the incumbent, so that it gets the call unless the winner is clearly better.
         if self._overflow:  # Some usable instances are outside the set.
             lacks_outcomes = working_set.calls > _UNREPORTED_MAX
             if lacks_outcomes:
-                best = self._better(working_set.any_like(best), best)
+                incumbent = working_set.random_similar_to(best)
+                best = self._better(incumbent, best)
 
         # A call to a busy member needs another connection anyway, so it may as well leave the set.
         if best.in_flight:
@@ -118,8 +122,8 @@ class LeastResponseTime:
                         break
         return best
 
-    def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
-        """Pick one of the endpoints for a retry."""
+    def pick_among(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
+        """Pick one of the given endpoints, as for a retry. The working set plays no part."""
         weights = [endpoint.weight for endpoint in endpoints]
         if min(weights) < max(weights):
             endpoints = lottery(endpoints, weights, self._random())
@@ -139,45 +143,57 @@ class LeastResponseTime:
         second = first - distance  # A negative index wraps around.
         return self._better(endpoints[first], endpoints[second])
 
-    def _better(self, a: TrackedEndpoint, b: TrackedEndpoint) -> TrackedEndpoint:
-        """Return ``b`` if it is expected to respond sooner than ``a``, and otherwise ``a``."""
-        self.compared = a, b
+    def _better(self, incumbent: TrackedEndpoint, challenger: TrackedEndpoint) -> TrackedEndpoint:
+        """Return the challenger if it is expected to respond sooner, and otherwise the incumbent.
 
-        b_in_flight = b.in_flight
-        if b.is_unmeasured and not a.is_unmeasured:
-            # b's latest call did not succeed, so b may be idle only because it returns errors at
-            # once. It must not take the call from a for that, so it counts as at least as busy.
-            b_in_flight = max(b_in_flight, a.in_flight)
+        The comparison deliberately favors the incumbent if the two are close.
+        """
+        self.compared = incumbent, challenger
 
-        have_similar_costs = a.cost <= ALIKE * b.cost and b.cost <= ALIKE * a.cost
+        challenger_in_flight = challenger.in_flight
+        if not challenger.last_call_succeeded and incumbent.last_call_succeeded:
+            # The challenger may be idle only because it returns errors at once. It must not win
+            # for that, so it counts as at least as busy as the incumbent.
+            challenger_in_flight = max(challenger_in_flight, incumbent.in_flight)
+
+        have_similar_costs = (
+            incumbent.cost <= ALIKE * challenger.cost and challenger.cost <= ALIKE * incumbent.cost
+        )
         if not have_similar_costs:
-            return _with_shorter_wait(a, b, b_in_flight)
+            return _with_shorter_wait(incumbent, challenger, challenger_in_flight)
 
         # A small difference in cost is noise, which could send all calls to one of two identical
-        # replicas. Compare only the calls in flight per unit of weight, and count the new call for
-        # b. Otherwise, an instance with a low weight would win whenever it is idle.
-        if not a.in_flight:
-            return a
-        a_load = a.in_flight * b.weight  # Cross-multiplied, in place of dividing by a.weight.
-        b_load = (b_in_flight + 1) * a.weight
-        return b if b_load <= a_load else a
+        # replicas. Compare only the calls in flight per unit of registered weight.
+        if not incumbent.in_flight:
+            return incumbent
+
+        # The challenger's load includes the new call. Otherwise, a challenger with a low weight
+        # would win whenever it is idle. The loads are cross-multiplied to avoid dividing.
+        incumbent_load = incumbent.in_flight * challenger.weight
+        challenger_load = (challenger_in_flight + 1) * incumbent.weight
+        return challenger if challenger_load <= incumbent_load else incumbent
 
 
-def _with_shorter_wait(a: TrackedEndpoint, b: TrackedEndpoint, b_in_flight: int) -> TrackedEndpoint:
-    """Return the endpoint with the lower ``cost * (in_flight + 1)``, or ``a`` in a tie."""
-    # Costs are stored in a unit that grows with time, so a cost that was set long ago looks low.
-    # For an idle instance this is intended, because the instance then gets another try.
-    a_cost = a.cost
-    b_cost = b.cost
+def _with_shorter_wait(
+    incumbent: TrackedEndpoint, challenger: TrackedEndpoint, challenger_in_flight: int
+) -> TrackedEndpoint:
+    """Return the endpoint with the lower ``cost * (in_flight + 1)``, or the incumbent in a tie.
 
-    # An instance with calls in flight may have an old cost because it hangs, and must not look
-    # faster for that. Convert its cost from the unit in which it was set to the newer unit.
-    newer_unit = max(a.cost_unit, b.cost_unit)
-    if a.in_flight:
-        a_cost = a_cost / a.cost_unit * newer_unit
-    if b.in_flight:
-        b_cost = b_cost / b.cost_unit * newer_unit
+    A cost is a relative response time multiplied by ``cost_unit``, the pool's unit at the time of
+    the measurement. That unit doubles every 6.9 s. The same response time thus costs 3 now, and 6
+    if it is measured 6.9 s later, so an instance that is not called looks faster and faster.
+    """
+    incumbent_cost = incumbent.cost
+    challenger_cost = challenger.cost
 
-    a_wait = a_cost * (a.in_flight + 1)
-    b_wait = b_cost * (b_in_flight + 1)
-    return a if a_wait <= b_wait else b
+    # An idle instance should look faster with time, so that it gets another try. An instance with
+    # calls in flight must not, because it may hang. Convert its cost to the newer unit.
+    newer_unit = max(incumbent.cost_unit, challenger.cost_unit)
+    if incumbent.in_flight:
+        incumbent_cost = incumbent_cost / incumbent.cost_unit * newer_unit
+    if challenger.in_flight:
+        challenger_cost = challenger_cost / challenger.cost_unit * newer_unit
+
+    incumbent_wait = incumbent_cost * (incumbent.in_flight + 1)
+    challenger_wait = challenger_cost * (challenger_in_flight + 1)
+    return incumbent if incumbent_wait <= challenger_wait else challenger

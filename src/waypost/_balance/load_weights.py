@@ -82,18 +82,25 @@ class _Sums:
     one update of the weights.
     """
 
-    __slots__ = ("by_process", "completed", "failed", "open", "open_s", "round", "weight")
+    __slots__ = (
+        "by_process",
+        "completed",
+        "failed",
+        "open_requests",
+        "open_s",
+        "registered_weight",
+        "round",
+    )
 
     def __init__(self) -> None:
         self.completed = 0.0
         self.failed = 0.0
         self.open_s = 0.0
-        self.open = 0.0
+        self.open_requests = 0.0
         """The open requests of all processes, as of the latest round."""
         self.round = 0
         """The round in which the latest report arrived."""
-        self.weight = 1.0
-        """The instance's registered weight."""
+        self.registered_weight = 1.0
         self.by_process: dict[int, tuple[int, float]] = {}
         """A map from each process id to the process's latest report.
 
@@ -141,7 +148,7 @@ class LoadWeights:
         sums.failed += load.failed
         sums.open_s += load.open_s
         sums.round = self._round
-        sums.weight = weight
+        sums.registered_weight = weight
 
         if len(sums.by_process) > _PROCESSES_MAX:
             sums.by_process.clear()
@@ -159,7 +166,7 @@ class LoadWeights:
             return {}
 
         for sums in self._sums.values():
-            sums.open = sums.count_open(self._round)
+            sums.open_requests = sums.count_open(self._round)
         usual_s, usual_open = _usual(self._sums.values())
         # Failures that all instances have, as from a bad path or a per-user rate limit, say nothing
         # about any of them. Up to twice the median rate is noise.
@@ -175,7 +182,11 @@ class LoadWeights:
 
 
 def _weight_of(sums: _Sums, usual_s: float, usual_open: float, normal_rate: float) -> float:
-    """Compare an instance's speed and its queue with the usual ones of its service."""
+    """Compare an instance's speed and its queue with the usual ones of its service.
+
+    Apart from the corrections below, ``speed = responses * usual_s / open_s``. An instance whose
+    responses take twice the usual time therefore has a speed of 0.5.
+    """
     excess_failures = max(sums.failed - normal_rate * (sums.completed + sums.failed), 0)
 
     # Measure the time that the instance has spent on its requests, in usual response times. An
@@ -188,7 +199,7 @@ def _weight_of(sums: _Sums, usual_s: float, usual_open: float, normal_rate: floa
     speed = (responses + 1) / (usual_times_spent + 1)
 
     # The room is below 1 if the instance has more open requests than is usual for its weight.
-    room = (1 + usual_open * sums.weight) / (1 + sums.open)
+    room = (1 + usual_open * sums.registered_weight) / (1 + sums.open_requests)
     return float(min(speed, 1) ** _SPEED_EXPONENT * min(room, 1) ** _QUEUE_EXPONENT)
 
 
@@ -200,8 +211,8 @@ def _usual(everybody: Collection[_Sums]) -> tuple[float, float]:
     """
     responding = [sums for sums in everybody if sums.completed]
     if not responding:
-        total_open = sum(sums.open for sums in everybody)
-        total_weight = sum(sums.weight for sums in everybody)
+        total_open = sum(sums.open_requests for sums in everybody)
+        total_weight = sum(sums.registered_weight for sums in everybody)
         # Without any response, the response time is unknown, and one second stands in for it.
         return 1.0, total_open / total_weight
 
@@ -211,6 +222,8 @@ def _usual(everybody: Collection[_Sums]) -> tuple[float, float]:
     median_s, _ = by_response_time[bisect_left(running_totals, total_completed / 2)]
 
     # Both means count each instance in proportion to its completed requests.
-    mean_open = sum(sums.open * sums.completed for sums in everybody) / total_completed
-    mean_weight = sum(sums.weight * (sums.completed / total_completed) for sums in everybody)
+    mean_open = sum(sums.open_requests * sums.completed for sums in everybody) / total_completed
+    mean_weight = sum(
+        sums.registered_weight * (sums.completed / total_completed) for sums in everybody
+    )
     return median_s, mean_open / (mean_weight or 1.0)

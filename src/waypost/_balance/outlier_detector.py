@@ -8,13 +8,13 @@ This module records an outcome there, selects the peers and chooses the rule tha
 from collections.abc import Sequence
 
 from waypost._balance import outliers
-from waypost._balance.affinity import CallersInstance
+from waypost._balance.caller_affinity import CallersInstance
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.group import sample_of
 from waypost._balance.latency import SLOW_FACTOR, SLOWEST, Latency
 from waypost._balance.outcome import Outcome
 from waypost._balance.routing import Routing
-from waypost._balance.shares import NEVER
+from waypost._balance.shares import LONG_AGO
 
 
 class OutlierDetector:
@@ -25,14 +25,15 @@ class OutlierDetector:
     Attributes:
         uses_affinity_keys: Whether a pick has had an affinity key since the policy was set. The
             instances then serve different users, so their response times are not comparable.
-        callers_instance: The instance that all calls of this process stay on, if they have a
-            ``CallerKey``. It has its own rule for ejection, because its peers get almost no calls.
+        callers_instance: The one instance that gets all calls of this process, if the process has
+            asked for that (see ``caller_affinity``). It has its own rule for ejection, because its
+            peers get almost no calls.
     """
 
     def __init__(self, routing: Routing, latency: Latency) -> None:
         self._routing = routing
         self._latency = latency
-        self._last_served_ns = -NEVER
+        self._last_served_ns = LONG_AGO
         """The time of the latest success or client error on any instance."""
         self.uses_affinity_keys = False
         self.callers_instance: CallersInstance | None = None
@@ -45,9 +46,9 @@ class OutlierDetector:
         endpoint.overload.note_acceptance(now_ns)
         endpoint.ejection.note_served()
 
-        own = self.callers_instance
-        if own is not None and own.endpoint is endpoint:
-            own.note_served()
+        callers = self.callers_instance
+        if callers is not None and callers.endpoint is endpoint:
+            callers.note_served()
 
         if outcome != "success":
             return ""
@@ -66,21 +67,21 @@ class OutlierDetector:
         # Callers do not record every fast success. The next success of each peer is needed now,
         # because it shows that the failures are specific to this instance.
         for peer in peers:
-            peer.known_until_s = 0.0
+            peer.skip_recording_until_s = 0.0
 
         if outcome == "overloaded":
             why_eject = self._judge_rejection(endpoint, peers, now_ns)
         else:
             why_eject = self._judge_error(endpoint, peers, elapsed_ns, outcome, now_ns)
 
-        own = self.callers_instance
-        if own is None or own.endpoint is not endpoint:
+        callers = self.callers_instance
+        if callers is None or callers.endpoint is not endpoint:
             return why_eject
 
         # The caller's own instance is ejected by the usual rule only if it is unreachable.
         if why_eject and outcome == "failed_before_sending":
             return why_eject
-        return own.note_failure(peers, now_ns)
+        return callers.note_failure(peers, now_ns)
 
     def _judge_rejection(
         self, endpoint: TrackedEndpoint, peers: Sequence[TrackedEndpoint], now_ns: int

@@ -169,18 +169,18 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         """Return the number of strikes that a new failure adds."""
         is_first = not self.strikes
         # Some instance has served a call since the previous failure, or during the failed call.
-        others_work = served_ns >= self.last_failure_ns or served_ns >= began_ns
+        has_any_instance_served = served_ns >= self.last_failure_ns or served_ns >= began_ns
 
         overlaps_previous = not is_first and began_ns < self.last_failure_ns
         if overlaps_previous:
-            return _STRIKE_OVERLAPPING if others_work else 0
+            return _STRIKE_OVERLAPPING if has_any_instance_served else 0
         if failure == "unsent":
             return _STRIKE_UNSENT
         if failure == "timeout" or is_first:
             return 1
 
         # A further error may be the request's fault, unless other requests succeed meanwhile.
-        return 1 if others_work else 0
+        return 1 if has_any_instance_served else 0
 
     def _update_rates(self, failed: int) -> None:
         self.calls += 1
@@ -190,13 +190,18 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         self.lasting_failure_rate += (failed - self.lasting_failure_rate) * step
 
     def why_failing(self, failure: Failure, peers: Sequence[Self]) -> str:
-        """Return the reason to eject an instance that has just failed, or "" if there is none."""
+        """Return the reason to eject an instance that has just failed, or "" if there is none.
+
+        The instance is compared with the ``working`` peers, which are those that have too few
+        strikes to be ejected themselves. It is ejected for an unlikely streak of failures, or for
+        a failure rate far above theirs.
+        """
         others = [peer for peer in peers if peer is not self]
         working = [peer for peer in others if peer.strikes < _STRIKES]
         if not working:
             return ""
 
-        are_others_failing = median_low(peer.strikes for peer in others) > 0
+        have_most_others_failed = median_low(peer.strikes for peer in others) > 0
         rates = [max(peer.failure_rate, peer.lasting_failure_rate) for peer in working]
 
         # Estimate the chance that a call to a working instance fails in this way.
@@ -204,8 +209,8 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         if failure == "error":  # A few calls without an error do not show that errors are rare.
             calls_seen = sum(peer.calls for peer in working)
             chance = max(chance, _ASSUMED_ERROR_RATE / (1 + calls_seen))
-        elif failure == "unsent" and not are_others_failing:  # No request explains this failure.
-            chance = 0.0
+        elif failure == "unsent" and not have_most_others_failed:
+            chance = 0.0  # No request explains this failure.
 
         # Eject the instance if a working one would hardly ever fail so many times in a row.
         if self.strikes >= _STRIKES and chance**self.strikes < UNLIKELY:
@@ -213,7 +218,7 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
 
         # Also eject an instance that fails much more often than the others.
         usual = median(rates)
-        if not are_others_failing and self.failure_rate > max(FAILING, _TIMES_WORSE * usual):
+        if not have_most_others_failed and self.failure_rate > max(FAILING, _TIMES_WORSE * usual):
             return (
                 f"it fails {self.failure_rate:.0%} of its calls, compared with {usual:.0%} "
                 "for other instances"

@@ -31,7 +31,7 @@ class Policy(Protocol):
         """Pick the instance for a new call."""
         ...
 
-    def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
+    def pick_among(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
         """Pick an endpoint for a retry from a non-empty subset of the endpoints.
 
         Implementations must not advance their round-robin position here. Otherwise, if every call

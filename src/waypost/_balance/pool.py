@@ -2,7 +2,8 @@
 
 The pool has three jobs:
 
-1. ``replace`` takes the service's records, and selects the instances that may get calls.
+1. ``replace`` takes the service's records, and selects the instances that may get calls
+   (``membership``). That is expensive in a large pool, so ``postpone`` can defer small changes.
 2. ``pick`` chooses among them. If the service has a routing rule, it first chooses a version
    (``routing``), and the policy then chooses among that version's instances (``group``).
 3. ``learn`` records how a call has ended, and ejects an instance that is failing or slow, which
@@ -12,13 +13,22 @@ An *endpoint* is an instance together with this consumer's statistics about it. 
 fraction of its normal traffic that it gets, which an ejection, overload or slow start reduces.
 Shares change with time, but a pick without a key never reads the clock. They are therefore updated
 by ``replace``, and when a call ends.
+
+The pool has these sets of endpoints:
+
+- ``_known`` has every registered instance, even one that is unhealthy or draining.
+- ``endpoints`` has the known instances that may get calls, normally the healthy ones.
+- Each group's ``preferred`` is the part of its instances that gets first attempts now.
+- ``serving`` has every instance that a first attempt or a retry can reach under the routing rule.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from math import ceil
 from typing import NoReturn
 
-from waypost._balance.affinity import AffinityKey, CallerKey, CallersInstance, digest_of
+from waypost._balance import membership
+from waypost._balance.affinity import AffinityKey, digest_of
+from waypost._balance.caller_affinity import CallerKey, CallersInstance
 from waypost._balance.custom import PolicyFunction
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.explainer import explain_pick
@@ -33,24 +43,24 @@ from waypost._balance.policy_names import name_of, validate_policy
 from waypost._balance.postponement import POOL_SIZE_MIN, PostponementBudget
 from waypost._balance.refusal import OUTDATED, why_none
 from waypost._balance.routing import Routing
-from waypost._balance.shares import NEVER, SLOW_START_NS
+from waypost._balance.shares import LONG_AGO, NEVER, SLOW_START_NS
 from waypost._protocol.calls.call_settings import DEFAULT_POLICY, PolicyName
-from waypost._protocol.routing import offers
 from waypost._protocol.routing.rules import RoutingRule
 from waypost.errors import NoInstance
-from waypost.model import InstanceId, Record, ServiceName, is_pickable, is_resolvable
+from waypost.model import InstanceId, Record, ServiceName, is_pickable
 
 WEIGHTS_LAST_NS = 30_000_000_000
 """How long load weights stay valid without an update from the registry.
 
 The expiry prevents outdated weights from skewing traffic indefinitely.
 """
-KNOWN_S = 0.03
-"""The threshold for a fast call, which is also the sampling interval for fast calls.
+FAST_CALL_S = 0.03
+"""The duration below which a call counts as fast."""
+_RECORDING_PAUSE_S = 0.03
+"""How long after a fast success the callers do not record further fast successes of the instance.
 
-After a fast, successful call, further fast calls to the same instance are not recorded for this
-long. Such calls would barely change the latency estimates, and skipping them reduces the overhead
-per call.
+Such calls would barely change the latency estimates, and skipping them reduces the overhead per
+call.
 """
 _NEGLIGIBLE_ERROR_RATE = 0.001
 """The error rate from which every call is recorded, so that successes lower the rate again."""
@@ -67,13 +77,13 @@ _UPDATE_PAUSE_NS = 100_000
 
 An update takes about a microsecond per instance, so a flood of rejections costs little CPU time.
 """
-_SKIPS_PER_FAILURE = 8
+_CALLS_TO_AVOID_PER_FAILURE = 8
 """The number of calls that ``safer_than`` steers away from an instance, per consecutive failure.
 
 An idempotent call almost always tests the instance before the count runs out. Unlike a period of
 time, a count protects a quiet consumer for long, and barely shifts the load of a busy one.
 """
-_SKIPS_MAX = 32
+_CALLS_TO_AVOID_MAX = 32
 """The upper limit for that number of calls, however often the instance has failed."""
 
 
@@ -84,10 +94,10 @@ class ServicePool:
     several threads share a pool, the methods that change it need a common lock.
 
     Attributes:
-        endpoints: The pickable endpoints, sorted by id. An instance keeps the same endpoint
-            while it is registered with the same incarnation.
+        endpoints: The endpoints that may get calls, sorted by id.
         serving: The endpoints that a call can reach, including its retries.
-        shared_versions: The versions that get first attempts, or no version if only one does.
+        shared_versions: The versions between which the first attempts are divided. It is empty
+            if all first attempts go to one version.
         emptied_ns: The time at which the pool last lost its only usable instance. It is in the
             distant past if that has never happened.
         on_ejected: A callback that receives each endpoint when it is ejected.
@@ -127,7 +137,7 @@ class ServicePool:
         self._shares_due_ns = NEVER
         """The time at which the shares need their next update."""
         self._weights_expire_ns = NEVER
-        self._weight_floor_until_ns = -NEVER
+        self._weight_floor_until_ns = LONG_AGO
         """The time until which ``weigh`` raises lower load weights to ``_WEIGHT_FLOOR``."""
 
         self._known: dict[InstanceId, TrackedEndpoint] = {}
@@ -136,7 +146,7 @@ class ServicePool:
         self.serving: tuple[TrackedEndpoint, ...] = ()
         self.shared_versions = frozenset[str]()
         self.pick_now = self._refuse
-        self.emptied_ns = -NEVER
+        self.emptied_ns = LONG_AGO
 
         self._why_none = why_none(service, ())
         """The message of the error that a pick raises while the pool is empty."""
@@ -146,7 +156,7 @@ class ServicePool:
     @property
     def has_been_emptied(self) -> bool:
         """Whether the pool has ever lost its only usable instance."""
-        return self.emptied_ns != -NEVER
+        return self.emptied_ns != LONG_AGO
 
     # Changes from the registry
 
@@ -180,12 +190,14 @@ class ServicePool:
                 empty pool.
         """
         records = sorted(records, key=lambda record: record.instance.id)
-        self._track(records)
+        self._known = membership.track(self._known, records)
         self._renew_postponements(records)
 
         before = set(self.endpoints)
-        expected = [endpoint for endpoint in self._known.values() if _should_serve(endpoint.record)]
-        self.endpoints = self._usable_endpoints(records, expected, rule)
+        expected = membership.expected_among(self._known)
+        self.endpoints = membership.usable_among(
+            self._known, records, expected, rule, allows_panic=self._allows_panic
+        )
 
         now_ns = self._clock()
         self._begin_slow_start(set(self.endpoints) - before, now_ns)
@@ -197,36 +209,6 @@ class ServicePool:
         self._routing.replace(self.endpoints, expected, rule, can_report=can_report)
         self._update_shares(now_ns)
 
-    def _track(self, records: list[Record]) -> None:
-        """Give each record an endpoint, and forget the endpoints of all other instances."""
-        known = {record.instance.id: self._update_endpoint(record) for record in records}
-        assert len(known) == len(records), "Instance ids must be unique within a pool."
-        self._known = known
-        for endpoint in known.values():
-            if endpoint.is_withdrawn and is_resolvable(endpoint.record):
-                endpoint.is_withdrawn = False
-
-    def _update_endpoint(self, record: Record) -> TrackedEndpoint:
-        """Store a record in its instance's endpoint, and return that endpoint.
-
-        The endpoint is a new one if the instance is unknown, or if another process now has its id.
-        """
-        endpoint = self._known.get(record.instance.id)
-        if endpoint is None:
-            return TrackedEndpoint(record)
-
-        old = endpoint.record
-        is_other_process = old is not record and (
-            old.instance.incarnation != record.instance.incarnation
-            or old.instance.host != record.instance.host
-            or old.site != record.site
-        )
-        if is_other_process:
-            return TrackedEndpoint(record)
-
-        endpoint.record = record
-        return endpoint
-
     def _renew_postponements(self, records: list[Record]) -> None:
         # Only the default policy can stop picking an instance without a rebuild.
         is_large = len(records) >= POOL_SIZE_MIN
@@ -234,30 +216,6 @@ class ServicePool:
             self._postponements.renew(records)
         else:
             self._postponements.disable()
-
-    def _usable_endpoints(
-        self, records: list[Record], expected: list[TrackedEndpoint], rule: RoutingRule | None
-    ) -> tuple[TrackedEndpoint, ...]:
-        """Return the endpoints that may get calls. ``expected`` includes the unhealthy ones."""
-        critical = [endpoint for endpoint in expected if endpoint.record.health == "critical"]
-        is_panic = self._allows_panic and 2 * len(critical) > len(expected)
-        if is_panic:
-            # Use the critical instances too, except those that are also suspect (out of contact
-            # with the registry). Their address may belong to another program by now.
-            gone = {endpoint for endpoint in critical if endpoint.record.suspect}
-            return tuple(endpoint for endpoint in expected if endpoint not in gone)
-
-        offered = offers.serving(records, rule)
-        if rule is None:
-            return tuple(self._known[record.instance.id] for record in offered)
-
-        # A rule may leave healthy instances without first attempts, but retries can still use them.
-        offered_ids = {record.instance.id for record in offered}
-        return tuple(
-            self._known[record.instance.id]
-            for record in records
-            if record.instance.id in offered_ids or is_pickable(record)
-        )
 
     def _begin_slow_start(self, arrivals: set[TrackedEndpoint], now_ns: int) -> None:
         # Apply slow start only if this consumer has been making calls for a while. A new or idle
@@ -273,8 +231,9 @@ class ServicePool:
     def postpone(self, record: Record, *, is_gone: bool) -> bool:
         """Accept a change that barely affects the picks, so that one ``replace`` can apply many.
 
-        An instance that leaves is never picked again, and ``find`` is current. An instance that
-        arrives gets no calls until the next ``replace``, which also updates the attributes.
+        An instance that leaves gets no further calls, and one that arrives gets none until the next
+        ``replace``. The method ``find`` reflects the change at once, but attributes such as
+        ``endpoints`` and ``serving`` do so only after that ``replace``.
 
         Args:
             record: The instance's new record.
@@ -303,7 +262,7 @@ class ServicePool:
         if is_gone:
             self._known.pop(record.instance.id, None)
         else:
-            self._known[record.instance.id] = self._update_endpoint(record)
+            self._known[record.instance.id] = membership.endpoint_for(self._known, record)
         return True
 
     def _postpone_departure(self, endpoint: TrackedEndpoint) -> bool:
@@ -337,7 +296,7 @@ class ServicePool:
             self.weigh({})  # Every weight returns to 1.
 
         routing = self._routing
-        due_ns = routing.share_out(now_ns)
+        due_ns = routing.publish(now_ns)
         preferred: list[TrackedEndpoint] = []
         for group in routing.groups_in_use:
             preferred += group.preferred
@@ -357,7 +316,8 @@ class ServicePool:
         """Pick the instance for a new call.
 
         Args:
-            key: The affinity key. Calls with the same key go to the same instance.
+            key: The affinity key. Calls with the same key go to the same instance. A ``CallerKey``
+                stands for the whole process, which keeps its instance even if new ones arrive.
 
         Returns:
             The chosen endpoint.
@@ -375,12 +335,13 @@ class ServicePool:
         endpoint = self._first_group(digest).pick(digest)
         self._detector.uses_affinity_keys = True
         if isinstance(key, CallerKey):
+            # The detector keeps the instance, because it ejects it by a rule of its own.
             self._detector.callers_instance = CallersInstance(endpoint)
         return endpoint
 
     @property
     def callers_instance(self) -> TrackedEndpoint | None:
-        """The instance that a ``CallerKey`` has used, for as long as it may keep that instance."""
+        """The instance that the calls with a ``CallerKey`` use, or None if they need a new one."""
         own = self._detector.callers_instance
         return own.endpoint if own and self._routing.may_keep_affinity(own.endpoint) else None
 
@@ -409,11 +370,12 @@ class ServicePool:
     def safer_than(self, picked: TrackedEndpoint) -> TrackedEndpoint:
         """Return a substitute for a picked instance that has failed recently.
 
-        A call that cannot be retried uses this method if ``picked.skips`` is above 0, and each use
-        lowers that count. The substitute comes from the same group, so that a split between
-        versions holds and a rollout sees the failures. Without a working one, return ``picked``.
+        A call that cannot be retried uses this method if ``picked.calls_left_to_avoid`` is above 0.
+        Each use lowers that count. The substitute comes from the same group, so that a split
+        between versions holds and a rollout sees the failures. If the group has no working
+        instance, return ``picked``.
         """
-        picked.skips = max(picked.skips - 1, 0)
+        picked.calls_left_to_avoid = max(picked.calls_left_to_avoid - 1, 0)
         return self._routing.group_of(picked).pick_working() or picked
 
     def pick_except(
@@ -508,8 +470,10 @@ class ServicePool:
 
         This runs for most calls, so the steps that every call takes are not separate methods.
         """
-        latency = self._latency
         is_success = outcome == "success"
+
+        # Step 1: update the latency estimates.
+        latency = self._latency
         if outcome is None:
             if not latency.observe(endpoint, elapsed_ns, None):
                 return  # The caller gave up too early for the call to show anything.
@@ -517,50 +481,46 @@ class ServicePool:
             latency.observe_unmeasured(endpoint)  # The instance has responded without doing work.
         else:
             latency.observe(endpoint, elapsed_ns, is_success)
-        now_ns = latency.last_contact_ns  # Each branch above has just set this from the clock.
+        now_ns = latency.last_contact_ns  # ``latency`` has just read the clock, so reuse its time.
 
+        # Step 2: let the default policy adapt the set of instances that it uses.
         if self._first_call_ended_ns is None:
             self._first_call_ended_ns = now_ns
-        endpoint.is_unmeasured = not is_success  # Only a success measures the response time.
+        endpoint.last_call_succeeded = is_success
         policy = self._routing.group_of(endpoint).policy
         if isinstance(policy, LeastResponseTime):
             policy.note_call(endpoint, elapsed_ns, latency.usual_ns, now_ns)
 
+        # Step 3: record the evidence for or against the instance.
         if is_success or outcome == "client_error":
             why_eject = self._detector.judge_response(endpoint, elapsed_ns, outcome, now_ns)
+            endpoint.calls_left_to_avoid = 0
         else:
             why_eject = self._detector.judge_failure(endpoint, elapsed_ns, outcome, now_ns)
             self._note_failure(endpoint, outcome, now_ns)
 
-        # ``skips`` makes the calls that cannot be retried use ``safer_than``. A failure before
-        # sending leaves it unchanged, because any call can be retried after such a failure.
-        if outcome != "failed_before_sending":
-            consecutive_failures = ceil(endpoint.ejection.strikes) + endpoint.overload.rejections
-            endpoint.skips = min(consecutive_failures * _SKIPS_PER_FAILURE, _SKIPS_MAX)
-
-        # Until ``known_until_s``, callers do not pass fast successes to ``learn``. See ``KNOWN_S``.
-        is_fast_success = is_success and elapsed_ns < KNOWN_S * 1e9
+        # Step 4: tell the callers whether they may skip this method for the next fast successes.
+        is_fast_success = is_success and elapsed_ns < FAST_CALL_S * 1e9
         if is_fast_success and endpoint.error_rate < _NEGLIGIBLE_ERROR_RATE:
-            endpoint.known_until_s = now_ns / 1e9 + KNOWN_S
+            endpoint.skip_recording_until_s = now_ns / 1e9 + _RECORDING_PAUSE_S
         else:
-            endpoint.known_until_s = 0.0
+            endpoint.skip_recording_until_s = 0.0
 
-        if endpoint.overload.until_ns > now_ns:  # An overloaded instance soon needs a lower share.
-            earliest_ns = self._shares_updated_ns + len(self.endpoints) * _UPDATE_PAUSE_NS
-            self._shares_due_ns = min(self._shares_due_ns, earliest_ns)
-
+        # Step 5: change the instances' shares if necessary.
+        is_overloaded = endpoint.overload.until_ns > now_ns
+        if is_overloaded:
+            self._plan_early_update()
         if why_eject and endpoint.ejection.returns_ns <= now_ns:  # It is not ejected yet.
             self._eject(endpoint, why_eject, now_ns)
         elif endpoint.seems_down and self._detector.needs_ejected_peers(endpoint, now_ns):
-            self._detector.cancel_ejections_of_peers(endpoint, now_ns)
-            self._update_shares(now_ns)
+            self._readmit_peers(endpoint, now_ns)
         elif now_ns >= self._shares_due_ns:
             self._update_shares(now_ns)
 
     def _note_failure(
         self, endpoint: TrackedEndpoint, outcome: Outcome | None, now_ns: int
     ) -> None:
-        """Apply the effects that a failed or rejected call has on the whole pool."""
+        """Apply the effects that a failed or rejected call has, apart from an ejection."""
         if outcome == "overloaded" and endpoint.load_weight > _WEIGHT_FLOOR:
             # The floor takes effect when the registry's next weights arrive in ``weigh``.
             self._weight_floor_until_ns = now_ns + _WEIGHT_FLOOR_NS
@@ -568,6 +528,26 @@ class ServicePool:
         has_given_up_on_rollout = self._routing.rollout.note_failure(endpoint, now_ns)
         if has_given_up_on_rollout:
             self._shares_due_ns = now_ns
+
+        # Steer the calls that cannot be retried away from the instance (see ``safer_than``). A
+        # failure before sending needs no such protection, because any call can be retried after it.
+        if outcome != "failed_before_sending":
+            consecutive_failures = ceil(endpoint.ejection.strikes) + endpoint.overload.rejections
+            calls_to_avoid = consecutive_failures * _CALLS_TO_AVOID_PER_FAILURE
+            endpoint.calls_left_to_avoid = min(calls_to_avoid, _CALLS_TO_AVOID_MAX)
+
+    def _plan_early_update(self) -> None:
+        """Make the shares due as soon as ``_UPDATE_PAUSE_NS`` allows."""
+        earliest_ns = self._shares_updated_ns + len(self.endpoints) * _UPDATE_PAUSE_NS
+        self._shares_due_ns = min(self._shares_due_ns, earliest_ns)
+
+    def _readmit_peers(self, endpoint: TrackedEndpoint, now_ns: int) -> None:
+        """End the ejections of an instance's peers, because all instances in use are failing.
+
+        An ejected instance may have recovered in the meantime, so it is now the better chance.
+        """
+        self._detector.cancel_ejections_of_peers(endpoint, now_ns)
+        self._update_shares(now_ns)
 
     def _eject(self, endpoint: TrackedEndpoint, why: str, now_ns: int) -> None:
         returns_ns = endpoint.ejection.eject(why, now_ns, self._random())
@@ -627,8 +607,3 @@ def _digest(key: AffinityKey | None) -> bytes | None:
     if key or isinstance(key, int):
         return digest_of(key)
     return None
-
-
-def _should_serve(record: Record) -> bool:
-    """Return True if an instance is meant to get calls, whether or not it is healthy."""
-    return record.health not in ("starting", "draining") and record.instance.weight != 0

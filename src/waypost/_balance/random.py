@@ -37,5 +37,5 @@ class Random:
         endpoints = self._endpoints
         return endpoints[int(self._random() * len(endpoints))]
 
-    def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
+    def pick_among(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
         return endpoints[int(self._random() * len(endpoints))]

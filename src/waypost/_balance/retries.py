@@ -11,8 +11,8 @@ Before a call gives up for lack of instances, it waits once for the registry's l
 because the process's copy of the instances may lag behind. A *pushback* is a server's request to
 delay a retry or to omit it.
 
-Names that end in ``_at_s``, as well as ``now_s`` and ``ends_s``, are points in time. Other names
-that end in ``_s`` are durations.
+Names that end in ``_at_s``, and ``now_s``, are points in time. Other names that end in ``_s`` are
+durations.
 
 Sources: tower's retry policy, gRFC A6 (pushback) and HAProxy's connection retries.
 """
@@ -68,7 +68,7 @@ class CallState(msgspec.Struct, kw_only=True):
     max_attempts: int
     wait_s: float
     """How long the call may wait for the next instance (rule 4). With 0, it never waits."""
-    ends_s: float = inf
+    ends_at_s: float = inf
     """The time at which the caller's timeout or the deadline expires."""
     failures: list[Failure] = []
     has_waited_for_registry: bool = False
@@ -172,7 +172,9 @@ def _why_final(call: CallState, now_s: float) -> str:
     sent = _count_sent(call)
     unreached = {failure.instance_id for failure in failures if failure.kind in UNSENT_KINDS}
 
-    if now_s + SHORTEST_S >= call.ends_s or any(failure.kind == "timeout" for failure in failures):
+    if now_s + SHORTEST_S >= call.ends_at_s or any(
+        failure.kind == "timeout" for failure in failures
+    ):
         return "the call timed out"
     if sent and not call.is_idempotent:
         return "the request is not idempotent"
@@ -189,27 +191,27 @@ def _why_final(call: CallState, now_s: float) -> str:
 
 def _is_pushback_too_long(call: CallState, now_s: float) -> bool:
     """Return True if a server has asked for a longer pause than the call can wait."""
-    has_timeout = call.ends_s < inf
-    give_up_at_s = call.ends_s if has_timeout else now_s + _PUSHBACK_S_MAX
+    has_timeout = call.ends_at_s < inf
+    give_up_at_s = call.ends_at_s if has_timeout else now_s + _PUSHBACK_S_MAX
     return any((failure.retry_at_s or 0) > give_up_at_s for failure in call.failures)
 
 
 def _without_instance(call: CallState, service: ServiceState, now_s: float) -> Return | Wait:
     """Decide whether a call that has no instance left to try waits for a new one (rule 4)."""
     if not call.has_waited_for_registry:
-        return Wait(call.ends_s - now_s, "registry")
+        return Wait(call.ends_at_s - now_s, "registry")
     if not _has_no_running_instance(call, service):
         return NO_OTHER_INSTANCE
 
-    is_first_pause = call.waited_s == 0
-    if is_first_pause:
+    has_this_call_waited = call.waited_s != 0
+    if not has_this_call_waited:
         if call.wait_s == 0 or not _may_be_restarting(service, now_s):
             return NO_OTHER_INSTANCE
         if _has_earlier_wait_expired(call, service, now_s):
             return EARLIER_WAIT
 
     # The attempt after the wait needs some time too.
-    left_s = min(call.wait_s - call.waited_s, call.ends_s - now_s - POLL_S)
+    left_s = min(call.wait_s - call.waited_s, call.ends_at_s - now_s - POLL_S)
     if left_s < SHORTEST_S:
         return Return("no instance appeared in time")
     return Wait(min(left_s, POLL_S), "instance")

@@ -44,6 +44,6 @@ class RoundRobin:
         self._last = endpoint = self._next()
         return endpoint
 
-    def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
+    def pick_among(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
         """Pick a random endpoint without advancing the rotation."""
         return endpoints[int(self._random() * len(endpoints))]

@@ -8,17 +8,15 @@ A first attempt goes to the best tier. A retry stays there too, unless it has tr
 that tier and all of them are *suspect*, which means that they have lost contact with the registry.
 A suspect instance that gets only retries is a *reserve*.
 
-A version loses its share while this consumer has ejected all of its instances. That does not apply
-during a rollout, which must see the failures of a bad version (see ``rollout_trust``).
+During a *rollout*, the rule has a *canary*, a new version whose failures the registry watches. This
+consumer treats the failures differently only while it trusts that rollout (see ``rollout_trust``).
 
 A pick needs no lock, because a group is published only after its policy has instances, and a
 published ``Versions`` object is never changed. In this module, a ``digest`` is the hash of a call's
 affinity key, or None if the call has no key.
 """
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Final
 
 from waypost._balance.custom import PolicyFunction
 from waypost._balance.endpoint import TrackedEndpoint
@@ -26,22 +24,20 @@ from waypost._balance.group import Group
 from waypost._balance.policy import Rng
 from waypost._balance.policy_names import create_policy
 from waypost._balance.rollout_trust import RolloutTrust
-from waypost._balance.split import Split, golden_sequence
+from waypost._balance.split import golden_sequence
+from waypost._balance.versions import Versions, sizes_of
 from waypost._protocol.calls.call_settings import PolicyName
 from waypost._protocol.routing.preference import shares_among, tiers_of
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost.model import Record, is_resolvable
 
-_ATTEMPTS_PER_VERSION: Final = 2
-"""The number of failed attempts after which a call prefers the other versions.
-
-One failure is usually the instance's fault, and leaving the version then would send all retries to
-a small canary. With the default of three attempts, the last one still escapes a broken version.
-"""
-
 
 def _may_be_reserve(record: Record) -> bool:
+    """Return True if an instance that may not get first attempts may still get retries.
+
+    Such an instance is always suspect, because a resolvable instance that is not suspect is usable.
+    """
     # An unconfirmed instance comes from a restored registry, and ranks below all tiers. As a
     # reserve, it would make its version count as usable.
     return is_resolvable(record) and not is_unconfirmed(record)
@@ -50,18 +46,6 @@ def _may_be_reserve(record: Record) -> bool:
 def _is_suspect(group: Group) -> bool:
     """Return True if a group uses suspect instances, because it has no healthy one."""
     return group.endpoints[0].record.suspect
-
-
-def _sizes(groups: Mapping[str, Group]) -> dict[str, int]:
-    return {version: len(group.endpoints) for version, group in groups.items()}
-
-
-def _ejected_versions(rule: RoutingRule, groups: Mapping[str, Group], now_ns: int) -> list[str]:
-    """Return the versions that lose their share because all of their instances are ejected."""
-    with_share = shares_among(rule, _sizes(groups))
-    ejected = [version for version in with_share if groups[version].is_ejected(now_ns)]
-    # If every version is ejected, all keep their shares, because the calls must go somewhere.
-    return ejected if len(ejected) < len(with_share) else []
 
 
 def _reachable_lower_tiers(
@@ -87,58 +71,48 @@ def _instances_of(groups: Iterable[Group]) -> tuple[TrackedEndpoint, ...]:
     return instances
 
 
-class Versions:
-    """The usable versions of a service that has a routing rule, and their current shares."""
+def _with_reserves(
+    instances: tuple[TrackedEndpoint, ...], groups: Iterable[Group]
+) -> tuple[TrackedEndpoint, ...]:
+    for group in groups:
+        instances += group.reserves
+    return instances
 
-    def __init__(
-        self,
-        rule: RoutingRule,
-        groups: Mapping[str, Group],
-        points: Iterator[int],
-        now_ns: int,
-        *,
-        is_rollout: bool,
-    ) -> None:
-        """Compute the shares. At least one of the groups must have a share in the rule."""
-        self._groups = groups
-        self.is_rollout = is_rollout
-        """Whether a rollout compares the versions, and can be relied on to roll back."""
-        self.ejected = [] if is_rollout else _ejected_versions(rule, groups, now_ns)
-        """The versions that have lost their share because all of their instances are ejected."""
 
-        remaining = {
-            version: group for version, group in groups.items() if version not in self.ejected
-        }
-        self.split = Split(shares_among(rule, _sizes(remaining)), points)
+def _with_lower_tiers(
+    instances: tuple[TrackedEndpoint, ...], lower_tiers: list[list[Group]]
+) -> tuple[TrackedEndpoint, ...]:
+    for tier in lower_tiers:
+        instances += _instances_of(tier)
+    return instances
 
-    def pick(self) -> TrackedEndpoint:
-        """Pick the instance for a first attempt without a key."""
-        return self._groups[self.split.next_version()].policy.pick()
 
-    def first(self, digest: bytes | None) -> Group:
-        """Return the group for a first attempt."""
-        if digest:
-            version = self.split.versions_for(digest)[0]
-        else:
-            version = self.split.next_version()
-        return self._groups[version]
+def _is_limited_to_retries(rule: RoutingRule, version: str) -> bool:
+    """Return True if a group for a version without usable instances would get no first attempts.
 
-    def for_retry(
-        self, tried: Iterable[TrackedEndpoint], digest: bytes | None, random: Rng
-    ) -> list[Group]:
-        """Return the groups that a retry may use, beginning with the best."""
-        failures = Counter(endpoint.instance.version for endpoint in tried)
-        versions = self.split.versions_for(digest) if digest else self.split.shuffled(random)
-        # Move the versions that have failed too often to the end. The sort keeps the rest in order.
-        versions.sort(key=lambda version: failures[version] >= _ATTEMPTS_PER_VERSION)
-        return [self._groups[version] for version in (*versions, *self.ejected)]
+    First attempts go to the groups that ``shares_among`` gives a share, or else to the common
+    group, which has only usable instances. Under a split, a version with a share is not affected,
+    because its suspect instances are usable if it has no healthy one. If the rule has a canary,
+    however, ``shares_among`` gives a share to every group that is not rejected. It does so whether
+    or not this consumer trusts the rollout.
+    """
+    return not rule.canary or version in rule.rejected
 
 
 class Routing:
     """The groups of a pool: one for each version, and one for the calls that ignore versions.
 
-    A change takes two steps. ``replace`` prepares the groups, and ``share_out`` publishes them to
-    the picks.
+    A change takes two steps. ``replace`` prepares the groups, and ``publish`` makes the picks use
+    them. The instances are narrowed down in this order:
+
+    - ``expected``: All instances that are meant to get calls, whether or not they are healthy.
+    - ``usable``: The expected instances that may get calls now. Each version's usable instances
+      become the ``endpoints`` of its group, and its other suspect instances the ``reserves``.
+    - ``_common.endpoints``: The usable instances of the best tier.
+    - ``_preferred``: The part of those that gets first attempts, which leaves out ejected
+      instances, for example.
+
+    ``serving`` is wider than the last two. It adds the instances that only a retry can reach.
     """
 
     def __init__(self, policy: PolicyName | PolicyFunction, zone: str, random: Rng) -> None:
@@ -156,9 +130,9 @@ class Routing:
         self.groups: dict[str, Group] = {}
         """The instances of each usable version, if there is a rule."""
         self._next_groups: dict[str, Group] = self.groups
-        """The groups that the next ``share_out`` publishes."""
+        """The groups that ``replace`` has prepared for the next ``publish``."""
         self.versions: Versions | None = None
-        """The split, or None if there is no rule or no version with a share is usable."""
+        """Chooses each call's version. It is None if no usable version has a share."""
         self._lower_tiers: list[list[Group]] = []
         """The tiers that a retry may use after the best one."""
 
@@ -171,7 +145,7 @@ class Routing:
         return Group(create_policy(self._policy, self._random), self._random)
 
     def set_policy(self, policy: PolicyName | PolicyFunction) -> None:
-        """Set the policy, which takes effect with the next ``share_out``."""
+        """Set the policy, which takes effect with the next ``publish``."""
         self._policy = policy
         for group in (self._common, *self.groups.values()):
             group.next_policy = create_policy(policy, self._random)
@@ -184,7 +158,7 @@ class Routing:
         *,
         can_report: bool,
     ) -> None:
-        """Set the instances and the rule, which take effect with the next ``share_out``.
+        """Set the instances and the rule, which take effect with the next ``publish``.
 
         Args:
             usable: The instances that may get calls.
@@ -219,11 +193,8 @@ class Routing:
             unusable = [member for member in members if member not in usable]
             reserves = tuple(member for member in unusable if _may_be_reserve(member.record))
 
-            # A version that has only reserves needs a group, or retries could not reach it. During
-            # a rollout, however, every group that is not rejected gets a share of the first
-            # attempts, and reserves must not get any.
-            may_promote_reserves = not rule.canary or version in rule.rejected
-            if not endpoints and may_promote_reserves:
+            # A version that has only reserves needs a group, or retries could not reach it.
+            if not endpoints and _is_limited_to_retries(rule, version):
                 endpoints = reserves
                 reserves = ()
 
@@ -235,40 +206,35 @@ class Routing:
                 groups[version] = group
         return groups
 
-    def share_out(self, now_ns: int) -> int:
+    def publish(self, now_ns: int) -> int:
         """Update the shares, publish the groups, and return the time of the next update."""
         groups = self._next_groups
         rule = self._rule
         common = self._common
-        dues_ns = [group.share_out(self._zone, now_ns) for group in groups.values()]
+        next_updates_ns = [group.update_shares(self._zone, now_ns) for group in groups.values()]
 
-        best_tier = common.endpoints
-        shares = shares_among(rule, _sizes(groups)) if rule else {}
+        shares = shares_among(rule, sizes_of(groups)) if rule else {}
+        best_tier = _with_reserves(common.endpoints, [groups[version] for version in shares])
         if rule and shares:
             self._publish_split(rule, groups, now_ns)
-            for version in shares:
-                best_tier += groups[version].reserves
         else:  # The calls ignore versions.
-            dues_ns.append(common.share_out(self._zone, now_ns))
+            next_updates_ns.append(common.update_shares(self._zone, now_ns))
             self.versions = None
             self._preferred = common.preferred
 
         lower_tiers = _reachable_lower_tiers(rule, groups, best_tier)
-        serving = best_tier
-        for tier in lower_tiers:
-            serving += _instances_of(tier)
-
         self.groups = groups
         self._lower_tiers = lower_tiers
-        self.serving = serving
-        return min(dues_ns)
+        self.serving = _with_lower_tiers(best_tier, lower_tiers)
+        return min(next_updates_ns)
 
     def _publish_split(self, rule: RoutingRule, groups: dict[str, Group], now_ns: int) -> None:
         """Divide the calls between the versions, at least one of which has a share."""
         if self._points is None:
             self._points = golden_sequence(self._random)
-        is_rollout = self.rollout.is_trusted
-        versions = Versions(rule, groups, self._points, now_ns, is_rollout=is_rollout)
+        versions = Versions(
+            rule, groups, self._points, now_ns, trusts_rollout=self.rollout.is_trusted
+        )
         self.versions = versions
 
         for version in versions.ejected:
@@ -329,17 +295,17 @@ class Routing:
     def peers_of(self, endpoint: TrackedEndpoint) -> Sequence[TrackedEndpoint]:
         """Return the instances with which an instance's failures are compared.
 
-        Normally, these are all instances of the best tier. During a rollout, they are only those
-        of the same version, so that an instance is not ejected because its whole version is bad.
+        Normally, these are all instances of the best tier. During a trusted rollout, they are
+        only those of the same version, so that no instance is ejected because its version is bad.
         """
-        if self.versions and self.versions.is_rollout:
+        if self.versions and self.versions.trusts_rollout:
             group = self.groups.get(endpoint.instance.version)
             return group.endpoints if group else ()
         return self._common.endpoints
 
     def peers_in_use(self, endpoint: TrackedEndpoint) -> Sequence[TrackedEndpoint]:
         """Return the part of ``peers_of`` that currently gets first attempts."""
-        if self.versions and self.versions.is_rollout:
+        if self.versions and self.versions.trusts_rollout:
             group = self.groups.get(endpoint.instance.version)
             return group.preferred if group else ()
         return self._preferred

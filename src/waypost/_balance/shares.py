@@ -27,7 +27,8 @@ Each step rebuilds the policy's lookup table, so the number is kept small.
 _OVERPROVISIONING: Final = 1.5
 """The factor by which zone preference may raise the load of an instance.
 
-Envoy's default is 1.4. With 1.5, a zone of two instances keeps its calls beside zones of three.
+Envoy's default is 1.4. With 1.5, a zone of two instances sends no calls elsewhere if the other
+zones have three instances each.
 """
 _TICKETS_MIN: Final = 256
 """The minimum size of the table that ``lottery`` builds, which limits the error from rounding."""
@@ -37,6 +38,8 @@ _TICKETS_MAX: Final = 16_384
 """The maximum size of the table that ``lottery`` builds. Larger tables cause more cache misses."""
 NEVER: Final = 1 << 63
 """A time that the nanosecond clock never reaches."""
+LONG_AGO: Final = -NEVER
+"""A time before every reading of that clock, for an event that has not happened yet."""
 
 
 def assign_shares(

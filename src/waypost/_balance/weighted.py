@@ -79,7 +79,7 @@ class Weighted:
         """Pick the next endpoint in the schedule."""
         return self._next()
 
-    def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
+    def pick_among(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
         """Pick a random endpoint, with a probability proportional to its weight."""
         totals = list(accumulate(self._slot_counts.get(endpoint, 1) for endpoint in endpoints))
         point = self._random() * totals[-1]
@@ -127,28 +127,28 @@ def slots_of(weights: Sequence[float | None]) -> list[int]:
     return [max(floor, 1) for floor in floors]
 
 
-def lay_out(shares: Sequence[int]) -> list[int]:
-    """Return a schedule in which each index i appears ``shares[i]`` times, evenly spaced."""
-    owners = len(shares)
-    period = sum(shares)
+def lay_out(slot_counts: Sequence[int]) -> list[int]:
+    """Return a schedule in which each index i appears ``slot_counts[i]`` times, evenly spaced."""
+    instance_count = len(slot_counts)
+    period = sum(slot_counts)
 
     # Encode each pick's deadline and instance index as one integer. Integers compare faster than
     # tuples, and the lower index wins if two deadlines are equal.
     opening: list[list[int]] = [[] for _ in range(period)]  # The picks whose window opens, by step
-    for owner, share in enumerate(shares):
-        for j in range(share):
-            opens = j * period // share
-            deadline = ((j + 1) * period + share - 1) // share  # This division rounds up.
-            opening[opens].append(deadline * owners + owner)
+    for index, slot_count in enumerate(slot_counts):
+        for j in range(slot_count):
+            opens = j * period // slot_count
+            deadline = ((j + 1) * period + slot_count - 1) // slot_count  # This division rounds up.
+            opening[opens].append(deadline * instance_count + index)
 
     ready: list[int] = []
     order: list[int] = []
     for step, picks in enumerate(opening, start=1):
         for pick in picks:
             heappush(ready, pick)
-        deadline, owner = divmod(heappop(ready), owners)
+        deadline, index = divmod(heappop(ready), instance_count)
         assert deadline >= step, "Every pick must be scheduled within its window."
-        order.append(owner)
+        order.append(index)
     return order
 
 

@@ -2,8 +2,9 @@
 
 A consumer that spread a few calls over hundreds of instances would open a new connection for almost
 every call. It therefore keeps the instances in a random order, and calls only the first few, which
-are the *members* of the set. Every few calls, the set is resized for the rate of calls. From time
-to time it is also *rotated*: the first instance moves to the end, and the next one joins.
+are the *members* of the set. Every few calls, the set is resized for the rate of calls (see
+``working_set_size``). From time to time it is also *rotated*: the first instance moves to the end,
+and the next one joins.
 
 The set must not change how the calls are divided between zones, between weights, or between new and
 old instances. The instances are therefore sorted into *buckets* of interchangeable ones, and each
@@ -23,28 +24,13 @@ from math import inf
 from typing import Final, NamedTuple
 
 from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.latency import USUAL_STEP
 from waypost._balance.policy import Rng
+from waypost._balance.working_set_size import IDLE_MEMBERS_MAX, Handshakes, blend, needed_size
 
 SIZE_MIN: Final = 3
 """The smallest working set. If one member is slow, two remain to share the calls."""
-_SIZE_PER_CALL: Final = 32
-"""The number of members for each call in flight, on average.
-
-Random sets overlap unevenly, which is harmless if one consumer is a small part of an instance's
-load. The value was tuned with ``benchmarks/balancing``.
-"""
-_IDLE_MAX: Final = 96
-"""The most members that a set has in addition to two for each call in flight.
-
-Each member needs an open connection, and clients limit the number of their connection pools.
-"""
-_OVERFLOW_MAX: Final = _IDLE_MAX
+_OVERFLOW_MAX: Final = IDLE_MEMBERS_MAX
 """The most instances of a bucket that may stand in for its busy members."""
-_KEEP_ALIVE_NS: Final = 4_000_000_000
-"""How long an idle connection is assumed to stay usable. uvicorn and Node.js close it after 5 s."""
-_REUSE_NS: Final = 600_000_000
-"""The mean time between two calls to a member at which its connection almost never expires."""
 _RESIZE_CALLS: Final = 16
 """The calls between two resizes, over which their rate is measured. Fewer would be mostly noise."""
 _ROTATION_CALLS: Final = 96
@@ -58,11 +44,6 @@ _OVERLOADED_WEIGHT: Final = 0.1
 
 The value is low because the load weight of a healthy instance also fluctuates.
 """
-_DELAY_FACTOR: Final = 1.5
-"""How many times as long as usual a call must take to count as delayed by its handshake.
-
-Over a slow link, TCP's handshake doubles the time. Chance makes about one call in five this slow.
-"""
 
 _BucketKey = tuple[float, bool]
 """An instance's effective weight, which is ``share * weight``, and whether the instance is new."""
@@ -74,35 +55,10 @@ class Selection(NamedTuple):
     weights: dict[TrackedEndpoint, float]
     """The relative amount of calls for each member."""
     overflow: dict[TrackedEndpoint, Sequence[TrackedEndpoint]]
-    """For each member, the instances outside the set that may take a call while it is busy."""
+    """For each member, the instances outside the set that may take a call while it is busy.
 
-
-class _Handshakes:
-    """Estimates whether opening a connection delays a call noticeably.
-
-    The balancer cannot see connections. It assumes that a call had to open one if its instance had
-    been idle for ``_KEEP_ALIVE_NS``, and compares the duration of such calls with that of the rest.
+    A call to a busy member needs a new connection anyway, so the policy may pick one of these.
     """
-
-    def __init__(self) -> None:
-        self._reusing_call_ns = 0.0
-        """The average duration of a call that reused a connection, or 0 before the first one."""
-        self._delayed_fraction = 0.0
-        """Of the calls that had to connect, the fraction that took much longer."""
-
-    @property
-    def are_slow(self) -> bool:
-        return self._delayed_fraction > 0.5
-
-    def note_success(self, idle_ns: float, elapsed_ns: int) -> None:
-        """Record the duration of a call to an instance that had been idle for ``idle_ns``."""
-        if idle_ns < _KEEP_ALIVE_NS:
-            # This is ``_blend``, written out because it runs for most calls.
-            average_ns = self._reusing_call_ns or elapsed_ns
-            self._reusing_call_ns = average_ns + (elapsed_ns - average_ns) * USUAL_STEP
-        elif self._reusing_call_ns:
-            was_delayed = elapsed_ns > _DELAY_FACTOR * self._reusing_call_ns
-            self._delayed_fraction = _blend(self._delayed_fraction, 1 if was_delayed else 0)
 
 
 class WorkingSet:
@@ -131,7 +87,7 @@ class WorkingSet:
 
         self._interval_ns = 0.0
         """The average time from one call to the next."""
-        self._handshakes = _Handshakes()
+        self._handshakes = Handshakes()
 
     def replace(self, endpoints: Sequence[TrackedEndpoint]) -> None:
         """Set the instances. Known ones keep their order, and new ones get a random place."""
@@ -158,8 +114,12 @@ class WorkingSet:
                 endpoints.remove(endpoint)
         self._buckets = {key: endpoints for key, endpoints in buckets.items() if endpoints}
 
-    def any_like(self, member: TrackedEndpoint) -> TrackedEndpoint:
-        """Return a random instance of a member's bucket. This method needs no lock."""
+    def random_similar_to(self, member: TrackedEndpoint) -> TrackedEndpoint:
+        """Return a random instance of a member's bucket, which need not be a member itself.
+
+        The policy uses this to reach all instances if nobody reports the outcomes of calls, because
+        the set then never rotates. This method needs no lock.
+        """
         is_new = member in self._new_until_ns
         key = member.share * member.weight, is_new
         alike = self._buckets.get(key) or [member]
@@ -217,8 +177,7 @@ class WorkingSet:
 
         idle_ns = now_ns - elapsed_ns - called.used_ns
         called.used_ns = now_ns
-        has_succeeded = not called.is_unmeasured
-        if has_succeeded:
+        if called.last_call_succeeded:
             self._handshakes.note_success(idle_ns, elapsed_ns)
 
         if not self._is_formed:
@@ -250,29 +209,11 @@ class WorkingSet:
     def _resize(self, usual_ns: float, now_ns: int) -> None:
         """Measure the rate of the calls since the last resize, and adapt the size to it."""
         interval_ns = max((now_ns - self._resized_ns) / self.calls, 1)
-        self._interval_ns = _blend(self._interval_ns or interval_ns, interval_ns)
+        self._interval_ns = blend(self._interval_ns or interval_ns, interval_ns)
         self._calls_since_rotation += self.calls
         self._resized_ns = now_ns
         self.calls = 0
-        self._size = self._needed_size(usual_ns)
-
-    def _needed_size(self, usual_ns: float) -> float:
-        """Return the number of members for the current rate of calls, or infinity for all."""
-        calls_in_flight = usual_ns / self._interval_ns  # Little's law gives the average.
-        size = _SIZE_PER_CALL * calls_in_flight
-
-        # In a set of n members, each member is idle for n times the interval between two calls.
-        if self._handshakes.are_slow:
-            # Reusing connections now matters more than an even load.
-            largest_size_with_reuse = _REUSE_NS / self._interval_ns
-            size = min(size, largest_size_with_reuse)
-        else:
-            member_idle_ns = max(size, 1) * self._interval_ns
-            if member_idle_ns > _KEEP_ALIVE_NS:
-                return inf  # The connections would expire anyway, so a set has no benefit.
-
-        size_max = _IDLE_MAX + 2 * calls_in_flight
-        return round(min(size, size_max))
+        self._size = needed_size(usual_ns, self._interval_ns, self._handshakes)
 
     def _is_rotation_due(self, now_ns: int) -> bool:
         has_enough_calls = self._calls_since_rotation >= _ROTATION_CALLS
@@ -285,12 +226,15 @@ class WorkingSet:
 
         leaving = self._order.pop(0)
         self._order.append(leaving)
-        leaving.sampled_at_ns = None  # Its next response time will include a handshake.
+        leaving.ignore_next_sample()  # Its next response time will include a handshake.
         self._sort_into_buckets()
 
 
 def _count_members(bucket: Sequence[TrackedEndpoint], size: float) -> int:
-    """Return how many of a bucket's first instances include ``size`` that are not overloaded."""
+    """Return how many of a bucket's first instances are members.
+
+    That is the length of the shortest prefix with ``size`` instances that are not overloaded.
+    """
     missing = max(size, SIZE_MIN)
     if missing >= len(bucket):
         return len(bucket)
@@ -302,8 +246,3 @@ def _count_members(bucket: Sequence[TrackedEndpoint], size: float) -> int:
         if missing < 0.5:  # The size is rounded to the nearest whole number.
             return count
     return len(bucket)
-
-
-def _blend(average: float, value: float) -> float:
-    """Add a value to an exponential moving average."""
-    return average + (value - average) * USUAL_STEP

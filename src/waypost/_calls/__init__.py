@@ -7,5 +7,6 @@ response, and ``refusals`` recognizes requests that a server has turned away. ``
 call, and ``recorder`` fills in that report and the ``access_log``.
 
 An adapter in ``integrations`` only sends a request to one instance, and classifies its library's
-errors.
+errors, through the methods in ``adapter``. ``kept_result`` holds what a failed call returns or
+raises. ``instance_pools`` has the connections, within the process's ``connection_budget``.
 """

@@ -28,10 +28,14 @@ from waypost._protocol.reports.routes import path_of
 from waypost._protocol.reports.statuses import CANCELED, CONNECT, NO_INSTANCE, REDIRECT
 from waypost.model import Instance
 
-log = SafeLogger("waypost.access")
-logger: Final = log.logger
-"""Only its own level switches the log on, because many programs set the root logger to INFO."""
-form = ""
+_safe_logger = SafeLogger("waypost.access")
+logger: Final = _safe_logger.logger
+"""The standard logger. A call is logged if this logger's own level is INFO or lower.
+
+``BalancedCall`` tests that. It ignores an inherited level, because many programs set the root
+logger to INFO.
+"""
+stderr_format = ""
 """The form of the lines on stderr, "text" or "json", or "" if only the logger gets them."""
 
 QUEUED_MAX: Final = 10_000
@@ -260,20 +264,20 @@ def _write(line: bytes) -> None:
 def _emit(level: int, line: LoggedCall | LoggedConnection | str) -> None:
     # The lines for stderr bypass ``logging``, because ``dictConfig`` can disable a handler, and
     # gevent would delay it.
-    if form == "json":
+    if stderr_format == "json":
         _write(msgspec.json.encode({"warning": line} if isinstance(line, str) else line))
-    elif form:
+    elif stderr_format:
         _write(str(line).encode())
-    if not form or logger.handlers:
-        log.log(level, "%s", line)
+    if not stderr_format or logger.handlers:
+        _safe_logger.log(level, "%s", line)
 
 
 def read_variable() -> None:
     """Switch the log on if the environment requests that."""
-    global form  # noqa: PLW0603
+    global stderr_format  # noqa: PLW0603
     text = os.environ.get(ACCESS_LOG_VARIABLE, "").strip()
     if is_on(ACCESS_LOG_VARIABLE) and text:
-        form = text.lower()
+        stderr_format = text.lower()
         logger.setLevel(logging.INFO)
         logger.propagate = False
 

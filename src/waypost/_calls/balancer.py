@@ -126,7 +126,7 @@ class Balancer:
                     f"The {field} option must be a list of strings, not {value!r}.", field=field
                 )
 
-        arguments: dict[str, object] = {
+        overrides: dict[str, object] = {
             **numbers,
             "policy": policy,
             "key": _checked_key(policy, key),
@@ -135,9 +135,9 @@ class Balancer:
         }
         self._router = CallRouter(
             registry,
-            arguments={name: value for name, value in arguments.items() if value is not None},
+            overrides={name: value for name, value in overrides.items() if value is not None},
             services=services,
-            view={
+            pool_options={
                 "policy": policy,
                 "near": near,
                 "panic": panic,
@@ -201,18 +201,23 @@ class CallRouter(ServiceNames):
         self,
         registry: "str | Registry | BlockingRegistry | None",
         *,
-        arguments: dict[str, Any],
+        overrides: dict[str, Any],
         services: Collection[str] | None,
-        view: dict[str, Any],
+        pool_options: dict[str, Any],
     ) -> None:
-        """Store the settings. ``view`` holds the keyword arguments for ``ConsumerCore.service``."""
+        """Store the settings.
+
+        ``overrides`` has the call settings that the user has passed. ``pool_options`` has the
+        keyword arguments for ``ConsumerCore.service``, which filter and balance the instances. The
+        policy is in both, because it is a call setting that the pool applies.
+        """
         super().__init__(services)
-        self._arguments = arguments
+        self._overrides = overrides
         """The call settings that the user has passed, which replace those of a service."""
         self._settings: dict[CallSettings, EffectiveSettings] = {}
         """The combined settings for each set of settings that a service has declared."""
         self._registry = registry
-        self._view = view
+        self._pool_options = pool_options
         _shared.add(self)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -225,9 +230,12 @@ class CallRouter(ServiceNames):
 
     def with_default_policy(self, policy: PolicyName) -> "CallRouter":
         """Return a router that uses this policy unless the service or the balancer sets one."""
-        view = self._view | {"default_policy": policy}
+        pool_options = self._pool_options | {"default_policy": policy}
         return CallRouter(
-            self._registry, arguments=self._arguments, services=self._services, view=view
+            self._registry,
+            overrides=self._overrides,
+            services=self._services,
+            pool_options=pool_options,
         )
 
     def settings_for(self, service: LiveService) -> EffectiveSettings:
@@ -237,18 +245,19 @@ class CallRouter(ServiceNames):
         if settings is None:
             if len(self._settings) >= _SETTINGS_MAX:
                 self._settings.clear()
-            settings = EffectiveSettings(self._arguments, declared)
+            settings = EffectiveSettings(self._overrides, declared)
             self._settings[declared] = settings
         return settings
 
     def route_to(self, name: str, tag: str = "") -> Route:
         """Return the route to a service, without waiting for its instances to load."""
         client = self._client()
+        # The client regularly releases the services that nobody calls. Drop their routes then.
         client.on_sweep.add(_shared.drop_released)
-        view = self._view.copy()
+        pool_options = self._pool_options.copy()
         if tag:
-            view["tags"] = (*view["tags"], tag)
-        return _shared.route(client.service(name, **view))
+            pool_options["tags"] = (*pool_options["tags"], tag)
+        return _shared.route(client.service(name, **pool_options))
 
     def _client(self) -> ConsumerCore:
         registry = self._registry
@@ -256,7 +265,8 @@ class CallRouter(ServiceNames):
             address = registry or conceal(os.environ.get(ADDRESS_VARIABLE, ""))
             return _shared.client(address).get()
 
-        # Only a program that has opened its own client loads the modules for providers.
+        # This import is lazy because it loads the code for registering instances, which a program
+        # that only makes calls does not need.
         from waypost._client.blocking import current_core
 
         return current_core(registry)

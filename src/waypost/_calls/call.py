@@ -16,19 +16,15 @@ This code runs between network waits, when CPU caches are cold and each function
 microsecond. A successful first attempt therefore avoids function calls where it can.
 """
 
-from abc import ABC, abstractmethod
-from collections.abc import Iterator
 from logging import DEBUG, INFO
 from math import inf
 from time import monotonic
-from typing import Any, Final, Generic, TypeVar
+from typing import Final, TypeVar
 
-from waypost._balance.affinity import AffinityKey
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import RATE_LIMITS, Outcome, outcome_of_status
-from waypost._balance.pool import KNOWN_S
+from waypost._balance.pool import FAST_CALL_S
 from waypost._balance.retries import (
-    EARLIER_WAIT,
     SHORTEST_S,
     UNSENT_KINDS,
     CallState,
@@ -37,37 +33,20 @@ from waypost._balance.retries import (
     Return,
 )
 from waypost._calls import access_log, refusals
+from waypost._calls.adapter import CallAdapter
 from waypost._calls.balancer import CallRouter
 from waypost._calls.failover import Failover, Step
+from waypost._calls.kept_result import KeptResult, note_on_giving_up
 from waypost._calls.open_body import OpenBody
 from waypost._calls.recorder import ENDED_BY_CALLER, CallRecorder
 from waypost._calls.report import CallReport, collected, log, observers
-from waypost._calls.request import (
-    CallRequest,
-    HeaderItems,
-    KeyFunction,
-    key_in,
-    text_of,
-    values_in,
-)
 from waypost._calls.route import Route
-from waypost._client.consumer.service import StartedCall, caller_key
-from waypost._net.host_port import join_host_port
+from waypost._client.consumer.service import StartedCall
 from waypost._os.safe_logging import report_fault
 from waypost._protocol.access.mutual_tls import CHECK_CLOCKS, has_mutual_tls
-from waypost._protocol.calls.call_settings import CALLER_KEY
 from waypost._protocol.calls.call_target import MISDIRECTED
 from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
-from waypost._protocol.reports.routes import GRPC
-from waypost._protocol.reports.statuses import (
-    CANCELED,
-    CONNECT,
-    FAILURES,
-    RESET,
-    TIMEOUT,
-    status_of_http,
-)
-from waypost._protocol.reports.tally import PagePart
+from waypost._protocol.reports.statuses import CANCELED, FAILURES, status_of_http
 from waypost._protocol.reports.traffic import LONG_POLL_SHARE, PATIENCE_S
 from waypost.errors import NoInstance
 from waypost.model import InstanceId
@@ -78,14 +57,14 @@ CONNECT_S: Final = 2.0
 """The connect timeout if there are other instances. TCP retransmits a lost SYN within this time."""
 _CONNECT_S_MIN: Final = 0.5
 """The lower limit for that timeout in a short call. It allows a TLS handshake between regions."""
-_TIMER_ACCURACY: Final = 0.95
-"""The part of a timeout after which a library may report it. Some timers fire slightly early."""
 _ENDED_BY_CALLER: Final = Return(ENDED_BY_CALLER)
 _R = TypeVar("_R")
 
 
-class BalancedCall(ABC, Generic[_R]):
+class BalancedCall(CallAdapter[_R]):
     """One call, whose response has the type ``_R``. ``loops`` or the proxy runs it.
+
+    A subclass for each client library implements the methods of ``CallAdapter``.
 
     The runner gets a step from ``first``. A step is an endpoint to try, a ``Wait``, or a
     ``Return``, which ends the call with ``result``. For an endpoint, the runner calls ``begin``,
@@ -108,31 +87,12 @@ class BalancedCall(ABC, Generic[_R]):
         checks_age: Whether the call avoids connections that have been idle for long. See ``reuse``.
     """
 
-    # The defaults for the settings that an adapter may override
-
-    status_field = ""
-    """The response's attribute with the HTTP status. Without one, every response is a success."""
-    needs_tls = False
-    """Whether the caller requires TLS, even from instances that do not declare it."""
-    is_grpc = False
-    is_timed = True
-    """Whether the duration of an attempt is a latency, which is not true of a gRPC stream."""
-    read_timeout_s: float | None = None
-    """The caller's own timeout for one read, which can be shorter than that of the call."""
-    key: AffinityKey | None = None
-    """The affinity key. Calls with the same key go to the same instance."""
-    page_part: PagePart | None = None
-    """The web page that the next attempt loads a file for, or None for an ordinary call.
-
-    Only the proxy sets this, so that a rollout can count failed page loads instead of requests.
-    """
-
     # The initial state of a call, which is here so that ``__init__`` need not assign it
 
-    is_unharmed = False
-    """Whether ``finish`` must not count the call as failed.
+    counts_as_failed = True
+    """Whether ``finish`` counts the call as failed.
 
-    This becomes True once an instance has served the call, or the caller ends it for its own
+    This becomes False once an instance has served the call, or the caller ends it for its own
     reasons.
     """
     needs_finish = True
@@ -145,10 +105,8 @@ class BalancedCall(ABC, Generic[_R]):
     """The state of the retries, which ``failover`` creates on its first use."""
     _recorder: CallRecorder | None = None
     """The call's report and access log entry, or None if nobody has asked for either."""
-    _result: _R | BaseException | None = None
-    """The response or the error that the caller gets if no further attempt succeeds."""
-    _is_result_a_response = False
-    """Whether ``_result`` is an instance's response, or an exception that carries one."""
+    _kept_result: KeptResult[_R] | None = None
+    """The value of ``kept_result``, which is created on its first use."""
 
     def __init__(
         self, router: CallRouter, route: Route, method: str, can_resend: bool, timeout_s: float
@@ -175,7 +133,7 @@ class BalancedCall(ABC, Generic[_R]):
         # risk comes from spreading the calls over several instances, which leaves connections idle.
         self.checks_age = not self._has_retries and len(service.pool.serving) > 1
         if settings.key is not None and self.key is None:
-            self.key = self._affinity_key(settings.key)
+            self.key = self.affinity_key(settings.key)
 
         # Mark the service as being in use, so that the client keeps watching it.
         service.idle_s = 0.0
@@ -185,7 +143,7 @@ class BalancedCall(ABC, Generic[_R]):
 
         wants_report = observers or collected.get() or log.logger.isEnabledFor(DEBUG)
         # A level of 0 is unset. The access log does not inherit the level of the root logger.
-        wants_access_log = access_log.form or 0 < access_log.logger.level <= INFO
+        wants_access_log = access_log.stderr_format or 0 < access_log.logger.level <= INFO
         if wants_report or wants_access_log:
             recorder = CallRecorder()
             if wants_report:
@@ -196,83 +154,7 @@ class BalancedCall(ABC, Generic[_R]):
                 recorder.entry = access_log.AccessEntry(service.name, *self.method_and_target())
             self._recorder = recorder
 
-    # The methods with which an adapter describes its library
-
-    @abstractmethod
-    def headers(self) -> HeaderItems:
-        """Return the request's headers or metadata."""
-
-    @abstractmethod
-    def target(self) -> str:
-        """Return the request's path and query, as they are sent."""
-
-    def method_and_target(self) -> tuple[str, str]:
-        """Return the arguments of ``route_of``."""
-        method = GRPC if self.is_grpc else self.method
-        return method, self.target()
-
-    def body(self) -> Any:
-        """Return the value of ``CallRequest.body``."""
-        return None
-
-    def may_repeat(self) -> bool:
-        """Return True if the request is idempotent, although its method is not."""
-        if values_in(self.headers(), "idempotency-key"):
-            return True
-
-        globs = self.settings.idempotent
-        if globs is None:
-            return False
-        path = self.target().partition("?")[0] or "/"
-        return globs.match(f"{self.method} {path}") is not None
-
-    @abstractmethod
-    def classify(self, error: Exception) -> Outcome:
-        """Return the outcome of an attempt that raised an exception."""
-
-    @abstractmethod
-    def is_timeout(self, error: Exception) -> bool:
-        """Return True if the request was sent, and the instance did not respond in time."""
-
-    def is_refusal(self, error: Exception) -> bool:
-        """Return True if an attempt was not sent because its connection was refused."""
-        return refusals.is_refused_connection(error)
-
-    def is_pool_full(self, _error: Exception, /) -> bool:
-        """Return True if an attempt has failed while it waited for a free connection."""
-        return False
-
-    def is_response(self, _error: Exception, /) -> bool:
-        """Return True if the exception carries the instance's response, as gRPC's errors do."""
-        return False
-
-    def retry_at_s(self, _error: Exception, /) -> float | None:
-        """Return the value of ``Failure.retry_at_s`` for an exception that is a response."""
-        return None
-
-    def name_of(self, error: BaseException) -> str:
-        return type(error).__name__
-
-    def has_open_body(self, _response: _R, /) -> bool:
-        """Return True if a part of the response body has yet to be received."""
-        return False
-
-    def follow(self, response: _R, body: OpenBody, /) -> None:
-        """Make a response with an open body report its reads and its end to ``body``."""
-        raise NotImplementedError
-
-    @abstractmethod
-    def no_instance(self, why: str) -> Exception:
-        """Build the client library's exception for a call that reached no instance."""
-
     # The steps
-
-    def _affinity_key(self, source: str | KeyFunction) -> AffinityKey | None:
-        if isinstance(source, str):
-            return caller_key() if source == CALLER_KEY else key_in(self.headers(), source)
-        headers = {text_of(name).lower(): text_of(value) for name, value in self.headers()}
-        path, _, query = self.target().partition("?")
-        return source(CallRequest(self.method, path, query, headers, self.body()))
 
     def first(self) -> Step:
         """Return the first step, which normally is the instance that the policy picks."""
@@ -281,16 +163,19 @@ class BalancedCall(ABC, Generic[_R]):
             if self.needs_tls:
                 # Avoid the instances without TLS. A key keeps its usual instance if that has TLS.
                 without_tls = self.route.tls_picker.avoided(pool)
-                if without_tls and (self.key is None or pool.pick(self.key).id in without_tls):
-                    return pool.pick_except((), self.key, avoided=without_tls)
+                if without_tls:
+                    key_has_tls = self.key is not None and pool.pick(self.key).id not in without_tls
+                    if not key_has_tls:
+                        return pool.pick_except((), self.key, avoided=without_tls)
             if self.key is not None:
                 return pool.pick(self.key)
             picked = pool.pick_now()
         except NoInstance as error:
             return self._after_no_instance(error)
 
-        # The instance has failed recently, and this call would have no second attempt.
-        if picked.skips and not self._has_retries:
+        # A call without a second attempt is safer on an instance that has not failed recently.
+        has_failed_recently = picked.calls_left_to_avoid > 0
+        if has_failed_recently and not self._has_retries:
             return pool.safer_than(picked)
         return picked
 
@@ -305,15 +190,16 @@ class BalancedCall(ABC, Generic[_R]):
             self._recorder.note_failed_pick(service, self.name_of(cause))
 
         problem = "" if cause is error else f"Cannot resolve {service.name!r}. "
-        self._result = self.no_instance(f"{problem}{cause}")
-        self._result.__cause__ = cause
+        library_error = self.no_instance(f"{problem}{cause}")
+        library_error.__cause__ = cause
+        self.kept_result.value = library_error
         return self.next_step()
 
     def pick_of(self, version: str) -> TrackedEndpoint | None:
         """Pick an instance of one version, or return None if it has none that gets calls."""
         pool = self.route.service.pool
         picked = pool.pick_of(version, self._without_tls())
-        if picked is None or not picked.skips or self._has_retries:
+        if picked is None or not picked.calls_left_to_avoid or self._has_retries:
             return picked
         safer = pool.safer_than(picked)
         return safer if safer.instance.version == version else picked
@@ -329,7 +215,7 @@ class BalancedCall(ABC, Generic[_R]):
 
     def next_step(self) -> Step:
         """Return the step after a failure or a wait."""
-        self.failover.state.ends_s = self.ends_s
+        self.failover.state.ends_at_s = self.ends_s
         step = self.failover.next_step(self.last_resorts())
         self.limit_to_time_left()
         if isinstance(step, Return):
@@ -340,31 +226,18 @@ class BalancedCall(ABC, Generic[_R]):
         """Record why the call gives up, in its report and in a note on its error."""
         if self._recorder is not None:
             self._recorder.note_gave_up(step.why)
-        if isinstance(self._result, Exception) and self.route.service.is_ready:
-            notes = " ".join(self._notes_on_settings(step))
-            self._result.add_note(
-                f"Waypost made no further attempt, because {step.why}. {notes}".strip()
-            )
 
-    def _notes_on_settings(self, step: Return) -> Iterator[str]:
-        """Name the settings that have played a part, which the caller's own code does not show."""
-        settings = self.settings
-        state = self.failover.state
+        result = self.kept_result.value
         service = self.route.service
-
-        applied: list[str] = []
-        if any(failure.kind == "attempt_timeout" for failure in state.failures):
-            applied.append("attempt_timeout")
-        if monotonic() - self.began_s >= _TIMER_ACCURACY * settings.deadline_s:
-            applied.append("deadline")
-        if state.waited_s > 0 or step is EARLIER_WAIT:
-            applied.append("wait")
-        for name in applied:
-            yield f"The setting {name} is {settings.values[name]:g} s."
-
-        has_never_had_instance = not service.pool.has_been_emptied and not self.tried
-        if has_never_had_instance and not state.waited_s:
-            yield "To wait for a service's first instance, set wait in its call settings."
+        if isinstance(result, Exception) and service.is_ready:
+            note = note_on_giving_up(
+                step,
+                self.settings,
+                self.failover.state,
+                elapsed_s=monotonic() - self.began_s,
+                has_had_instance=service.pool.has_been_emptied or bool(self.tried),
+            )
+            result.add_note(note)
 
     def limit_to_time_left(self) -> None:
         """Set ``limit_s`` for the next attempt, so that it ends no later than the call."""
@@ -392,21 +265,32 @@ class BalancedCall(ABC, Generic[_R]):
             )
         return self._failover
 
+    @property
+    def kept_result(self) -> KeptResult[_R]:
+        """The response or the error that the caller gets if no further attempt succeeds."""
+        if self._kept_result is None:
+            self._kept_result = KeptResult()
+        return self._kept_result
+
     def result(self) -> _R:
         """Return the response or raise the error of a call that has failed."""
-        assert self._result is not None
-        if isinstance(self._result, BaseException):
-            raise self._result
-        return self._result
+        kept = self.kept_result
+        assert kept.value is not None
+        if isinstance(kept.value, BaseException):
+            raise kept.value
+        return kept.value
 
     def finish(self) -> None:
         """Count the call if it has failed, and publish its report if it has one."""
-        self._result = None  # An error's traceback refers to this object.
-        if not self.is_unharmed:
+        kept = self._kept_result
+        if kept is not None:
+            kept.value = None  # Break the cycle from an error's traceback to this call.
+        if self.counts_as_failed:
             self.route.service.count_failed_call("failed" if self.tried else "no_instance")
 
         if self._recorder is not None:
-            self._recorder.finish(self.began_s, prefers_response=self._is_result_a_response)
+            has_response = kept is not None and kept.is_response
+            self._recorder.finish(self.began_s, prefers_response=has_response)
 
     # The attempts
 
@@ -451,13 +335,14 @@ class BalancedCall(ABC, Generic[_R]):
         started: StartedCall,
         outcome: Outcome | None,
         status: str = "",
-        error: str = "",
+        error_name: str = "",
         *,
         has_response: bool = False,
     ) -> None:
         """Record the outcome of an attempt, which is None if the caller stopped waiting.
 
-        ``status`` is for the traffic report, and ``error`` for the report of the call.
+        ``status`` goes into the traffic report for the registry. ``error_name`` goes into the
+        call's own report, and into the access log if there is no status.
         """
         service = started.service
         request = self.method_and_target() if status in FAILURES else None
@@ -479,21 +364,22 @@ class BalancedCall(ABC, Generic[_R]):
         if outcome in FINAL_OUTCOMES:
             self._note_served(started)
         if self._recorder is not None:
-            self._recorder.end_attempt(started, error, logged_status=status or error)
+            self._recorder.end_attempt(started, error_name, logged_status=status or error_name)
 
     def abandon(self, started: StartedCall, outcome: Outcome | None = None) -> None:
         """End the call, because the caller has stopped waiting. The pool learns the ``outcome``."""
         self.end(started, outcome, CANCELED, "abandoned")
         # A long poll is expected to stay open, and a caller that stops early has probably lost
         # interest. Any other caller has given up on a slow service, so its call has failed.
-        self.is_unharmed = started.is_long_poll or monotonic() - self.began_s < PATIENCE_S
+        is_harmless = started.is_long_poll or monotonic() - self.began_s < PATIENCE_S
+        self.counts_as_failed = not is_harmless
 
-    def release(self, started: StartedCall, error: str) -> None:
+    def release(self, started: StartedCall, error_name: str) -> None:
         """End an attempt without recording it as a success or a failure of the instance."""
         started.service.release(started, is_timed=self.is_timed)
         if self._recorder is not None:
-            logged_status = CANCELED if error == "abandoned" else error
-            self._recorder.end_attempt(started, error, logged_status)
+            logged_status = CANCELED if error_name == "abandoned" else error_name
+            self._recorder.end_attempt(started, error_name, logged_status)
 
     def forget(self, started: StartedCall) -> None:
         """End an attempt that says nothing new about its instance, without counting it."""
@@ -514,7 +400,15 @@ class BalancedCall(ABC, Generic[_R]):
     # Attempts that got a response
 
     def after_response(self, started: StartedCall, response: _R, /) -> Step | None:
-        """Record a response. Return the next step, or None if the caller gets this response."""
+        """Record a response. Return the next step, or None if the caller gets this response.
+
+        If the instance has served the call, the attempt ends in one of three ways:
+
+        1. The body is still arriving. ``OpenBody`` ends the attempt when it has been read.
+        2. The call is one of many fast successes. The traffic report counts it, but the pool and
+           the retry budget are skipped to save time.
+        3. Otherwise, ``end`` records everything.
+        """
         endpoint = started.endpoint
         code = getattr(response, self.status_field, 200)
         now_s = monotonic()
@@ -529,19 +423,19 @@ class BalancedCall(ABC, Generic[_R]):
                 return self._after_failure_code(started, response, code, outcome)
 
         # The instance has served the call.
-        self.is_unharmed = True
+        self.counts_as_failed = False
         recorder = self._recorder
-        is_ordinary = recorder is None and self._failover is None
-        self.needs_finish = not is_ordinary
+        self.needs_finish = recorder is not None or self._failover is not None
         if recorder is not None:
             is_http = self.status_field and not self.is_grpc
             recorder.note_final_status(str(code) if is_http else "OK")
 
-        # After a fast success, an instance needs no further statistics for ``KNOWN_S``. A call
-        # takes that shortcut only if it has had no failure, and nobody records it.
-        may_skip_statistics = is_ordinary and now_s <= endpoint.known_until_s
+        # The pool needs no statistics for a moment after each fast success of an instance. A call
+        # that has had a failure, or that has a recorder, records them anyway.
+        may_skip_statistics = not self.needs_finish and now_s <= endpoint.skip_recording_until_s
         status = status_of_http(code) if code >= 300 else ""
-        if self.has_open_body(response):  # The attempt stays open until the body has been read.
+
+        if self.has_open_body(response):  # Case 1
             if not may_skip_statistics:
                 self._note_served(started)
             report = recorder.complete_attempt_report(started, "") if recorder else None
@@ -549,11 +443,13 @@ class BalancedCall(ABC, Generic[_R]):
             request = self.method_and_target()
             body = OpenBody(self.route, started, outcome, status, report, request, entry)
             self.follow(response, body)
-        elif may_skip_statistics and not status and now_s - self.began_s <= KNOWN_S:
-            # This is another fast success, so only the traffic report counts it.
+            return None
+
+        is_fast_success = not status and now_s - self.began_s <= FAST_CALL_S
+        if may_skip_statistics and is_fast_success:  # Case 2
             started.stop()
             started.service.traffic.count(started, outcome, int(now_s * 1e9) - started.began_ns, "")
-        else:
+        else:  # Case 3
             self.end(started, outcome, status)
         return None
 
@@ -580,18 +476,24 @@ class BalancedCall(ABC, Generic[_R]):
 
         step = self.next_step()
         is_open = self.has_open_body(response)
-        if not isinstance(step, Return):
-            if not is_open:
-                self._result = response
-                self._is_result_a_response = True
-            return step
+        has_given_up = isinstance(step, Return)
+        if has_given_up:  # No retry follows, so the caller gets this response.
+            if is_open:
+                self._count_reading_as_in_flight(started, response)
+            return None
 
-        if is_open:
-            # The attempt has ended, but the caller has yet to read the body. Count that as a call
-            # in flight, because the connections of an idle instance may be closed.
-            reading = started.service.begin(started.endpoint)
-            self.follow(response, OpenBody(self.route, reading, outcome=None))
-        return None
+        if not is_open:
+            self.kept_result.keep_response(response)
+        return step
+
+    def _count_reading_as_in_flight(self, ended: StartedCall, response: _R) -> None:
+        """Keep an instance's connections open until the caller has read an ended attempt's body.
+
+        The connections of an instance without calls in flight may be closed. The reading therefore
+        counts as a call of its own, which has no outcome.
+        """
+        reading = ended.service.begin(ended.endpoint)
+        self.follow(response, OpenBody(self.route, reading, outcome=None))
 
     # Attempts that raised an exception
 
@@ -599,7 +501,7 @@ class BalancedCall(ABC, Generic[_R]):
         """Record the exception that an attempt raised, and return the next step."""
         if not isinstance(error, Exception):  # The caller was canceled or interrupted.
             self.abandon(started)
-            self._result = error
+            self.kept_result.value = error
             return _ENDED_BY_CALLER
 
         if has_mutual_tls(started.instance) and refusals.is_refused_certificate(error):
@@ -619,8 +521,8 @@ class BalancedCall(ABC, Generic[_R]):
         else:  # The error arose in the caller, and says nothing about the instance.
             self.release(started, self.name_of(error))
 
-        self.is_unharmed = True
-        self._result = error
+        self.counts_as_failed = False
+        self.kept_result.value = error
         return _ENDED_BY_CALLER
 
     def _after_refused_certificate(self, started: StartedCall, error: Exception) -> Step:
@@ -634,42 +536,23 @@ class BalancedCall(ABC, Generic[_R]):
             started, error, outcome, self.kind_of(error, outcome, elapsed_s=0)
         )
 
-    def kind_of(self, error: Exception, outcome: Outcome, elapsed_s: float) -> FailureKind:
-        """Return the kind of failure that an exception is for the retry rule."""
-        if outcome == "failed_before_sending":
-            return "refused" if self.is_refusal(error) else "unsent"
-        if self.is_timeout(error):
-            return "attempt_timeout" if self._is_attempt_timeout(elapsed_s) else "timeout"
-        return "status" if self.is_response(error) else "reset"
-
-    def _is_attempt_timeout(self, elapsed_s: float) -> bool:
-        """Return True if ``attempt_timeout`` has expired, and the caller's read timeout has not.
-
-        Libraries raise the same error for both timeouts, so only the elapsed time shows the cause.
-        """
-        longest_expired_timeout_s = elapsed_s / _TIMER_ACCURACY
-        has_attempt_expired = self.settings.attempt_timeout_s <= longest_expired_timeout_s
-        has_read_expired = (self.read_timeout_s or inf) <= longest_expired_timeout_s
-        return has_attempt_expired and not has_read_expired
-
     def after_failure(
         self, started: StartedCall, error: Exception, outcome: Outcome, kind: FailureKind
     ) -> Step:
         """Record an exception that counts against the instance, and return the next step."""
         endpoint = started.endpoint
-        instance = started.instance
-        is_status = kind == "status"
-        name = self.name_of(error)
-        retry_at_s = self.retry_at_s(error) if is_status else None
+        has_response = kind == "status"  # The error carries a response with a failing status.
+        error_name = self.name_of(error)  # If the error is a response, this is its status.
+        retry_at_s = self.retry_at_s(error) if has_response else None
         failure = Failure(
-            kind, endpoint.id, retry_at_s=retry_at_s, is_rate_limit=name in RATE_LIMITS
+            kind, endpoint.id, retry_at_s=retry_at_s, is_rate_limit=error_name in RATE_LIMITS
         )
 
         if kind == "refused" and failure in self.failover.state.failures:
             self.forget(started)  # A waiting call connects many times, which is only one failure.
         else:
-            status = self._status_of_failure(error, kind, name)
-            self.end(started, outcome, status, name, has_response=is_status)
+            status = self.status_of_failure(error, kind, error_name)
+            self.end(started, outcome, status, error_name, has_response=has_response)
 
         is_reset = kind == "reset"
         if is_reset:
@@ -678,27 +561,9 @@ class BalancedCall(ABC, Generic[_R]):
         if is_reset or could_not_connect:
             started.service.note_failed_connection(endpoint, is_reset=is_reset)
 
-        # A 429 with its ``Retry-After`` is more useful than the refused connection of its retry.
-        keeps_response = self._is_result_a_response and kind in UNSENT_KINDS
-        if not keeps_response:
-            self._result = error
-            self._is_result_a_response = is_status
-            error.add_note(
-                f"Waypost tried these instances of {started.service.name}: "
-                f"{', '.join(dict.fromkeys(self.tried))}. This error is from the attempt at "
-                f"{join_host_port(instance.host, instance.port)}."
-            )
-
+        self.kept_result.keep_failure(error, kind, started, self.tried)
         self.failover.add(started, failure)
         return self.next_step()
-
-    def _status_of_failure(self, error: Exception, kind: FailureKind, name: str) -> str:
-        """Return the status under which the traffic report counts an exception with a name."""
-        if kind in UNSENT_KINDS:
-            return CONNECT
-        if self.is_response(error):
-            return name
-        return RESET if kind == "reset" else TIMEOUT
 
 
 def shorter(timeout_s: float | None, limit_s: float) -> float | None:

@@ -1,18 +1,23 @@
 """Collects the facts for ``retries.decide``, and finds the instance for a retry.
 
 Only a call whose first attempt has failed, or has found no instance, needs this module.
+
+An instance is *untried* if the call has not used it yet, or has used it only before it restarted on
+another port. An *avoided* instance gets a retry only if no other untried instance is left.
 """
 
 from time import monotonic
-from typing import Final, NamedTuple
+from typing import Final
 
 from waypost._balance.affinity import AffinityKey
+from waypost._balance.budget import RetryVerdict
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.retries import (
     NO_OTHER_INSTANCE,
     UNSENT_KINDS,
     CallState,
     Failure,
+    FailureKind,
     Retry,
     Return,
     ServiceState,
@@ -27,14 +32,6 @@ from waypost.model import InstanceId
 Step = TrackedEndpoint | Wait | Return
 """The instance for the next attempt, or another decision."""
 _NO_IDS: Final = frozenset[InstanceId]()
-
-
-class _BudgetVerdict(NamedTuple):
-    """What the service's retry budget says about retrying the latest attempt."""
-
-    allows_retry: bool
-    avoided: frozenset[InstanceId] = _NO_IDS
-    """The instances that the retry should use only if no other is left."""
 
 
 class Failover:
@@ -71,8 +68,8 @@ class Failover:
         if self._sent_attempt is not None:
             self._route.budget.note_failure(started.endpoint, failure.kind, monotonic())
 
-    def next_step(self, last_resorts: frozenset[InstanceId]) -> Step:
-        """Decide how the call continues. It avoids the instances in ``last_resorts``."""
+    def next_step(self, avoided: frozenset[InstanceId]) -> Step:
+        """Decide how the call continues. The retry budget may add instances to ``avoided``."""
         now_s = monotonic()
         serving = self._route.service.pool.serving
         untried = [endpoint for endpoint in serving if self._is_untried(endpoint)]
@@ -81,16 +78,14 @@ class Failover:
         service = ServiceState(
             instance_ids=[endpoint.id for endpoint in serving],
             has_untried=bool(untried),
-            has_budget=verdict.allows_retry,
+            has_budget=verdict.is_allowed,
             emptied_at_s=self._emptied_at_s(now_s),
             first_wait_at_s=self._route.first_wait_at_s,
         )
         decision = decide(self.state, service, now_s)
 
         if isinstance(decision, Retry):
-            tried = {endpoint.id for endpoint in self._tried_ports}
-            tried -= {endpoint.id for endpoint in untried}  # Some have restarted under the same id.
-            return self._retry(decision, tried, last_resorts | verdict.avoided, now_s)
+            return self._retry(decision, self._tried_ids(untried), avoided | verdict.avoided, now_s)
         if isinstance(decision, Wait):
             self._note_wait(decision, now_s)
         return decision
@@ -98,6 +93,14 @@ class Failover:
     def _is_untried(self, endpoint: TrackedEndpoint) -> bool:
         """Return True if the call has not tried an instance, or only on a previous port."""
         return self._tried_ports.get(endpoint) != endpoint.instance.port
+
+    def _tried_ids(self, untried: list[TrackedEndpoint]) -> set[InstanceId]:
+        """Return the ids of the instances that the retry must not use.
+
+        An instance that has restarted since its attempt keeps its id, but is in ``untried`` again.
+        """
+        attempted_ids = {endpoint.id for endpoint in self._tried_ports}
+        return attempted_ids - {endpoint.id for endpoint in untried}
 
     def _emptied_at_s(self, now_s: float) -> float:
         """Return the time at which the service lost its last instance, for ``decide``.
@@ -110,12 +113,12 @@ class Failover:
             return now_s
         return pool.emptied_ns / 1e9
 
-    def _consult_budget(self, untried: list[TrackedEndpoint], now_s: float) -> _BudgetVerdict:
+    def _consult_budget(self, untried: list[TrackedEndpoint], now_s: float) -> RetryVerdict:
         """Ask the retry budget whether the call may be retried, and which instances to avoid."""
         if self._sent_attempt is None:  # The attempt has added no load, so its retry is free.
-            return _BudgetVerdict(allows_retry=True)
+            return RetryVerdict(is_allowed=True)
         if not self.state.is_idempotent:  # ``decide`` ends this call without looking at the budget.
-            return _BudgetVerdict(allows_retry=True)
+            return RetryVerdict(is_allowed=True)
 
         # The budget checks whether most of the instances that the retry may use are failing. The
         # suspect instances that the retry will avoid must not count as working alternatives.
@@ -125,15 +128,18 @@ class Failover:
 
         kind = self.state.failures[-1].kind
         began_s = self._sent_attempt.began_ns / 1e9
-        failing = self._route.budget.to_avoid(candidates, kind, began_s, now_s)
-        if failing is not None:
-            return _BudgetVerdict(allows_retry=True, avoided=failing | suspects)
+        verdict = self._route.budget.judge_retry(candidates, kind, began_s, now_s)
+        if verdict.is_allowed:
+            return RetryVerdict(is_allowed=True, avoided=verdict.avoided | suspects)
+        return RetryVerdict(is_allowed=self._may_retry_despite_budget(kind))
 
-        # The budget has refused. However, a call that was allowed to retry one failing status keeps
-        # that permission for its further errors. The permission does not extend to a timeout,
-        # because the budget judges timeouts separately from errors.
-        has_earlier_permission = self._has_retried_status and kind != "attempt_timeout"
-        return _BudgetVerdict(allows_retry=has_earlier_permission)
+    def _may_retry_despite_budget(self, kind: FailureKind) -> bool:
+        """Return True if an earlier retry of this call covers a retry that the budget refuses.
+
+        Once the budget has let a call retry a status such as 503, the call may use its remaining
+        attempts for further errors. Timeouts are not covered, as the budget judges them separately.
+        """
+        return self._has_retried_status and kind != "attempt_timeout"
 
     def _retry(
         self, retry: Retry, tried: set[InstanceId], avoided: frozenset[InstanceId], now_s: float
@@ -155,17 +161,23 @@ class Failover:
         return endpoint
 
     def _note_wait(self, wait: Wait, now_s: float) -> None:
-        state = self.state
-        route = self._route
         if wait.subject == "registry":
-            state.has_waited_for_registry = True
+            self.state.has_waited_for_registry = True
         elif wait.subject == "instance":
-            if not self._wait_began_s:
-                self._wait_began_s = now_s
-            # Add the planned time, so that the wait ends even if a test has stopped the clock.
-            state.waited_s = max(state.waited_s, now_s - self._wait_began_s) + wait.seconds
-            route.first_wait_at_s = min(route.first_wait_at_s, now_s)
-            self._tried_ports.clear()  # After the wait, every instance deserves another attempt.
+            self._note_wait_for_instance(wait.seconds, now_s)
+
+    def _note_wait_for_instance(self, pause_s: float, now_s: float) -> None:
+        # Update how long this call will have waited after the pause. The total never falls below
+        # the sum of the pauses, so that the wait ends even if a test has stopped the clock.
+        if not self._wait_began_s:
+            self._wait_began_s = now_s
+        self.state.waited_s = max(self.state.waited_s, now_s - self._wait_began_s) + pause_s
+
+        # All calls to the service share the route. It remembers when the first of them began to
+        # wait, so that later calls fail at once if that wait has already expired.
+        self._route.first_wait_at_s = min(self._route.first_wait_at_s, now_s)
+
+        self._tried_ports.clear()  # After the wait, every instance deserves another attempt.
 
 
 def _suspects_to_avoid(untried: list[TrackedEndpoint]) -> frozenset[InstanceId]:

@@ -1,17 +1,27 @@
 """Connection pools for the individual instances of a service, and the limits on their number.
 
-A pool is closed when its instance is draining or gone, when it has not been used for a while, or
-when its service or the process has too many. It is never closed while it has a call in flight. A
-client closes only its own pools, during its calls, because they may belong to an event loop.
+Each HTTP or gRPC client has one ``InstancePools``, with this structure::
 
-There are two limits. Each service may have a certain number of pools, and all HTTP clients of the
-process together may have a certain number of connections. Each client has one ``InstancePools``.
+    InstancePools
+        _ServicePools    one for each service
+            _Entry       one for each pair of a target and a destination; it holds one pool
+        _Shortcut        one for each target; it caches the entry that the target used last
 
-Pools are also keyed by destination, because a connection is verified for only one name.
+A *target* is what a call asks for: an instance, and the name and the port in the caller's URL. A
+*destination* is how to connect for it: the address, the name that TLS verifies, and so on. A target
+gets a new destination if the instance registers another port, or the certificate is renewed.
+
+A pool is closed for one of these reasons, but never while it has a call in flight:
+
+1. Its instance is draining or gone.
+2. It has not been used for ``UNUSED_S``.
+3. Its service has more pools than ``POOLS_BASE`` plus twice its recent peak of calls in flight.
+4. The client has more connections than the process allows it (see ``connection_budget``).
+
+Reasons 2 to 4 leave each service at least ``POOLS_MIN`` pools. A client closes only its own pools,
+and only during its calls, because the pools may belong to an event loop.
 """
 
-import os
-import sys
 import threading
 import weakref
 from collections.abc import Callable, Sequence
@@ -19,6 +29,7 @@ from time import monotonic
 from typing import Final, Generic, TypeVar
 
 from waypost._balance.endpoint import TrackedEndpoint
+from waypost._calls.connection_budget import ConnectionBudget
 from waypost._calls.mutual_tls import secured
 from waypost._client.consumer.service import LiveService
 from waypost._os.rng import random
@@ -38,42 +49,20 @@ of that subset per second. Each replacement leaves an unused pool behind.
 """
 POOLS_MIN: Final = 4
 """The number of pools that a service keeps despite all limits, so that rare calls find one."""
-POOLS_MAX: Final = 128
-"""The base of the limit on a service's pools, which is ``POOLS_MAX + 2 * calls in flight``.
+POOLS_BASE: Final = 128
+"""The base of the limit on a service's pools, which is ``POOLS_BASE + 2 * calls in flight``.
 
 That limit is larger than a working set, so the pools of its instances stay open.
 """
 _CONNECTIONS_MAX: Final = 10
 """The most connections that a pool is assumed to keep, which is the default of requests."""
-_GUARANTEED_FRACTION: Final = 0.25
-"""Each client may keep this fraction of ``limit / clients``, even if the others use up the limit.
-
-With a limit of 512 connections and 8 clients, for example, each may keep 16. The fraction is small
-because the process then exceeds its limit: a client closes pools only while it makes calls.
-"""
-_connections_by_client: Final[dict[int, int]] = {}
-"""The connections that count toward the process's limit, by the id of their ``InstancePools``."""
+_process_budget: Final = ConnectionBudget()
 _P = TypeVar("_P")
 _Target = tuple[TrackedEndpoint, str, WantedPort, bool, str]
 """What a call connects to: the endpoint, name, port, needs_tls and server_name passed to ``of``.
 
 It is a plain tuple because every request builds one, and it is only used as a key.
 """
-
-
-def connections_max() -> int:
-    """Return the limit for all clients of the process, which is half of its open-file limit."""
-    files = -1 if sys.platform == "win32" else os.sysconf("SC_OPEN_MAX")
-    return files // 2 if files > 0 else sys.maxsize
-
-
-def _connections_allowed(own_count: int) -> float:
-    """Return the part of the process's limit for a client that has ``own_count`` connections."""
-    limit = connections_max()
-    counts = _connections_by_client.copy().values()  # Other threads may change the dict.
-    used_by_others = sum(counts) - own_count
-    guaranteed = _GUARANTEED_FRACTION * limit / len(counts)
-    return max(limit - used_by_others, guaranteed)
 
 
 class _Entry(Generic[_P]):
@@ -91,26 +80,29 @@ class _Entry(Generic[_P]):
         """An estimate of the pool's size, from the most calls that its instance had at once."""
 
 
-class _Group(Generic[_P]):
+class _ServicePools(Generic[_P]):
     """The pools of one service, and its recent peak of calls in flight.
 
     The limit on the pools follows the peak instead of the current number of calls, so that the
-    pools last from one burst of calls to the next. The service counts as busy while it has more
-    than half of ``peak_in_flight``. Once it has not been busy for ``UNUSED_S``, the peak is reset.
+    pools last from one burst of calls to the next. The service is *near its peak* while it has more
+    than half of ``peak_in_flight``. If it has not been for ``UNUSED_S``, the peak is reset.
     """
 
     def __init__(self) -> None:
         self.entries: dict[tuple[_Target, Destination], _Entry[_P]] = {}
         self.peak_in_flight = 0
-        self.last_busy_s = 0.0
+        self.last_near_peak_s = 0.0
 
     def reset_old_peak(self, in_flight: int, cutoff_s: float) -> None:
-        """Lower the peak to ``in_flight`` if the service was last busy before ``cutoff_s``."""
-        if self.last_busy_s < cutoff_s:
+        """Reset the peak to ``in_flight`` if the service was last near it before ``cutoff_s``."""
+        if self.last_near_peak_s < cutoff_s:
             self.peak_in_flight = in_flight
 
     def pools_max(self) -> int:
-        return POOLS_MAX + 2 * self.peak_in_flight
+        return POOLS_BASE + 2 * self.peak_in_flight
+
+    def has_more_than_minimum(self) -> bool:
+        return len(self.entries) > POOLS_MIN
 
     def count_connections(self) -> int:
         """Return the number of connections that count toward the process's limit."""
@@ -122,7 +114,7 @@ class _Shortcut(Generic[_P]):
     """The pool that a target has used last. It is valid for one registration and certificate."""
 
     def __init__(
-        self, instance: Instance, certificate: object, entry: _Entry[_P], group: _Group[_P]
+        self, instance: Instance, certificate: object, entry: _Entry[_P], group: _ServicePools[_P]
     ) -> None:
         self.instance = instance
         self.certificate = certificate
@@ -141,7 +133,7 @@ class InstancePools(Generic[_P]):
         """Start without pools. By default, a pool is busy while its instance has any call."""
         self._make = make
         self._is_busy = is_busy
-        self._groups: dict[LiveService, _Group[_P]] = {}
+        self._groups: dict[LiveService, _ServicePools[_P]] = {}
         self._shortcuts: dict[_Target, _Shortcut[_P]] = {}
         """A cache with which most calls find their pool without taking the lock."""
         self._lock = threading.Lock()
@@ -149,7 +141,7 @@ class InstancePools(Generic[_P]):
         self._has_grown = False
         """Whether a pool was added since the limits were last applied."""
         # A client that is garbage collected must no longer count toward the process's limit.
-        weakref.finalize(self, _connections_by_client.pop, id(self), None)
+        weakref.finalize(self, _process_budget.remove, id(self))
 
     def of(
         self,
@@ -175,7 +167,7 @@ class InstancePools(Generic[_P]):
             destination = secured(destination, instance, service)
             key = target, destination
             with self._lock:
-                group = self._groups.setdefault(service, _Group())
+                group = self._groups.setdefault(service, _ServicePools())
                 if key not in group.entries:
                     pool = self._make(instance, destination)
                     group.entries[key] = _Entry(pool, endpoint, target, destination)
@@ -191,9 +183,9 @@ class InstancePools(Generic[_P]):
             entry.connections = min(endpoint.in_flight, _CONNECTIONS_MAX)
 
         group = shortcut.group
-        is_service_busy = 2 * service.in_flight > group.peak_in_flight
-        if is_service_busy:
-            group.last_busy_s = now_s
+        is_near_peak = 2 * service.in_flight > group.peak_in_flight
+        if is_near_peak:
+            group.last_near_peak_s = now_s
             if service.in_flight > group.peak_in_flight:  # noqa: PLR1730 (``max`` is slower)
                 group.peak_in_flight = service.in_flight
         return entry.pool
@@ -218,7 +210,7 @@ class InstancePools(Generic[_P]):
             groups = self._groups
             self._groups = {}
             self._shortcuts = {}
-            _connections_by_client.pop(id(self), None)
+            _process_budget.remove(id(self))
         return [entry.pool for group in groups.values() for entry in group.entries.values()]
 
     def _take_expired(self, cutoff_s: float, taken: list[_P]) -> None:
@@ -226,10 +218,11 @@ class InstancePools(Generic[_P]):
         for service, group in list(self._groups.items()):
             for entry in sorted(group.entries.values(), key=lambda entry: entry.used_s):
                 endpoint = entry.endpoint
-                is_gone = service.is_released or service.pool.find(endpoint.id) is not endpoint
-                # A server that is stopping may take an open connection for a request, and wait.
+                is_gone = _is_gone(endpoint, service)
+                # A server that is stopping may mistake an idle connection for a pending request,
+                # and delay its exit.
                 is_draining = endpoint.record.health == "draining"
-                is_unused = entry.used_s < cutoff_s and len(group.entries) > POOLS_MIN
+                is_unused = entry.used_s < cutoff_s and group.has_more_than_minimum()
                 if is_gone or is_draining or is_unused:
                     self._take(group, entry, taken)
 
@@ -239,15 +232,14 @@ class InstancePools(Generic[_P]):
 
     def _take_surplus(self, taken: list[_P]) -> None:
         """Take pools until both limits hold, beginning with the service that has the most pools."""
-        groups = [group for group in self._groups.values() if len(group.entries) > POOLS_MIN]
+        groups = [group for group in self._groups.values() if group.has_more_than_minimum()]
         if not groups:
-            _connections_by_client.pop(id(self), None)
+            _process_budget.remove(id(self))
             return
 
-        # Publish the count first, because the allowance is computed from those of all clients.
         connections = sum(group.count_connections() for group in groups)
-        _connections_by_client[id(self)] = connections
-        connections_allowed = _connections_allowed(connections)
+        _process_budget.record(id(self), connections)
+        connections_allowed = _process_budget.allowance(connections)
 
         for group in sorted(groups, key=lambda group: -len(group.entries)):
             candidates = list(group.entries.values())
@@ -255,7 +247,7 @@ class InstancePools(Generic[_P]):
 
             # Apply the process's limit on connections.
             while (
-                candidates and connections > connections_allowed and len(group.entries) > POOLS_MIN
+                candidates and connections > connections_allowed and group.has_more_than_minimum()
             ):
                 connections -= self._take_random(group, candidates, taken)
 
@@ -263,9 +255,11 @@ class InstancePools(Generic[_P]):
             while candidates and len(group.entries) > pools_max:
                 connections -= self._take_random(group, candidates, taken)
 
-        _connections_by_client[id(self)] = max(connections, 0)
+        _process_budget.record(id(self), max(connections, 0))
 
-    def _take_random(self, group: _Group[_P], candidates: list[_Entry[_P]], taken: list[_P]) -> int:
+    def _take_random(
+        self, group: _ServicePools[_P], candidates: list[_Entry[_P]], taken: list[_P]
+    ) -> int:
         """Remove a random candidate, and take it unless it is busy. Return the connections freed.
 
         The least recently used pool would be the worst choice, because round robin needs it next.
@@ -274,7 +268,7 @@ class InstancePools(Generic[_P]):
         is_taken = self._take(group, entry, taken)
         return entry.connections if is_taken else 0
 
-    def _take(self, group: _Group[_P], entry: _Entry[_P], taken: list[_P]) -> bool:
+    def _take(self, group: _ServicePools[_P], entry: _Entry[_P], taken: list[_P]) -> bool:
         """Move a pool to ``taken`` and return True, unless it is busy."""
         # Remove the shortcut before the check, because ``of`` reads it without the lock. An attempt
         # is in flight before it calls ``of``. The check therefore either sees the attempt, or the
@@ -287,3 +281,8 @@ class InstancePools(Generic[_P]):
         del group.entries[entry.target, entry.destination]
         taken.append(entry.pool)
         return True
+
+
+def _is_gone(endpoint: TrackedEndpoint, service: LiveService) -> bool:
+    """Return True if the service is no longer watched, or its load balancer lacks the instance."""
+    return service.is_released or service.pool.find(endpoint.id) is not endpoint

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from tests.unit.balance.records import record
 from waypost._balance import affinity
+from waypost._balance.caller_affinity import CallerKey
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
 from waypost._balance.pool import ServicePool
@@ -25,7 +26,7 @@ pytestmark = pytest.mark.slow
 
 SECOND = 1_000_000_000
 KEYS = range(1_000)
-CALLER = affinity.CallerKey("process")
+CALLER = CallerKey("process")
 
 
 class Consumer:

@@ -25,8 +25,8 @@ class Consumer:
         failed, now_s = self.endpoints[index], self.now_s
         self.budget.note_failure(failed, kind, now_s)
         began_s = now_s - (kind == "attempt_timeout")
-        avoided = self.budget.to_avoid(self.endpoints, kind, began_s, now_s)
-        if avoided is None:
+        is_allowed, avoided = self.budget.judge_retry(self.endpoints, kind, began_s, now_s)
+        if not is_allowed:
             return None
         others = [each for each in self.endpoints if each is not failed] or [failed]
         target = min(others, key=lambda each: each.id in avoided)

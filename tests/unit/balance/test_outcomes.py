@@ -95,13 +95,13 @@ def test_instance_that_hangs_is_ejected_without_a_timeout(policy: str) -> None:
 def test_unrepeatable_calls_avoid_a_failed_instance_for_a_while(policy: str) -> None:
     pool = Callers(policy).pool
     pool.learn(failed := pool.find("a"), 10**6, "overloaded")
-    avoided = [pool.safer_than(failed) for _ in range(failed.skips)]
+    avoided = [pool.safer_than(failed) for _ in range(failed.calls_left_to_avoid)]
 
-    assert (len(avoided), failed in avoided, failed.skips) == (8, False, 0)
+    assert (len(avoided), failed in avoided, failed.calls_left_to_avoid) == (8, False, 0)
     pool.learn(failed, 10**6, "failed_after_sending")
-    assert failed.skips == 16
+    assert failed.calls_left_to_avoid == 16
     pool.learn(failed, 10**6, "success")
-    assert failed.skips == 0
+    assert failed.calls_left_to_avoid == 0
 
 
 def test_infrequent_caller_avoids_rejecting_instance(policy: str) -> None:

@@ -271,7 +271,7 @@ def test_abandoning_unsent_call_changes_no_statistics() -> None:
 
     pool.abandon(endpoint)
 
-    assert (endpoint.in_flight, endpoint.sampled_at_ns, endpoint.waited_ns) == (0, None, 0)
+    assert (endpoint.in_flight, endpoint.sampled_at_ns, endpoint.abandoned_wait_ns) == (0, None, 0)
 
 
 def test_new_pool_has_no_instance() -> None:

@@ -13,9 +13,9 @@ from tests.support.callers import CALLERS, caller
 from tests.support.grpc_replicas import EVERY_CHANNEL, grpc_replicas, grpc_streams
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
-from waypost._calls import instance_pools, reuse
+from waypost._calls import connection_budget, instance_pools, reuse
 from waypost._calls.balancer import router_of
-from waypost._calls.instance_pools import POOLS_MAX, POOLS_MIN, InstancePools
+from waypost._calls.instance_pools import POOLS_BASE, POOLS_MIN, InstancePools
 
 pytestmark = pytest.mark.slow
 
@@ -29,8 +29,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     now_s = [0.0]
     monkeypatch.setattr(instance_pools, "monotonic", lambda: now_s[0])
     monkeypatch.setattr(instance_pools, "random", Random(0).random)
-    monkeypatch.setattr(instance_pools, "_connections_by_client", {})
-    monkeypatch.setattr(instance_pools, "connections_max", lambda: 512)
+    monkeypatch.setattr(instance_pools, "_process_budget", connection_budget.ConnectionBudget())
+    monkeypatch.setattr(connection_budget, "connections_max", lambda: 512)
     return now_s
 
 
@@ -61,11 +61,11 @@ class Client:
 
 @pytest.mark.usefixtures("clock")
 def test_round_robin_above_the_limit_reuses_most_pools() -> None:
-    client = Client(POOLS_MAX + 12)
+    client = Client(POOLS_BASE + 12)
     *_, new = (client.call_all() for _ in range(4))
 
     assert 10 <= new < 30
-    assert len(client.open) <= POOLS_MAX + 3
+    assert len(client.open) <= POOLS_BASE + 3
 
 
 @pytest.mark.usefixtures("clock")
@@ -77,7 +77,7 @@ def test_pools_last_from_burst_to_burst() -> None:
 
 @pytest.mark.usefixtures("clock")
 def test_clients_share_the_limit_of_the_process() -> None:
-    clients = [*(Client(POOLS_MAX) for _ in range(8)), small := Client(16)]
+    clients = [*(Client(POOLS_BASE) for _ in range(8)), small := Client(16)]
     for client in clients * 2:
         client.call_all()
 
@@ -116,9 +116,9 @@ async def test_closed_client_frees_its_part_of_the_limit(name: str) -> None:
     ):
         for _ in range(8):
             await call("POST", URL)
-        assert instance_pools._connections_by_client
+        assert instance_pools._process_budget._connections_by_client
 
-    assert not instance_pools._connections_by_client
+    assert not instance_pools._process_budget._connections_by_client
 
 
 @EVERY_CHANNEL

@@ -119,8 +119,9 @@ async def test_adapter_frees_idle_service_and_finds_it_again(
 ) -> None:
     monkeypatch.setattr(instance_pools, "SWEEP_S", 0)
     # Treat every call as fast, so that the second one takes the path that records no outcome.
-    monkeypatch.setattr(pool, "KNOWN_S", 60)
-    monkeypatch.setattr("waypost._calls.call.KNOWN_S", 60)
+    monkeypatch.setattr(pool, "FAST_CALL_S", 60)
+    monkeypatch.setattr(pool, "_RECORDING_PAUSE_S", 60)
+    monkeypatch.setattr("waypost._calls.call.FAST_CALL_S", 60)
     async with replicas() as servers, waypost.connect(server.address, cache_dir=None) as client:
         await client.register("orders", port=servers.ports[0])
         balancer = waypost.Balancer(client)

@@ -68,7 +68,7 @@ class AttemptCounter:
 async def test_retries_count_and_client_errors_are_not_failures(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("waypost._calls.call.KNOWN_S", 60)
+    monkeypatch.setattr("waypost._calls.call.FAST_CALL_S", 60)
     async with replicas("503", "200", "404", "500", "breaks off") as servers:
         counter = AttemptCounter.of(balancer := servers.balancer())
         async with caller(name, balancer) as call:
@@ -83,7 +83,7 @@ async def test_retries_count_and_client_errors_are_not_failures(
 
             for _ in range(10):  # Successes skip the pool while an instance is known to be fast.
                 for endpoint in balancer._router.route_to("orders").service.pool.endpoints:
-                    endpoint.known_until_s = float("inf")
+                    endpoint.skip_recording_until_s = float("inf")
                 await call("GET", "http://orders/")
             await counter.expect(timed=12, failed=3)
 

@@ -16,7 +16,8 @@ from weakref import WeakSet
 
 import msgspec
 
-from waypost._balance.affinity import AffinityKey, CallerKey
+from waypost._balance.affinity import AffinityKey
+from waypost._balance.caller_affinity import CallerKey
 from waypost._balance.custom import PolicyFunction
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome

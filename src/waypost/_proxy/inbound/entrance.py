@@ -152,7 +152,7 @@ class Entrance:
         self, peer: Peer, result: access_log.ConnectionResult, verdict: str = ""
     ) -> None:
         """Add a connection to the access log, by default with the authorizer's verdict."""
-        if access_log.form:
+        if access_log.stderr_format:
             service = self.authorizer.full_name
             verdict = verdict or self.authorizer.verdict_on(peer)
             access_log.log_connection(service, peer.identity, peer.address, verdict, result)

@@ -65,5 +65,5 @@ def _end_outside_page_load(call: BalancedCall[Attempt], started: StartedCall, co
 
     status = status_of_http(code)  # This is "" if the code means success.
     outcome: Outcome = "client_error" if status else "success"
-    call.end(without_page, outcome, status=status, error=status, has_response=True)
+    call.end(without_page, outcome, status=status, error_name=status, has_response=True)
     call.limit_to_time_left()  # The next attempt must end by the deadline of the call.

@@ -43,7 +43,7 @@ class ProxyCall(BalancedCall[_Response]):
 
     def set_error(self, error: ProxyError) -> None:
         """Make ``result`` raise this error, whatever the earlier attempts have produced."""
-        self._result = error
+        self.kept_result.value = error
 
     def after_error(self, started: StartedCall, error: BaseException) -> Step:
         if isinstance(error, ProxyError):

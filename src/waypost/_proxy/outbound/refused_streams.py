@@ -61,7 +61,7 @@ class RefusedStreams:
             call.end(started, error.outcome, CONNECT, call.name_of(error))
         else:  # The instance has only retired the connection, and the caller will try again.
             call.forget(started)
-            call.is_unharmed = True  # The call does not count as failed.
+            call.counts_as_failed = False
 
         why = f"the request exceeds {self._forwarder.kept_bytes_max // 1024} KiB"
         error.add_note(f"Waypost made no further attempt, because {why}.")

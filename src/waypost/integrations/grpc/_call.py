@@ -262,7 +262,6 @@ class GrpcCall(BalancedCall[Any]):
 
     def closed(self, code: StatusCode | None = None, details: str = "", trailers: Any = ()) -> None:
         """Record the end of a stream or a future. ``code`` is None if the caller ended it."""
-        # Setting ``is_unharmed`` keeps ``finish`` from counting the call as failed.
         started = self._opened
         if started is None:
             pass  # No attempt is in flight.
@@ -270,11 +269,11 @@ class GrpcCall(BalancedCall[Any]):
             self.forget(started)  # ``candidates`` has already recorded the failed connection.
         elif code is None:
             self.release(started, "abandoned")
-            self.is_unharmed = True
+            self.counts_as_failed = False
         elif code is StatusCode.DEADLINE_EXCEEDED and self.rpc.kind != "unary_unary":
             # A deadline is also the usual way to limit a stream that has no end.
-            self.end(started, outcome=None, error=code.name)
-            self.is_unharmed = True
+            self.end(started, outcome=None, error_name=code.name)
+            self.counts_as_failed = False
         else:
             outcome = self._outcome_of_status(code, details, trailers)
             status = "" if outcome == "success" else code.name
@@ -284,5 +283,5 @@ class GrpcCall(BalancedCall[Any]):
             # A stream that breaks counts as a failed call only if it breaks soon after its start.
             is_stream = not self.is_timed
             is_old_stream = is_stream and not is_early((monotonic() - self.began_s) * 1e9)
-            self.is_unharmed = outcome in FINAL_OUTCOMES or is_old_stream
+            self.counts_as_failed = outcome not in FINAL_OUTCOMES and not is_old_stream
         self.finish()

@@ -1,0 +1,103 @@
+"""Turns a service's records into the endpoints of a pool, and selects those that may get calls.
+
+An *endpoint* is an instance together with this consumer's statistics about it. There are three
+sets of endpoints, each of which is a part of the one before:
+
+1. The *known* endpoints are those of all registered instances.
+2. The *expected* ones are meant to get calls, whether or not they are healthy.
+3. The *usable* ones may get calls now.
+
+An instance is *suspect* if it has lost contact with the registry. It may still work, so it is
+usable if no healthy instance can replace it.
+"""
+
+from collections.abc import Mapping
+
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._protocol.routing import offers
+from waypost._protocol.routing.rules import RoutingRule
+from waypost.model import InstanceId, Record, is_pickable, is_resolvable
+
+_Known = Mapping[InstanceId, TrackedEndpoint]
+
+
+def track(previous: _Known, records: list[Record]) -> dict[InstanceId, TrackedEndpoint]:
+    """Return an endpoint for each record. The instances that remain keep their previous one."""
+    known = {record.instance.id: endpoint_for(previous, record) for record in records}
+    assert len(known) == len(records), "Instance ids must be unique within a pool."
+
+    # ``ServicePool.postpone`` marks an instance as withdrawn when it leaves or becomes unhealthy,
+    # so that the picks skip it. Remove the mark if the instance has recovered since.
+    for endpoint in known.values():
+        if endpoint.is_withdrawn and is_resolvable(endpoint.record):
+            endpoint.is_withdrawn = False
+    return known
+
+
+def endpoint_for(known: _Known, record: Record) -> TrackedEndpoint:
+    """Store a record in its instance's endpoint, and return that endpoint.
+
+    The endpoint is a new one if the instance is unknown, or if another process now has its id.
+    """
+    endpoint = known.get(record.instance.id)
+    if endpoint is None:
+        return TrackedEndpoint(record)
+
+    old = endpoint.record
+    is_other_process = old is not record and (
+        old.instance.incarnation != record.instance.incarnation
+        or old.instance.host != record.instance.host
+        or old.site != record.site
+    )
+    if is_other_process:
+        return TrackedEndpoint(record)
+
+    endpoint.record = record
+    return endpoint
+
+
+def expected_among(known: _Known) -> list[TrackedEndpoint]:
+    """Return the endpoints that are meant to get calls, whether or not they are healthy."""
+    return [endpoint for endpoint in known.values() if _should_serve(endpoint.record)]
+
+
+def _should_serve(record: Record) -> bool:
+    return record.health not in ("starting", "draining") and record.instance.weight != 0
+
+
+def usable_among(
+    known: _Known,
+    records: list[Record],
+    expected: list[TrackedEndpoint],
+    rule: RoutingRule | None,
+    *,
+    allows_panic: bool,
+) -> tuple[TrackedEndpoint, ...]:
+    """Return the endpoints that may get calls.
+
+    Args:
+        known: The result of ``track``.
+        records: The records of the known endpoints.
+        expected: The result of ``expected_among``.
+        rule: The service's routing rule, which splits the calls between versions.
+        allows_panic: Whether to use critical instances anyway if more than half are critical.
+    """
+    critical = [endpoint for endpoint in expected if endpoint.record.health == "critical"]
+    is_panic = allows_panic and 2 * len(critical) > len(expected)
+    if is_panic:
+        # Use the critical instances too, except those that are also suspect. Their address may
+        # belong to another program by now.
+        gone = {endpoint for endpoint in critical if endpoint.record.suspect}
+        return tuple(endpoint for endpoint in expected if endpoint not in gone)
+
+    offered = offers.serving(records, rule)  # The instances that get first attempts.
+    if rule is None:
+        return tuple(known[record.instance.id] for record in offered)
+
+    # A rule may leave healthy instances without first attempts, but retries can still use them.
+    offered_ids = {record.instance.id for record in offered}
+    return tuple(
+        known[record.instance.id]
+        for record in records
+        if record.instance.id in offered_ids or is_pickable(record)
+    )
