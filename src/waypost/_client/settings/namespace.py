@@ -38,6 +38,11 @@ UNKNOWN: Final = "?"
 """The placeholder for a namespace that the client has yet to learn. No real one has this name."""
 
 NamespaceSource = Literal["argument", "variable", "connection string", "identity"]
+"""Where a namespace comes from.
+
+Before the first connection, "identity" only means that no argument or variable has chosen one. That
+connection changes the source to "connection string" if the string turns out to have a namespace.
+"""
 
 
 def chosen_namespace(argument: str | None = None) -> tuple[str | None, NamespaceSource]:

@@ -4,9 +4,11 @@ All namespaces share the files of ``service_cache``, which are stored under full
 services there, a client must know the default namespace of its credential. One more file per
 registry therefore has the default namespace of each credential.
 
-The file is written before any service, even while the registry has no namespaces. The credentials
-that are already in use then have an entry when the registry gets its first namespace. Until that
-happens, no entry is needed, so a new token can use the cache too.
+The file is written before any service. While the registry has no namespaces, every credential can
+use the cache, even a new token without an entry. The entries are written all the same, so that they
+exist when the registry gets its first namespace.
+
+The file also has the name of the registry's site, unless other sites are linked to it.
 """
 
 import os

@@ -3,20 +3,24 @@
 The agent has no catalog and no API handlers of its own. It forwards each request to a node, and
 adds the parts that need a process on the machine:
 
-- ``session`` connects to the cluster and proves that the machine is alive. It keeps its phase in
-  ``sync_state``, and ``needed_apis`` moves it away from a node that lacks an API.
-- ``checks`` probes the machine's services, and ``check_exchange`` sends the results.
+- ``session`` combines the parts that face the registry. ``connections`` reaches a node, and
+  ``needed_apis`` moves the agent away from one that lacks an API. ``reporter`` proves that the
+  machine is alive, ``reconciler`` advances the ``sync_state``, and ``departure`` tracks leaving.
+- ``checks`` probes the machine's services, ``check_tracker`` knows which results the catalog lacks,
+  and ``check_exchange`` sends them.
 - ``consul`` and ``dns`` forward requests, and respond from a ``cache`` during an outage.
   ``consul_cache`` and ``dns_cache`` build their entries, and ``dns_queues`` limits DNS queries.
 - ``consul_reads`` and ``consul_writes`` retry requests, by the common rules in ``forwarding``.
-- ``xds`` relays gRPC streams, whose requests ``xds_client`` reads. During an outage,
-  ``xds_fallback`` serves a stream with the resources in ``xds_cache``.
+- ``xds`` admits gRPC streams, ``xds_relay`` relays them, and ``xds_client`` reads their requests.
+  During an outage, ``xds_fallback`` serves a stream with the resources in ``xds_cache``.
 - ``clients`` decides which clients may send tokens or use the default token.
-- ``lookups`` decides when the cache responds, and keeps it current.
+- ``lookups`` decides when the cache responds, and ``refresher`` keeps it current. ``cache_entry``
+  defines its entries, and ``cache_file`` saves them.
 - ``tunnels`` carries HTTP requests and xDS streams over the native port.
 - ``link`` carries the native requests that must not delay the session.
 - ``journal`` and ``replay`` repeat the registrations that the registry has missed or lost.
-  ``journal_entries`` recognizes those requests.
+  ``journal_entries`` recognizes those requests, ``journal_comparison`` finds the lost ones, and
+  ``journal_order`` sorts them.
 - ``accounts`` finds the tenant whose share a request uses.
 
 ``app`` combines them. ``features/agents/sessions.py`` is the registry's side.

@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from waypost import _extensions
-from waypost._compat.agent.cache import DNS_OWNER, XDS_SUBJECT, Cache, Entry
+from waypost._compat.agent.cache import Cache
+from waypost._compat.agent.cache_entry import DNS_TOKEN_KEY, XDS_SUBJECT, Entry
 from waypost._compat.agent.clients import ClientPolicy
 from waypost._compat.agent.consul import ConsulProxy
 from waypost._compat.agent.consul_reads import ConsulReads
@@ -26,7 +27,9 @@ from waypost._compat.agent.forwarding import HOLD_S
 from waypost._compat.agent.journal import Journal
 from waypost._compat.agent.lookups import Lookups
 from waypost._compat.agent.namespace import AgentNamespace
-from waypost._compat.agent.session import REPORT_S, AgentSession
+from waypost._compat.agent.refresher import Refresher
+from waypost._compat.agent.reporter import REPORT_S
+from waypost._compat.agent.session import AgentSession
 from waypost._net.host_port import join_host_port
 from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
 from waypost._protocol.access.credentials import validate_token
@@ -92,7 +95,7 @@ class Agent:
         """The ``host:port`` of the "http", "dns" and "xds" listeners."""
         self._config = config
         self._default_token, namespace_of_token = _read_token(config.default_token_file)
-        self._journal = Journal(config.name, config.data_dir)
+        self._journal = Journal(config.data_dir)
         cache = Cache(config.data_dir)
 
         namespace = config.namespace or config.registry.namespace or namespace_of_token
@@ -103,7 +106,7 @@ class Agent:
         networks = [str(network) for network in config.check_allow]
         allowed = AllowedAddresses(networks or None, own_host=config.name)
         self.session = AgentSession(
-            registry=config.registry,
+            connection_string=config.registry,
             name=config.name,
             key=_load_key(config.data_dir),
             advertise=config.advertise,
@@ -118,16 +121,7 @@ class Agent:
 
         lookups = Lookups(cache, self.session)
         self._lookups = lookups
-
-        # Restore which account each token belongs to, from the files of the previous run.
-        accounts = self.session.accounts
-        for cached in lookups.cache:
-            if cached.owner != DNS_OWNER:
-                accounts.remember(cached.owner, cached.account)
-        for saved in self._journal:
-            # Skip a request that used the default token, which may have been replaced since.
-            if saved.request.token:
-                accounts.remember(accounts.hash_of(saved.request), saved.account)
+        self._restore_accounts()
 
         files = Files()
         self._tracker = ConnectionTracker(Limits(), files, time.monotonic_ns)
@@ -150,6 +144,17 @@ class Agent:
 
             self._xds = xds.XdsProxy(self.session, lookups, self._tracker, clients, config.host)
         self._tasks: list[asyncio.Task[None]] = []
+
+    def _restore_accounts(self) -> None:
+        """Restore which identity each token belongs to, from the files of the previous run."""
+        accounts = self.session.accounts
+        for cached in self._lookups.cache:
+            if cached.token_key != DNS_TOKEN_KEY:
+                accounts.remember(cached.token_key, cached.account)
+        for saved in self._journal:
+            # Skip a request that used the default token, which may have been replaced since.
+            if saved.request.token:
+                accounts.remember(accounts.hash_of(saved.request), saved.account)
 
     async def start(self) -> None:
         """Start listening, and wait briefly for the session. Call ``stop`` even after an error.
@@ -179,14 +184,14 @@ class Agent:
 
         loops = (
             session.run(),
-            self._refresh(),
-            self._lookups.keep_current(self._refresh_entry),
+            self._do_housekeeping(),
+            Refresher(cache, session, self._refresh_entry).run(),
             self._lookups.keep_saved(),
         )
         self._tasks = [asyncio.create_task(loop) for loop in loops]
 
         # Wait until the registry has accepted or refused the agent, or is away for too long.
-        while not (session.is_in_sync or session.refusal) and session.outage_s < HOLD_S:
+        while not (session.is_in_sync or session.reporter.refusal) and session.outage_s < HOLD_S:
             await session.wait_for_change(HOLD_S - session.outage_s)
 
         self._lookups.honor_revocation()
@@ -202,11 +207,11 @@ class Agent:
         """
         session = self.session
         until_s = time.monotonic() + LAG_S
-        if isinstance(session.refusal, Unauthenticated):
+        if isinstance(session.reporter.refusal, Unauthenticated):
             while not session.is_in_sync and time.monotonic() < until_s:
                 await session.wait_for_change(until_s - time.monotonic())
 
-        refusal = session.refusal
+        refusal = session.reporter.refusal
         if isinstance(refusal, Denied | Invalid):
             raise refusal
         # Only an up-to-date node puts its cluster id in the error.
@@ -215,14 +220,17 @@ class Agent:
 
     async def run_until(self, stopping: asyncio.Event) -> None:
         """Wait for an event or until the machine has left, or raise a background task's error."""
-        waiting = [asyncio.create_task(event.wait()) for event in (stopping, self.session.has_left)]
+        events = stopping, self.session.departure.has_left
+        waiting = [asyncio.create_task(event.wait()) for event in events]
         done, _ = await asyncio.wait([*waiting, *self._tasks], return_when=asyncio.FIRST_COMPLETED)
 
         for waiter in waiting:
             waiter.cancel()
         for task in done:
             task.result()
-        await self.session.report_stop()  # Not in ``stop``, which also runs after an error.
+        await (
+            self.session.reporter.report_stop()
+        )  # Not in ``stop``, which also runs after an error.
 
     async def stop(self) -> None:
         """Stop the agent. Its session stays open until it expires, so a restart is invisible."""
@@ -233,7 +241,7 @@ class Agent:
         await cancel_all(self._tasks)
         await self._lookups.stop()
 
-        if self.session.is_leaving:
+        if self.session.departure.is_leaving:
             self._journal.clear()
             try:
                 await self._journal.save()
@@ -244,7 +252,7 @@ class Agent:
 
     async def _refresh_entry(self, entry: Entry) -> None:
         """Update a cached response through its API, or drop it if that API is now disabled."""
-        if entry.owner == DNS_OWNER:
+        if entry.token_key == DNS_TOKEN_KEY:
             await self._dns.refresh(entry)
         elif not entry.subject.startswith(XDS_SUBJECT):
             await self._reads.refresh(entry)
@@ -253,7 +261,7 @@ class Agent:
         else:
             self._lookups.cache.drop(entry.key)
 
-    async def _refresh(self) -> None:
+    async def _do_housekeeping(self) -> None:
         """Close stalled connections and read the default token again, until cancelled."""
         while True:
             await asyncio.sleep(REFRESH_S)

@@ -1,27 +1,28 @@
 """Probe the checks that were registered through this agent.
 
 The registry lists the checks, so they survive a restart of the agent. The timing and thresholds
-are those of a node (see ``features.checks``). Probes continue during an outage, and the agent
-reports each result until the catalog has the same status.
+are those of a node (see ``features.checks``), and probes continue during an outage.
+
+Each probe has a *result*. A result that changes the check's state becomes its *finding*. The agent
+sends the finding to the registry as a *report*, until the catalog has it (see ``check_tracker``).
 
 Each check counts toward the *account* of its owner, and each account gets a fair share of the
-probes and of each batch of results (see ``tenants``).
+probes and of each batch of reports (see ``tenants``).
 """
 
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec import structs
 
+from waypost._compat.agent.check_tracker import CheckTracker
 from waypost._os.rng import random
 from waypost._protocol.health_checks import (
     Check,
     CheckKey,
     CheckState,
-    CheckStatus,
-    abbreviated,
     agent_of,
     check_hash,
     cut_output,
@@ -50,11 +51,11 @@ PROBES_MAX: Final = 512
 SKIPPED_S: Final = 30.0
 """How long a check keeps its status without a probe. It is three times the default timeout."""
 BATCH_BYTES: Final = 64 << 10
-"""The size of a batch of results, which takes a node a few milliseconds to store."""
+"""The size of a batch of reports, which takes a node a few milliseconds to store."""
 FAILED_MAX: Final = 16
 """The number of failed checks that a heartbeat can name, which keeps it within one packet."""
-_RESULT_BYTES: Final = 1_024
-"""The bytes that each result counts on top of its text. This caps a batch at 64 results."""
+_REPORT_BYTES: Final = 1_024
+"""The bytes that each report counts on top of its text. This caps a batch at 64 reports."""
 _NO_SLOT: Final = ProbeResult(
     "critical",
     "This check's owner has too many probes on the agent. Use longer intervals.",
@@ -63,32 +64,27 @@ _NO_SLOT: Final = ProbeResult(
 _RUNS_ON_AGENT: Final = " This check runs on an agent, so only the agent's options apply."
 
 
-class _Outcome(NamedTuple):
-    status: CheckStatus
-    output: str
-
-
 class LocalChecks:
     """The checks that this agent runs."""
 
     def __init__(self, dialer: Dialer, on_change: Callable[[], None]) -> None:
-        """``on_change`` is called when a check has a new result to report."""
+        """``on_change`` is called when a check has a new finding to report."""
         self._on_change = on_change
         self._slots = Slots(SharedLimit(PROBES_MAX))
         self._probes = Probes(dialer)
         self._running: dict[CheckKey, _RunningCheck] = {}
 
     def update(self, by_account: Mapping[str, list[CheckState]]) -> None:
-        """Run exactly these checks of these accounts, and note the catalog's results for them."""
+        """Run exactly these checks of these accounts, and note the catalog's states of them."""
         before = self._running
         self._running = {}
         for account, states in by_account.items():
             for state in states:
                 key = state.service, state.id, state.node, state.check.id
                 old = before.get(key)
-                if old is not None and old.account == account and old.stored.check == state.check:
+                if old is not None and old.is_same_check(account, state):
                     self._running[key] = before.pop(key)
-                    old.stored = state
+                    old.tracker.in_catalog = state
                 else:
                     self._running[key] = _RunningCheck(
                         account, state, self._probes, self._slots, self._on_change
@@ -101,72 +97,60 @@ class LocalChecks:
     def has_unsent_failures(self) -> bool:
         """Whether a check is critical or has a warning, and the catalog may not know that."""
         return any(
-            running.has_unsent_status and running.status != "passing"
+            running.tracker.has_unsent_status and running.tracker.status != "passing"
             for running in self._running.values()
         )
 
     def unsent_critical_hashes(self) -> list[bytes]:
         """Return the hashes of some checks that are critical, but may be passing in the catalog.
 
-        A heartbeat carries these hashes when the results cannot be sent. The registry then fails
+        A heartbeat carries these hashes when the reports cannot be sent. The registry then fails
         those checks, so warnings are left out. The choice is random, so that repeated calls name
         all critical checks.
         """
         failed = [
             running
             for running in self._running.values()
-            if running.has_unsent_status and running.status == "critical"
+            if running.tracker.has_unsent_status and running.tracker.status == "critical"
         ]
         shuffled = sorted(failed, key=lambda _: random())
         chosen = in_turns(shuffled, lambda running: running.account)[:FAILED_MAX]
-        return [check_hash(running.stored) for running in chosen]
+        return [check_hash(running.tracker.in_catalog) for running in chosen]
 
     def take_batch(self) -> list[ReportCheck]:
-        """Return one batch of the results that the catalog may lack, for the caller to send.
+        """Return one batch of the reports that the catalog may lack, for the caller to send.
 
-        The checks in the batch count as unconfirmed until the caller calls ``confirm``.
+        Later batches include these checks again, until the caller calls ``confirm``.
         """
-        unsent = list[ReportCheck]()
-        for key, running in self._running.items():
-            if running.result is not None and running.needs_report:
-                result = ReportCheck(
-                    *key,
-                    running.result.status,
-                    running.result.output,
-                    has_timed_out=running.has_timed_out,
-                    is_answered=running.is_answered,
-                )
-                unsent.append(result)
+        unsent = [
+            running.tracker.to_report(key)
+            for key, running in self._running.items()
+            if running.tracker.needs_report
+        ]
 
         batch = list[ReportCheck]()
         size = 0
-        for result in in_turns(unsent, self._account_of, _size_of):
-            batch.append(result)
-            self._running[_key_of(result)].is_unconfirmed = True
-            size += _size_of(result)
+        for report in in_turns(unsent, self._account_of, _size_of):
+            batch.append(report)
+            self._running[_key_of(report)].tracker.mark_sent()
+            size += _size_of(report)
             if size >= BATCH_BYTES:
                 break
         return batch
 
-    def _account_of(self, result: ReportCheck) -> str:
-        return self._running[_key_of(result)].account
+    def _account_of(self, report: ReportCheck) -> str:
+        return self._running[_key_of(report)].account
 
-    def confirm(self, results: Iterable[ReportCheck]) -> None:
-        """Record that the registry has stored some results."""
-        for result in results:
-            if running := self._running.get(_key_of(result)):
-                running.is_unconfirmed = False
-                output = abbreviated(result.output)
-                running.stored = structs.replace(
-                    running.stored,
-                    status=result.status,
-                    output=output,
-                    has_timed_out=result.has_timed_out,
-                )
+    def confirm(self, reports: Iterable[ReportCheck]) -> None:
+        """Record that the registry has stored some reports."""
+        for report in reports:
+            running = self._running.get(_key_of(report))
+            if running is not None:
+                running.tracker.confirm(report)
 
 
-def _key_of(result: ReportCheck) -> CheckKey:
-    return result.service, result.id, result.node, result.check_id
+def _key_of(report: ReportCheck) -> CheckKey:
+    return report.service, report.id, report.node, report.check_id
 
 
 def _output_of(result: ProbeResult) -> str:
@@ -174,43 +158,29 @@ def _output_of(result: ProbeResult) -> str:
     return cut_output(result.output + hint)
 
 
-def _size_of(result: ReportCheck) -> int:
-    return _RESULT_BYTES + len(result.service) + len(result.check_id) + len(result.output)
+def _size_of(report: ReportCheck) -> int:
+    return _REPORT_BYTES + len(report.service) + len(report.check_id) + len(report.output)
 
 
 class _RunningCheck:
-    """The task that probes one check.
-
-    ``stored`` is the state that the catalog is known to have, and ``result`` is what the probes
-    have found. The result is sent for as long as the two may differ (see ``needs_report``).
-    """
+    """The task that probes one check, and decides which results change its status."""
 
     def __init__(
         self,
         account: str,
-        stored: CheckState,
+        in_catalog: CheckState,
         probes: Probes,
         slots: Slots,
         on_change: Callable[[], None],
     ) -> None:
         self.account = account
-        self.stored = stored
-        self.result: _Outcome | None = None
-        """The status and output to report, or None before the first result."""
-        self._abbreviated_output = ""
-        """The result's output in the form of ``stored``, in which a long output is a hash."""
-        self.has_timed_out = stored.has_timed_out
-        """Whether the check is critical only because its probes time out (see ``CheckState``).
+        self.tracker = CheckTracker(in_catalog)
+        self._is_status_provisional = True
+        """True at the start, and after skipped probes have made the check fail.
 
-        The agent tracks this itself, because the catalog may not receive every result.
+        The status then does not come from a regular probe of this task. The next regular result
+        therefore replaces it at once, regardless of the check's thresholds.
         """
-        self.is_answered = False
-        """True if the result's status is the target's own answer, such as an HTTP status."""
-        self.is_unconfirmed = False
-        """True if a result was sent, and it is unknown whether the registry has stored it."""
-
-        self._must_publish = True
-        """True if the next regular result is published even if it has the current status."""
         self._streak = 0
         """The results in a row that were better (positive) or worse (negative) than the status."""
         self._skipped_since_s: float | None = None
@@ -221,31 +191,18 @@ class _RunningCheck:
         self._on_change = on_change
         self.task = asyncio.get_running_loop().create_task(self._run())
 
-    @property
-    def status(self) -> CheckStatus:
-        return self.stored.status if self.result is None else self.result.status
-
-    @property
-    def has_unsent_status(self) -> bool:
-        """Whether the catalog may lack the status that the probes have found."""
-        if self.result is None:
-            return False
-        timeout_became_failure = self.stored.has_timed_out and not self.has_timed_out
-        is_different = self.result.status != self.stored.status or timeout_became_failure
-        return is_different or self.is_unconfirmed
-
-    @property
-    def needs_report(self) -> bool:
-        """Whether the catalog may lack the status or the output of ``result``."""
-        return self.has_unsent_status or self._abbreviated_output != self.stored.output
+    def is_same_check(self, account: str, state: CheckState) -> bool:
+        """Return True if a check still has the same account and the same definition."""
+        return self.account == account and self.tracker.in_catalog.check == state.check
 
     async def _run(self) -> None:
         ACCOUNT.set(self.account)
-        check = self.stored.check
+        check = self.tracker.in_catalog.check
         clock = asyncio.get_running_loop().time
 
         # A program often registers shortly before it listens, so a new check gets a grace period.
-        is_new = not self.stored.output  # A check has no output before its first result.
+        # A check has no output before its first result.
+        is_new = not self.tracker.in_catalog.output
         grace_ends_s = clock() + (check.interval_ms / 1000 if is_new else 0)
 
         await asyncio.sleep(random() * SOON_S)  # Spread the first probes of many checks.
@@ -258,7 +215,8 @@ class _RunningCheck:
             if not was_skipped:
                 self._skipped_since_s = None
 
-            is_in_grace_period = self._must_publish and clock() < grace_ends_s
+            # A regular result ends the grace period early, because the status is then reliable.
+            is_in_grace_period = self._is_status_provisional and clock() < grace_ends_s
             if was_skipped:
                 delay_s = self._handle_skipped(result, began_s, regular_delay_s)
             elif is_in_grace_period and result.status == "critical":
@@ -276,8 +234,8 @@ class _RunningCheck:
         if self._skipped_since_s is None:
             self._skipped_since_s = began_s
         if asyncio.get_running_loop().time() - self._skipped_since_s >= SKIPPED_S:
-            self._publish(result)
-            self._must_publish = True
+            self._record(result)
+            self._is_status_provisional = True
 
         # Each probe counts toward the limits for at least ``COUNTED_S``, so retry just after that.
         return min(regular_delay_s, COUNTED_S + random())
@@ -286,20 +244,20 @@ class _RunningCheck:
         """Handle a new check's failure, and return the delay before the next probe.
 
         The failure must not change the status. If the check was registered as critical, its first
-        failure is still published, so that users can see the cause in the output.
+        failure is still reported, so that users can see the cause in the output.
         """
-        if self.status == "critical" and self.result is None:
-            self._publish(result)
-        return appears_in_s(self.stored.check, grace_left_s)
+        if self.tracker.status == "critical" and self.tracker.finding is None:
+            self._record(result)
+        return appears_in_s(self.tracker.in_catalog.check, grace_left_s)
 
     def _handle_regular(self, result: ProbeResult, regular_delay_s: float) -> float:
         """Apply the check's thresholds to a result, and return the delay before the next probe."""
-        check = self.stored.check
-        has_changed, self._streak = judge(check, self.status, result.status, self._streak)
-        if has_changed or self._must_publish or self._fails_for_new_reason(result):
-            self._must_publish = False
+        check = self.tracker.in_catalog.check
+        has_changed, self._streak = judge(check, self.tracker.status, result.status, self._streak)
+        if has_changed or self._is_status_provisional or self._fails_for_new_reason(result):
+            self._is_status_provisional = False
             self._streak = 0
-            self._publish(result)
+            self._record(result)
             return regular_delay_s
 
         # The first result that differs from the status is verified early, by a second probe.
@@ -309,8 +267,8 @@ class _RunningCheck:
     async def _probe(self) -> ProbeResult:
         # The catalog's ``registered_from`` names both this agent and the client that registered the
         # check. The probe needs only the client, which decides where the probe may connect.
-        _, origin = agent_of(self.stored.check)
-        check = structs.replace(self.stored.check, registered_from=origin)
+        _, origin = agent_of(self.tracker.in_catalog.check)
+        check = structs.replace(self.tracker.in_catalog.check, registered_from=origin)
         try:
             return await self._probe_in_slot(check)
         except Exception as error:  # The check must not keep its status if this task ends.
@@ -335,19 +293,17 @@ class _RunningCheck:
 
     def _fails_for_new_reason(self, result: ProbeResult) -> bool:
         """Return True if a critical check now fails for another reason."""
-        is_still_critical = self.status == "critical" and result.status == "critical"
-        if self.result is None or not is_still_critical:
+        finding = self.tracker.finding
+        if finding is None or finding.status != "critical" or result.status != "critical":
             return False
-        return is_other_failure(self.stored.check, self.result.output, _output_of(result))
+        return is_other_failure(self.tracker.in_catalog.check, finding.output, _output_of(result))
 
-    def _publish(self, result: ProbeResult) -> None:
-        """Make a probe's result the one to report."""
-        # After a failure of another kind, a timeout is not the only reason for a critical status.
-        had_only_timeouts = self.status != "critical" or self.has_timed_out
-        self.has_timed_out = result.is_slow and had_only_timeouts
-        self.is_answered = result.is_answered
-
-        output = _output_of(result)
-        self.result = _Outcome(result.status, output)
-        self._abbreviated_output = abbreviated(output)
+    def _record(self, result: ProbeResult) -> None:
+        """Make a probe's result the check's new finding, and have it reported."""
+        self.tracker.record(
+            result.status,
+            _output_of(result),
+            is_timeout=result.is_slow,
+            is_answered=result.is_answered,
+        )
         self._on_change()

@@ -56,7 +56,8 @@ class ClientPolicy:
         token = query_token(http.query_string) or sent_token(http.headers)
         _validate(token)
 
-        # A web page can invent a token, and an open registry would accept it.
+        # Reject an unknown name in the Host header even if the request has a token. A web page can
+        # invent a token, and an open registry would accept it.
         self._hosts.check(http.headers)
 
         # A login has its credentials in the bodies of the request and the response.
@@ -70,6 +71,9 @@ class ClientPolicy:
         if not self._may_borrow(http.client.address, http.headers):
             return NO_TOKEN
 
+        # The sender may borrow the default token, but only with a Host header that no other program
+        # can control: localhost, an IP address or a configured name. With any other name, an agent
+        # that has a default token explains why it does not lend it.
         if self._hosts.is_fixed(http.headers):
             return USE_DEFAULT_TOKEN
         if not self._has_default_token:
@@ -104,6 +108,7 @@ class ClientPolicy:
         return is_loopback(sender) or _is_in(sender, self._default_token_from)
 
     def _require_private_network(self, address: str, is_exposed: bool) -> None:
+        """Raise ``Denied`` for plaintext from another machine, unless its network is trusted."""
         if is_exposed and not _is_in(address, self._tokens_from):
             raise Denied(
                 f"This agent accepts no tokens from {address}, because it has no TLS. Replace the "

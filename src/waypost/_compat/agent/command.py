@@ -189,7 +189,7 @@ def _ready_line(running: Agent) -> str:
             "event": "ready",
             **addresses,
             "name": session.name,
-            "address": session.address,
+            "address": session.connections.own_address,
             "problem": session.problem,
             "namespace": session.namespace.name,
         }
@@ -197,7 +197,7 @@ def _ready_line(running: Agent) -> str:
 
     namespace = session.namespace.name
     xds = f", {addresses['xds']} (xDS)" if "xds" in addresses else ""
-    state = session.problem or f"Services without an address get {session.address}."
+    state = session.problem or f"Services without an address get {session.connections.own_address}."
     about_namespace = f"The default namespace is {namespace}. " if namespace else ""
     return (
         f"The agent of {session.name} is listening: http://{addresses['http']} (Consul API), "

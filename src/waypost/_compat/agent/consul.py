@@ -119,6 +119,7 @@ class ConsulProxy:
     # Admission
 
     async def _respond(self, http: HttpRequest) -> BufferedResponse:
+        """Admit the client's request ``http``, and forward a ``Request`` that is built from it."""
         check_head(http.head)
         # The node removes segments such as "..", so all rules must apply to the resulting path.
         raw_path = canonical_path(http.head.raw_path.decode("latin-1")).encode("latin-1")
@@ -134,13 +135,13 @@ class ConsulProxy:
             )
 
         query = ConsulQuery(http.query_string, http.headers)
-        head = self._request_without_body(http, raw_path, path)
-        await self._count_connection(http, head)
-        request = msgspec.structs.replace(head, body=await read_body(http))
+        without_body = self._request_without_body(http, raw_path, path)
+        await self._count_connection(http, without_body)
+        request = msgspec.structs.replace(without_body, body=await read_body(http))
 
         is_blocking = request.method == "GET" and is_blocking_query(query)
         limit = self._blocking if is_blocking else self._requests
-        with http.held_back():
+        with http.held_back():  # The server may close the connection during this wait.
             request = await self._identify_if_crowded(path, request, limit)
 
         account = self._admit(request, limit)
@@ -175,7 +176,7 @@ class ConsulProxy:
     async def _count_connection(self, http: HttpRequest, request: Request) -> None:
         """Count the client's connection toward the identity of its token, if that is known soon."""
         accounts = self._session.accounts
-        if self._session.tunnels is not None:
+        if self._session.connections.tunnels is not None:
             # The request counts toward no limit during this wait. ``held_back`` therefore treats
             # its connection as idle, so that the server can close it to make room for others.
             with http.held_back():
@@ -192,7 +193,7 @@ class ConsulProxy:
         session = self._session
         account = session.accounts.of(request)
         is_crowded = limit.held(account) >= CROWDED or not limit.room(account)
-        if session.tunnels is None or not is_crowded:
+        if session.connections.tunnels is None or not is_crowded:
             return request
 
         await session.accounts.confirm(request, forwarding.HOLD_S)
@@ -267,9 +268,9 @@ class ConsulProxy:
 
     async def _leave(self) -> None:
         """Remove the machine, after a node has confirmed the client's permission."""
-        self._session.leave()
+        self._session.leave_registry()
         try:
             async with asyncio.timeout(LEAVE_S):
-                await self._session.has_left.wait()
+                await self._session.departure.has_left.wait()
         except TimeoutError:
             raise unreachable("The agent will leave as soon as the registry responds.") from None

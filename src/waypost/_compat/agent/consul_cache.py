@@ -1,15 +1,18 @@
 """Store the responses to Consul's reads in the agent's cache, and find them during an outage.
 
-A cache key consists of an *owner*, which stands for the token, and a *subject*, which is the path
-with the parameters that select the data. For example, ``/v1/health/service/web?passing&index=7``
-and the same read without ``index`` have one subject.
+A cache key consists of a *token key*, which stands for the token, and a *subject*, which is the
+path with the parameters that select the data. For example,
+``/v1/health/service/web?passing&index=7`` and the same read without ``index`` have one subject.
 
 Not every read may get a cached response:
 
-- *Lookups* of services, and reads of the agent's own services and checks, get one unless they ask
-  for consistent data.
+- *Lookups*, which find services or their instances, get one unless they ask for consistent data.
+  So do the reads of the agent's own services and checks.
 - Reads of KV keys, sessions and events get one only if they ask for stale data, because a lock
   holder relies on errors to learn of an outage.
+
+The agent's HTTP port also serves the route from which the Traefik gateway polls its configuration.
+That response lists the instances of services, so it is cached as a lookup.
 """
 
 import math
@@ -19,7 +22,7 @@ from typing import Final
 import msgspec
 
 from waypost._compat.agent import forwarding
-from waypost._compat.agent.cache import Entry, Key
+from waypost._compat.agent.cache_entry import Entry, Key
 from waypost._compat.agent.forwarding import path_of
 from waypost._compat.agent.lookups import Lookups, NodeSnapshot
 from waypost._compat.agent.session import AgentSession
@@ -31,16 +34,8 @@ from waypost._server.api.http_server.responses import BufferedResponse
 
 _MODE_PARAMETERS: Final = ("cached", "consistent", "hash", "index", "max_stale", "stale", "wait")
 """The parameters that choose when and where a read is served, but not its subject."""
-_SERVICE_LOOKUPS: Final = ("/v1/catalog/service/", "/v1/health/service/")
-_LOOKUPS: Final = ("/v1/catalog/", "/v1/health/", forwarding.TRAEFIK_PATH)
-_ALWAYS_CACHED: Final = (
-    *_LOOKUPS,
-    "/v1/agent/self",
-    "/v1/agent/service",
-    "/v1/agent/checks",
-)
-_CACHED_IF_STALE: Final = ("/v1/kv/", "/v1/session/", "/v1/event/")
-_CACHEABLE: Final = (*_ALWAYS_CACHED, *_CACHED_IF_STALE)
+_INSTANCE_LISTS: Final = ("/v1/catalog/service/", "/v1/health/service/")
+"""The routes that list the instances of one service, whose name follows the prefix."""
 
 
 class _Check(msgspec.Struct, rename="pascal"):
@@ -63,7 +58,7 @@ class ConsulCache:
         path, _, query_string = request.target.partition(b"?")
         parameters = ConsulQuery(query_string, {}).normalized(without=_MODE_PARAMETERS)
         subject = path + b"?" + parameters if parameters else path
-        return self._lookups.owner_of(request.token), subject
+        return self._lookups.token_key_of(request.token), subject
 
     def find(self, path: str, key: Key, query: ConsulQuery) -> BufferedResponse | None:
         """Return the cached response with the headers of a stale read, if the query allows it."""
@@ -77,7 +72,7 @@ class ConsulCache:
         has_age_limit = query.max_stale_ms >= 0
         if has_age_limit and age_s * 1000 > query.max_stale_ms:
             return None
-        if not accepts_stale(query) and not path.startswith(_ALWAYS_CACHED):
+        if not accepts_stale(query) and not _is_stale_by_default(path):
             return None
 
         headers |= {
@@ -100,65 +95,91 @@ class ConsulCache:
         allows_stale: bool,
     ) -> bool:
         """Cache a response. Return False if the client should get the older, cached one instead."""
-        owner, subject = key
-        is_lookup = path.startswith(_LOOKUPS)
-        # KV values can be secrets. They are written to the disk and refreshed only if their reader
-        # accepts stale data, and so could ever get them from the cache.
-        is_saved = allows_stale or path.startswith(_ALWAYS_CACHED)
+        entry = self._new_entry(path, key, request, response, node)
+        if not allows_stale and not _is_stale_by_default(path):
+            # KV values can be secrets, and this reader has not asked for stale data. Keep the
+            # response off the disk, and do not refresh it.
+            entry.is_saved = False
+            entry.request = b""
+
+        if entry.is_lookup:
+            is_usable = self._lookups.store_unless_worse(entry, test_if_empty=_has_no_instance)
+        else:
+            self._lookups.store(entry)
+            is_usable = True
+
+        cache = self._lookups.cache
+        if request.token and cache.get(key) is not None:
+            cache.tokens[entry.token_key] = request.token  # The refreshes need the token.
+        return is_usable
+
+    def _new_entry(
+        self, path: str, key: Key, request: Request, response: BufferedResponse, node: NodeSnapshot
+    ) -> Entry:
+        token_key, subject = key
         is_nothing_found = response.status_code == 404 or response.body.strip() == b"[]"
         counters = tuple(counter_of(service) for service in _services_in(path, subject))
-        entry = Entry(
-            owner=owner,
-            account=self._session.accounts.of(request),
+        return Entry(
+            token_key=token_key,
             subject=subject,
             body=response.body,
             status=response.status_code,
             headers=response.headers,
             cluster=node.cluster,
             revision=index_of(response),
-            request=subject if is_saved else b"",
-            uses_default_token=not request.token,
-            is_minor=not is_lookup,
+            # The entry uses the share of this identity or address. Within that share, a full cache
+            # first evicts the empty results, and then the entries that are not lookups.
+            account=self._session.accounts.of(request),
             is_disposable=is_nothing_found,
-            is_saved=is_saved,
+            is_minor=not _is_lookup(path),
+            # A refresh repeats the request once the change counters of the services in it no longer
+            # have the values in ``stamp``.
+            request=subject,
+            uses_default_token=not request.token,
             counters=counters,
-            stamp=stamp_of(node.changes, counters),
+            stamp=stamp_of(node.change_counters, counters),
         )
-
-        if is_lookup:
-            # Just after an outage, a lookup without instances does not replace a cached one.
-            is_usable = self._lookups.store(entry, is_empty=_has_no_instance)
-        else:
-            is_usable = self._lookups.store(entry)
-
-        cache = self._lookups.cache
-        if request.token and cache.get(key) is not None:
-            cache.tokens[owner] = request.token  # The refreshes in the background need the token.
-        return is_usable
 
     def honor_refusal(self, key: Key, refusal: BufferedResponse, node: NodeSnapshot) -> None:
         """Drop the entries that a token may no longer read, after a node has refused a read."""
         cache = self._lookups.cache
-        owner, _ = key
+        token_key, _ = key
         if has_expired_token(refusal):
-            cache.tokens.pop(owner, None)  # Keep the entries, but end their refreshes.
+            cache.tokens.pop(token_key, None)  # Keep the entries, but end their refreshes.
             return
-        if not node.is_current:
+        if not node.is_up_to_date:
             return  # A node that lags may lack a new token or grant.
 
-        # An unknown token loses all of its entries. A known one only lacks the grant for this read.
-        refused = cache.owned_by(owner)
-        if not _is_token_unknown(refusal):
-            refused = [entry for entry in refused if entry.key == key]
+        if _is_token_unknown(refusal):
+            refused = cache.entries_for(token_key)
+        else:
+            # The token is valid, and only lacks the grant for this one read.
+            refused = [entry for entry in cache.entries_for(token_key) if entry.key == key]
 
-        # A registry with another id may be a restored backup that predates the token or its grant.
-        # Clients need their lookups most, so those survive the refusal by such a registry.
-        is_same_registry = any(entry.cluster == node.cluster for entry in refused)
-        cache.revoke([entry for entry in refused if is_same_registry or not entry.is_lookup])
+        was_allowed_by_this_registry = any(entry.cluster == node.cluster for entry in refused)
+        if was_allowed_by_this_registry:
+            cache.revoke(refused)
+        else:
+            # This registry may be a restored backup that predates the token or its grant. Keep the
+            # lookups, which clients need most.
+            cache.revoke([entry for entry in refused if not entry.is_lookup])
 
 
 def is_cacheable(path: str, response: BufferedResponse) -> bool:
-    return response.status_code in (200, 404) and path.startswith(_CACHEABLE)
+    """Return True if the response to a read belongs in the cache."""
+    if response.status_code not in (200, 404):
+        return False
+    return _is_stale_by_default(path) or path.startswith(("/v1/kv/", "/v1/session/", "/v1/event/"))
+
+
+def _is_lookup(path: str) -> bool:
+    return path.startswith(("/v1/catalog/", "/v1/health/", forwarding.TRAEFIK_PATH))
+
+
+def _is_stale_by_default(path: str) -> bool:
+    """Return True if a read may get a cached response without asking for stale data."""
+    reads_own_machine = path.startswith(("/v1/agent/self", "/v1/agent/service", "/v1/agent/checks"))
+    return reads_own_machine or _is_lookup(path)
 
 
 def accepts_stale(query: ConsulQuery) -> bool:
@@ -178,7 +199,7 @@ def _services_in(path: str, target: bytes) -> list[str]:
     if path == forwarding.TRAEFIK_PATH:
         _, _, query_string = target.partition(b"?")
         return ConsulQuery(query_string, {}).all("service")
-    prefixes = (*_SERVICE_LOOKUPS, "/v1/health/checks/")
+    prefixes = (*_INSTANCE_LISTS, "/v1/health/checks/")
     return [path.removeprefix(prefix) for prefix in prefixes if path.startswith(prefix)]
 
 
@@ -187,7 +208,7 @@ def _has_no_instance(entry: Entry) -> bool:
     path = path_of(entry.subject)
     if path == forwarding.TRAEFIK_PATH:
         return b'"servers":[]' in entry.body
-    if entry.status != 200 or not path.startswith(_SERVICE_LOOKUPS):
+    if entry.status != 200 or not path.startswith(_INSTANCE_LISTS):
         return False
 
     instances = msgspec.json.decode(entry.body, type=list[_Instance])

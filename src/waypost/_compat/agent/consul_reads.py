@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from waypost._compat.agent import forwarding
-from waypost._compat.agent.cache import Entry
+from waypost._compat.agent.cache_entry import Entry
 from waypost._compat.agent.consul_cache import ConsulCache, accepts_stale, index_of, is_cacheable
 from waypost._compat.agent.forwarding import (
     is_ready_for,
@@ -71,7 +71,8 @@ class ConsulReads:
         """Return a node's response, or a cached one if no node responds in time.
 
         Each round tries the node, and then the cache. The read waits for another round if the
-        outage may be short, or if it is a blocking query and the cache has nothing new for it.
+        outage may be short, or if it is a blocking query and the cache has nothing new for it. The
+        first wait counts from ``failing_since_s``, and the second ends at ``blocks_until_s``.
         """
         failing_since_s = time.monotonic()
         is_blocking = is_blocking_query(query)
@@ -150,7 +151,9 @@ class ConsulReads:
         """
         session = self._session
         key = self._cache.key_of(request)
-        node = NodeSnapshot(session.cluster, session.changes, session.has_current_node)
+        node = NodeSnapshot(
+            session.cluster, session.reporter.change_counters, session.reporter.is_node_up_to_date
+        )
 
         if self._must_wait_for_registrations(path, request):
             raise NotSent(session.problem)
@@ -175,18 +178,19 @@ class ConsulReads:
         session = self._session
         if not path.startswith("/v1/agent/") or is_ready_for(session, request):
             return False
-        return session.refusal is not None or session.outage_s < forwarding.HOLD_S
+        return session.reporter.refusal is not None or session.outage_s < forwarding.HOLD_S
 
     async def refresh(self, entry: Entry) -> None:
-        """Replace a cached response with the current one."""
+        """Replace a cached response with the current one, by repeating the read with its token."""
         cache = self._lookups.cache
-        token = USE_DEFAULT_TOKEN if entry.uses_default_token else cache.tokens.get(entry.owner)
+        token = USE_DEFAULT_TOKEN if entry.uses_default_token else cache.tokens.get(entry.token_key)
         if token is None:
             return  # The token has expired, or no client has sent it since the agent started.
 
         request = Request("GET", target=entry.request, token=token, sender=entry.account)
         key = self._cache.key_of(request)
-        stamp_before = stamp_of(self._session.changes, entry.counters)
+        # An entry counts as outdated while its stamp differs from its services' change counters.
+        stamp_before = stamp_of(self._session.reporter.change_counters, entry.counters)
         fetched = await self._fetch(path_of(entry.subject), request, BACKGROUND, allows_stale=True)
 
         if _is_refusal(fetched.response):
@@ -200,8 +204,8 @@ class ConsulReads:
     def logged_out(self, request: Request) -> None:
         """Drop the entries of a request's token."""
         cache = self._lookups.cache
-        owner, _ = self._cache.key_of(request)
-        cache.revoke(cache.owned_by(owner))
+        token_key, _ = self._cache.key_of(request)
+        cache.revoke(cache.entries_for(token_key))
 
 
 def is_blocking_query(query: ConsulQuery) -> bool:

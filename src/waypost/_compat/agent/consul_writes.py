@@ -43,7 +43,7 @@ class ConsulWrites:
 
         entry.account = self._session.accounts.of(request)
         # A full journal must not prevent a removal that can be sent now.
-        is_sendable_removal = entry.is_removal and self._session.is_current_for(request)
+        is_sendable_removal = entry.is_removal and self._session.is_in_sync_for(request)
         if not is_sendable_removal:
             self._journal.require_room(entry)
         return await self._send_or_defer(entry, request, began_s)
@@ -80,25 +80,35 @@ class ConsulWrites:
         failure = ""
         while True:
             # The write must not overtake a pending write with the same token.
-            if session.is_current_for(request):
-                try:
-                    response = await session.send(request)
-                except Unavailable as error:
-                    failure = error.message
-                else:
-                    if response.status_code == 200:
-                        await self._record(entry, is_applied=True)
-                    elif self._has_overtaken(entry, response):
-                        # The journal repeats the removal after the registration.
-                        return await self._defer(entry, failure)
-
-                    if not is_outage(response):
-                        return response
-                    failure = response.body.decode(errors="replace")
+            if session.is_in_sync_for(request):
+                outcome = await self._attempt(entry, request, failure)
+                if isinstance(outcome, BufferedResponse):
+                    return outcome
+                failure = outcome
 
             if not may_hold(session, "consul", began_s):
                 return await self._defer(entry, failure)
             await self._wait_before_retry()
+
+    async def _attempt(
+        self, entry: Entry, request: Request, earlier_failure: str
+    ) -> BufferedResponse | str:
+        """Send a journal entry once. Return the client's response, or why it must be sent again."""
+        try:
+            response = await self._session.send(request)
+        except Unavailable as error:
+            return error.message
+
+        if response.status_code == 200:
+            await self._record(entry, is_applied=True)
+        elif self._has_overtaken(entry, response):
+            # This removal has found nothing, because its subject's registration is still pending.
+            # Store it, so that it is repeated after that registration.
+            return await self._defer(entry, earlier_failure)
+
+        if is_outage(response):
+            return response.body.decode(errors="replace")
+        return response
 
     async def _wait_before_retry(self) -> None:
         await self._session.wait_for_change(forwarding.RETRY_S)
@@ -123,12 +133,12 @@ class ConsulWrites:
     def _may_defer(self, entry: Entry) -> bool:
         """Return True if the registry can be expected to accept an entry later."""
         session = self._session
-        if "consul" in session.apis.missing or session.is_leaving:
+        if "consul" in session.apis.missing or session.departure.is_leaving:
             return False
 
         # If the registry has refused the agent itself for good, the entry will never be sent. Any
         # other refusal may come from a node that lags, or from a restored backup, and may end.
-        if session.is_revoked or isinstance(session.refusal, Invalid | Rejected):
+        if session.is_revoked or isinstance(session.reporter.refusal, Invalid | Rejected):
             return False
         return not session.replay.would_drop(entry)
 
@@ -143,7 +153,7 @@ class ConsulWrites:
         if is_applied:
             self._journal.confirm(entry)
         if entry.kind != "status":
-            self._session.report_soon()
+            self._session.reporter.report_soon()
 
         try:
             await self._journal.save()

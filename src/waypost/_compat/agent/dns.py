@@ -14,7 +14,10 @@ others, so there are three queues, each with its own connection:
 
 Each query counts toward an *account*, which may fill only its share of a queue. The account is the
 client's address, except in the third queue. There it is the identity that registered the service,
-so that one tenant's slow host names do not block the services of the others.
+so that one tenant's slow host names do not block the services of the others. A query's
+``QueuePlace`` records which queue and account it currently counts toward.
+
+The methods that fetch a reply return None if the client should get a reply from the cache instead.
 """
 
 import asyncio
@@ -24,7 +27,7 @@ from typing import Final
 
 from msgspec import structs
 
-from waypost._compat.agent.cache import Entry
+from waypost._compat.agent.cache_entry import Entry
 from waypost._compat.agent.dns_cache import DnsCache, Exchange, Query, digest_of
 from waypost._compat.agent.dns_queues import QueryQueue, QueuePlace
 from waypost._compat.agent.lookups import STALE_AFTER_S, Lookups, NodeSnapshot
@@ -64,9 +67,11 @@ class DnsProxy:
         self, session: AgentSession, lookups: Lookups, connection_tracker: ConnectionTracker
     ) -> None:
         self._session = session
-        self._internal = QueryQueue(session.new_link(), Priority.INPUT)
-        self._external = QueryQueue(session.new_link(), Priority.BULK)
-        self._host_names = QueryQueue(session.new_link(), Priority.BULK, has_tenants=True)
+        self._internal = QueryQueue(session.connections.new_link(), Priority.INPUT)
+        self._external = QueryQueue(session.connections.new_link(), Priority.BULK)
+        self._host_names = QueryQueue(
+            session.connections.new_link(), Priority.BULK, is_by_identity=True
+        )
         self._cache = DnsCache(lookups)
         self._connection_tracker = connection_tracker
         self._counts = DnsMetrics()
@@ -169,16 +174,16 @@ class DnsProxy:
         """Fetch the reply to a query that the cache cannot answer. Retry once after a failover."""
         session = self._session
         async with asyncio.timeout(TIMEOUT_S):
-            if session.connection is None:
+            if session.connections.main is None:
                 await session.wait_for_change(STALE_AFTER_S)
 
-            first_connection = session.connection
+            first_connection = session.connections.main
             try:
                 reply = await self._fetch(query, place, None)
             except Unavailable:
                 reply = None
 
-            has_failed_over = session.connection is not first_connection
+            has_failed_over = session.connections.main is not first_connection
             if reply is None and has_failed_over:
                 reply = await self._fetch(query, place, None)
             return reply
@@ -193,11 +198,17 @@ class DnsProxy:
     async def _fetch(self, query: Query, place: QueuePlace, cached: Entry | None) -> bytes | None:
         """Return the node's reply and cache its answer, or return None to use the cache."""
         session = self._session
-        connection = session.connection
+        connection = session.connections.main
         if connection is None:
             return None
 
-        node = NodeSnapshot(connection.welcome.cluster, session.changes, session.has_current_node)
+        # The cache needs the node's state from before the query, so record it now.
+        node = NodeSnapshot(
+            connection.welcome.cluster,
+            session.reporter.change_counters,
+            session.reporter.is_node_up_to_date,
+        )
+        # The digest of the cached answer lets the node omit an answer that the agent already has.
         response = await self._ask_node(query, digest_of(cached), place)
         if response is None:
             return None

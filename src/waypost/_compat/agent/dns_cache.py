@@ -5,17 +5,19 @@ There are two kinds of entries:
 - A *copy* is the node's complete answer to a question, from which the agent can build a reply of
   any size. It is refreshed in the background. The agent sends the *digest* of its copy with each
   query, so that the node can omit a copy that the agent already has.
-- A *reply* is stored as it arrived, if the node provides no copy, as for an external name. It
-  serves only the same query again, and is never refreshed.
+- A *verbatim* entry is a DNS reply as it arrived. It is stored if the node provides no copy, as for
+  an external name. It serves only the same query again, and is never refreshed.
 
-``cache.Entry`` describes the fields that control refreshes and eviction.
+Two flags of an entry make a full cache evict it early. The *disposable* entries go first, which are
+those that any made-up name yields. The *minor* entries go next, which are the verbatim ones and the
+copies without records.
 """
 
 from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._compat.agent.cache import DNS_OWNER, Entry, Key
+from waypost._compat.agent.cache_entry import DNS_TOKEN_KEY, Entry, Key
 from waypost._compat.agent.lookups import Lookups, NodeSnapshot
 from waypost._os.rng import random
 from waypost._protocol.native import wire
@@ -38,7 +40,7 @@ from waypost._server.api.dns.message import (
 )
 
 _DIGEST: Final = b"digest"
-"""The name of the header that has the digest of a copy. A reply has no such header."""
+"""The name of the header that has the digest of a copy. A verbatim entry has no such header."""
 
 
 class Query(msgspec.Struct, frozen=True, gc=False):
@@ -66,7 +68,7 @@ class _Keys(NamedTuple):
     """The cache keys under which the answer to a query can be stored."""
 
     copy: Key
-    reply: Key
+    verbatim: Key
 
 
 class DnsCache:
@@ -77,7 +79,7 @@ class DnsCache:
 
     def find(self, query: Query) -> Entry | None:
         keys = _keys_of(query)
-        return self._lookups.find(keys.copy) or self._lookups.find(keys.reply)
+        return self._lookups.find(keys.copy) or self._lookups.find(keys.verbatim)
 
     def reply_to(self, query: Query) -> bytes:
         """Build a reply from the cache, or SERVFAIL if it has no answer."""
@@ -91,49 +93,74 @@ class DnsCache:
         return _as_reply_to(data, question, entry.body)
 
     def update(self, exchange: Exchange) -> bool:
-        """Cache a node's response. Return False if the client should get a cached reply instead."""
+        """Cache a node's response. Return False if the client should get a cached reply instead.
+
+        The cache has a better reply than the node in three cases:
+
+        - The node has failed (SERVFAIL).
+        - The node has refused a cached name, but the refusal may be a mistake.
+        - Around an outage, the node has lost data or finds no records, but the old copy has some.
+        """
         response = exchange.response
-        node = exchange.node
         code = _code_of(response.reply)
         if code == SERVFAIL:
             return False
 
-        cache = self._lookups.cache
         keys = _keys_of(exchange.query)
-        if code == REFUSED and (old_copy := cache.get(keys.copy)) is not None:
-            # A node that lags, or a restored backup, may just lack the grant for the service. Keep
-            # the copy in that case, and mark it as current so that it is not refreshed at once.
-            is_refusal_reliable = node.is_current and old_copy.cluster == node.cluster
-            if not is_refusal_reliable:
-                old_copy.stamp = stamp_of(node.changes, old_copy.counters)
+        if code == REFUSED:
+            is_refusal_accepted = self._handle_refusal(keys.copy, exchange.node)
+            if not is_refusal_accepted:
                 return False
-            cache.revoke([old_copy])
-        if not response.digest:  # The reply is an error, or comes from an upstream server.
-            cache.drop(keys.copy)
+
+        if not response.digest:
+            # The reply is an error or comes from an upstream server, so any old copy is obsolete.
+            self._lookups.cache.drop(keys.copy)
 
         cached = exchange.cached
         if response.copy:
-            copy = _new_copy(keys.copy, exchange)
-        elif cached is not None and response.digest and response.digest == digest_of(cached):
-            copy = _unchanged_copy(keys.copy, exchange, cached)
-        else:
-            self._store_reply(keys.reply, exchange)
+            return self._store_copy(_new_copy(keys.copy, exchange), exchange)
+        if cached is not None and response.digest and response.digest == digest_of(cached):
+            return self._store_copy(_unchanged_copy(keys.copy, exchange, cached), exchange)
+
+        self._store_verbatim(keys.verbatim, exchange)
+        return True
+
+    def _handle_refusal(self, copy_key: Key, node: NodeSnapshot) -> bool:
+        """Revoke the copy of a refused name. Return False instead if the refusal may be a mistake.
+
+        A node that lags, or a registry that was restored from a backup, may just lack a new grant.
+        """
+        cache = self._lookups.cache
+        copy = cache.get(copy_key)
+        if copy is None:
+            return True
+        if node.is_up_to_date and copy.cluster == node.cluster:
+            cache.revoke([copy])
             return True
 
-        copy.headers = [(_DIGEST, response.digest)]
-        copy.request = exchange.query.data
-        copy.stamp = stamp_of(node.changes, copy.counters)
-        return self._lookups.store(copy, is_empty=_has_no_records)
+        # Mark the copy as up to date, because a refresh would only be refused again.
+        copy.stamp = stamp_of(node.change_counters, copy.counters)
+        return False
 
-    def _store_reply(self, key: Key, exchange: Exchange) -> None:
-        """Cache a reply for which the node has no copy. If it is an error, drop the old reply."""
+    def _store_copy(self, copy: Entry, exchange: Exchange) -> bool:
+        """Cache a copy and return True, unless the older copy is better and is kept."""
+        copy.headers = [(_DIGEST, exchange.response.digest)]
+
+        # A refresh repeats the query once the change counters of the copy's services no longer have
+        # the values in ``stamp``.
+        copy.request = exchange.query.data
+        copy.stamp = stamp_of(exchange.node.change_counters, copy.counters)
+        return self._lookups.store_unless_worse(copy, test_if_empty=_has_no_records)
+
+    def _store_verbatim(self, key: Key, exchange: Exchange) -> None:
+        """Cache a reply for which the node has no copy. If it is an error, drop the old entry."""
         reply = exchange.response.reply
         if _code_of(reply) not in (NOERROR, NXDOMAIN):
             self._lookups.cache.drop(key)
             return
 
         entry = _entry_for(key, reply, exchange)
-        entry.is_minor = True  # A full cache evicts replies before the copies that have records.
+        entry.is_minor = True
         self._lookups.store(entry)
 
 
@@ -145,10 +172,11 @@ def _new_copy(key: Key, exchange: Exchange) -> Entry:
     entry.is_minor = not answer.items
     entry.counters = tuple({counter_of(service) for service in answer.services})
 
-    # All tenants send their queries from one address, so that address says nothing about who fills
-    # the cache. Count the entry toward the identity that has registered the service instead.
-    if response.owner and answer.items and not entry.is_disposable:
-        entry.account = response.owner
+    # An entry uses the cache share of its account. All programs send their queries from the same
+    # address, so prefer the account of the identity that has registered the service.
+    registered_by = response.owner
+    if registered_by and answer.items and not entry.is_disposable:
+        entry.account = registered_by
     return entry
 
 
@@ -158,18 +186,18 @@ def _unchanged_copy(key: Key, exchange: Exchange, cached: Entry) -> Entry:
     entry.is_minor = cached.is_minor
     entry.counters = cached.counters
 
-    # The digest omits the addresses of CNAME targets, so those may have changed. Keep the time of
-    # the last refresh, so that the copy is still refreshed when it gets old.
+    # The digest omits the addresses of CNAME targets, so those may have changed. This exchange
+    # must therefore not postpone the periodic refresh, which counts from ``attempted_s``.
     entry.attempted_s = cached.checked_s
     return entry
 
 
 def _entry_for(key: Key, body: bytes, exchange: Exchange) -> Entry:
-    """Build an entry with the fields that copies and replies have in common."""
-    owner, subject = key
+    """Build an entry with the fields that both kinds of entries have in common."""
+    token_key, subject = key
     cached = exchange.cached
     return Entry(
-        owner=owner,
+        token_key=token_key,
         account=exchange.query.account if cached is None else cached.account,
         subject=subject,
         body=body,
@@ -180,21 +208,21 @@ def _entry_for(key: Key, body: bytes, exchange: Exchange) -> Entry:
 
 
 def _has_no_records(copy: Entry) -> bool:
-    return copy.is_minor  # ``_new_copy`` sets this flag for an answer without records.
+    return copy.is_minor  # A copy is minor exactly if it has no records.
 
 
 def digest_of(entry: Entry | None) -> bytes:
-    """Return the digest of a cached copy, or b"" if the entry is a reply or None."""
+    """Return the digest of a cached copy, or b"" if the entry is verbatim or None."""
     return b"" if entry is None else dict(entry.headers).get(_DIGEST, b"")
 
 
 def _keys_of(query: Query) -> _Keys:
-    """Return the keys for a query. Only a reply depends on the transport and on EDNS."""
+    """Return the keys for a query. Only a verbatim entry depends on the transport and on EDNS."""
     question = query.question
     subject = question.labels, question.kind, question.rr_class, question.wants_recursion
     return _Keys(
-        copy=(DNS_OWNER, wire.encode(subject)),
-        reply=(DNS_OWNER, wire.encode((question, query.over_tcp))),
+        copy=(DNS_TOKEN_KEY, wire.encode(subject)),
+        verbatim=(DNS_TOKEN_KEY, wire.encode((question, query.over_tcp))),
     )
 
 

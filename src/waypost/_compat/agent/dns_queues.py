@@ -1,7 +1,8 @@
 """Limit the DNS queries that wait for the node, so that no client can crowd out the others.
 
-Each query counts toward an *account*, which is normally its client's address. An account may have
-only its fair share of a queue (see ``SharedLimit``).
+Each query counts toward an *account*, which is its client's address or an identity. An account may
+hold no more of a queue than it leaves free. One busy account can thus fill half of a queue, the
+next one a quarter, and so on (see ``SharedLimit``).
 """
 
 import asyncio
@@ -14,41 +15,53 @@ from waypost._server.runtime.scheduler import Priority
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit
 
-AT_ONCE_MAX: Final = 1_024
-"""The number of queries that may wait for the node, in each queue."""
-SENT_MAX: Final = 240
-"""The number of those that are in flight. A node allows 256 slow requests per connection."""
+WAITING_MAX: Final = 1_024
+"""The number of queries in a queue for which clients may wait, whether they are sent yet or not."""
+IN_FLIGHT_MAX: Final = 240
+"""The number of queries that a queue has sent. A node allows 256 slow requests per connection."""
 
 
 class QueryQueue:
-    """The queries that share one connection to the node."""
+    """The queries that share one connection to the node.
 
-    def __init__(self, link: Link, priority: Priority, *, has_tenants: bool = False) -> None:
-        """``has_tenants`` is True if the accounts are the identities of several tenants."""
-        if has_tenants:
-            # The tenants compete for the whole queue, and each must leave room for the others.
-            self.waiting = SharedLimit(AT_ONCE_MAX)
-            self._slots = Slots(SharedLimit(SENT_MAX))
+    ``send`` enforces ``IN_FLIGHT_MAX``. The limit ``waiting`` is enforced by each query's
+    ``QueuePlace``, which counts the query there.
+    """
+
+    def __init__(self, link: Link, priority: Priority, *, is_by_identity: bool = False) -> None:
+        """Create a queue whose accounts are client addresses, or else identities."""
+        if is_by_identity:
+            # Identities belong to many *tenants*, which are groups of accounts. One tenant may take
+            # half of the queue, and its accounts divide that half.
+            self.waiting = SharedLimit(capacity=WAITING_MAX)
+            self._in_flight = Slots(SharedLimit(capacity=IN_FLIGHT_MAX))
         else:
-            # All addresses belong to one tenant, which therefore may use the whole queue.
-            self.waiting = SharedLimit(per_tenant=AT_ONCE_MAX)
-            self._slots = Slots(SharedLimit(per_tenant=SENT_MAX))
+            # All addresses together form a single tenant. Giving it the whole queue lets one
+            # address take half of the queue, instead of half of a half.
+            self.waiting = SharedLimit(per_tenant=WAITING_MAX)
+            self._in_flight = Slots(SharedLimit(per_tenant=IN_FLIGHT_MAX))
         self.priority = priority
         self._link = link
 
     async def send(self, account: str, query: agent_wire.AgentQuery) -> agent_wire.AgentReply:
-        """Return the node's response. A canceled query keeps its slot, as it does on the node."""
+        """Send a query as soon as its account has a free slot, and return the node's response."""
 
-        def end(_: object) -> None:
-            self._slots.release(account)
-            if not task.cancelled():
-                task.exception()  # Retrieve the error, in case the client has stopped waiting.
+        def release_slot(request: "asyncio.Task[bytes]") -> None:
+            self._in_flight.release(account)
+            if not request.cancelled():
+                request.exception()  # Retrieve the error, in case the client has stopped waiting.
 
-        await self._slots.take(account)
+        await self._in_flight.take(account)
         task = asyncio.create_task(self._link.request(wire.AGENT_DNS, wire.encode(query)))
-        task.add_done_callback(end)
+        task.add_done_callback(release_slot)
+
+        # Unlike ``await task``, this does not cancel the task if the caller is canceled. The node
+        # still works on the query then, so the query must keep its slot.
         await asyncio.wait([task])
-        await pause(self.priority)  # Many responses arrive together, and each may have a copy.
+
+        # Many responses can arrive together, and decoding and caching each of them takes time. Let
+        # the scheduler spread that work over several iterations of the event loop.
+        await pause(self.priority)
         return agent_wire.decode_agent_reply(task.result())
 
 

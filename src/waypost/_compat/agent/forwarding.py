@@ -24,7 +24,7 @@ def is_ready_for(session: AgentSession, request: Request) -> bool:
     After an outage, it waits until the registrations made with its token have reached the registry,
     or until the agent is in sync.
     """
-    return session.is_in_sync or session.is_current_for(request)
+    return session.is_in_sync or session.is_in_sync_for(request)
 
 
 def may_hold(session: AgentSession, api: str, failed_s: float) -> bool:
@@ -37,7 +37,9 @@ def may_hold(session: AgentSession, api: str, failed_s: float) -> bool:
         return False  # Waiting cannot help, and a client that timed out would not learn the fix.
 
     waited_s = time.monotonic() - failed_s if session.is_in_sync else session.outage_s
-    return waited_s < HOLD_S and session.refusal is None and not session.is_leaving
+    return (
+        waited_s < HOLD_S and session.reporter.refusal is None and not session.departure.is_leaving
+    )
 
 
 def unreachable(why: str) -> ConsulError:

@@ -63,9 +63,9 @@ class Entry(msgspec.Struct):
     expired_hash: bytes = b""
     """The hash of the agent's default token, if the request failed because it had expired."""
     arrived_s: float = msgspec.field(default_factory=time.monotonic)
-    position: int = 0
+    arrival_position: int = msgspec.field(default=0, name="position")
     """The position of the request's arrival in the journal's sequence of events."""
-    confirmed: int = 0
+    confirmation_position: int = msgspec.field(default=0, name="confirmed")
     """The position of the registry's confirmation, or 0 if this process has received none."""
 
     @property
@@ -141,7 +141,8 @@ def _without_body(request: Request) -> Request:
 def validate_checks(entry: Entry) -> None:
     """Raise ``ConsulError`` if the registry would reject a check in a registration."""
     for _, form in checks_of(entry):
-        read_check(form, "check", "", "service/instance")
+        # Only the form is validated, so the other arguments are placeholders.
+        read_check(form, check_id="check", name="", alias="service/instance")
 
 
 def checks_of(entry: Entry) -> list[tuple[str, CheckForm]]:

@@ -6,7 +6,8 @@ These names would refer to other services after a change of the namespace.
 
 import logging
 
-from waypost._compat.agent.cache import Cache, Origin
+from waypost._compat.agent.cache import Cache
+from waypost._compat.agent.cache_file import Origin
 from waypost._compat.agent.journal import Journal
 
 log = logging.getLogger("waypost.agent")
@@ -29,20 +30,21 @@ class AgentNamespace:
         self._has_warned = False
 
         if configured:
-            self.learn(of_identity="")  # The configured namespace wins, so apply it at once.
+            # The configured namespace wins, so apply it at once.
+            self.learn(identity_namespace="")
         elif cache.origin and cache.origin.namespace and cache.origin.token_hash != token_hash:
             # Another token may have another namespace, and an outage would hide that.
             cache.revoke_all()
 
-    def learn(self, of_identity: str) -> None:
+    def learn(self, identity_namespace: str) -> None:
         """Apply the namespace that a node has reported for the agent's identity."""
-        self.name = self._configured or of_identity
+        self.name = self._configured or identity_namespace
         self._cache.set_origin(Origin(self.name, None if self._configured else self._token_hash))
         self._journal.use_namespace(self.name)
 
-    def warn_if_foreign(self, of_identity: str) -> None:
+    def warn_if_foreign(self, identity_namespace: str) -> None:
         """Explain once why DNS will refuse names, because a DNS reply cannot."""
-        if self.name != of_identity and not self._has_warned:
+        if self.name != identity_namespace and not self._has_warned:
             self._has_warned = True
             log.warning(
                 "The agent uses the namespace %r, but its identity does not, so DNS refuses the "

@@ -6,11 +6,12 @@ can have several tokens. The accounts take turns. If a request must be retried, 
 requests with the same token wait for it, so a refused or throttled client delays no other.
 
 The session calls ``resume`` after each heartbeat, with the current *listing* of what the catalog
-has on this machine. The journal numbers its events, and a *mark* is such a number. The mark of a
-listing says which confirmed requests the listing is sure to include.
+has on this machine. The journal numbers its events, and such a number is a *position*. A listing is
+sure to include the requests that were confirmed before its position.
 """
 
 import asyncio
+import enum
 import logging
 import time
 from collections.abc import Awaitable, Callable
@@ -21,6 +22,7 @@ import msgspec
 from waypost._compat.agent.accounts import Accounts
 from waypost._compat.agent.journal import Journal
 from waypost._compat.agent.journal_entries import Entry
+from waypost._compat.agent.journal_order import requests_to_send, update_accounts
 from waypost._compat.agent.tunnels import BACKGROUND, Request, has_expired_token, is_outage
 from waypost._os.log_limit import LogLimit
 from waypost._protocol.access.identities import sha256_of
@@ -41,8 +43,6 @@ RETRY_S: Final = 0.9
 
 Attempts follow heartbeats, which are 1 s apart, so this delay is over in time for the next one.
 """
-_NO_DELAY_S: Final = 0.0
-"""The delay of a request that only has to wait for the next listing."""
 ROUND_MAX: Final = 64
 """The number of requests after which the turns are assigned again, to include new requests."""
 LOGGED_MAX: Final = 10
@@ -51,15 +51,26 @@ _LOOKUP_S: Final = 0.1
 """How long to wait for the node to name a token's account. This allows several round trips."""
 
 
+class _Outcome(enum.Enum):
+    """What follows from an attempt to send a request."""
+
+    DONE = enum.auto()
+    """The request is confirmed or dropped, or is set aside until the default token is replaced."""
+    RETRY_AFTER_LISTING = enum.auto()
+    """The request is sent again after the next listing."""
+    RETRY_AFTER_DELAY = enum.auto()
+    """The request is sent again after the first listing that follows ``RETRY_S``."""
+
+
 class _Hold(msgspec.Struct, frozen=True):
     """The wait of a token's requests after an attempt that must be repeated."""
 
     until_s: float
-    mark: int
-    """The journal's mark after the attempt. The next attempt needs a listing from after it."""
+    position: int
+    """The journal's position after the attempt. The next attempt needs a listing from after it."""
 
-    def is_over(self, now_s: float, listed_mark: int) -> bool:
-        return now_s >= self.until_s and listed_mark >= self.mark
+    def is_over(self, now_s: float, listing_position: int) -> bool:
+        return now_s >= self.until_s and listing_position >= self.position
 
 
 class Replay:
@@ -81,26 +92,30 @@ class Replay:
         self._is_due = asyncio.Event()
         self._listed = AgentEntries(instances=[], ttls_ms={}, probed={})
         """The latest listing of this machine's instances and checks in the catalog."""
-        self._listed_mark = 0
-        """The mark of that listing, or 0 before the first listing."""
+        self._listing_position = 0
+        """The position of that listing, or 0 before the first listing."""
         self._held: dict[str, _Hold] = {}
         """The tokens whose requests wait for a retry."""
         self._rejections = LogLimit(LOGGED_MAX, 60)
 
-    def resume(self, listed: AgentEntries, mark: int) -> None:
+    def resume(self, listed: AgentEntries, position: int) -> None:
         """Send the pending requests, now that the journal has been compared with a listing."""
         self._listed = listed
-        self._listed_mark = mark
+        self._listing_position = position
 
         now_s = time.monotonic()
         self._held = {
-            token: hold for token, hold in self._held.items() if not hold.is_over(now_s, mark)
+            token: hold for token, hold in self._held.items() if not hold.is_over(now_s, position)
         }
         self._is_due.set()
 
+    def has_pending(self, token: str | None = None) -> bool:
+        """Return True if there is a request to send with this token (None: with any token)."""
+        return self._journal.has_pending(sha256_of(self._default_token()), token)
+
     def would_drop(self, entry: Entry) -> bool:
         """Return True if an entry updates the status of a TTL check that is known not to exist."""
-        has_listing = self._listed_mark > 0
+        has_listing = self._listing_position > 0
         if entry.kind != "status" or not has_listing:
             return False
 
@@ -109,7 +124,7 @@ class Replay:
             return False
 
         may_be_listed_soon = (
-            self._journal.has_changed_since(self._listed_mark, entry.account)
+            self._journal.has_changed_since(self._listing_position, entry.account)
             or self._journal.has_pending_registration()
         )
         return not may_be_listed_soon
@@ -130,8 +145,9 @@ class Replay:
 
     def _next_round(self) -> list[Entry]:
         default_hash = sha256_of(self._default_token())
-        self._journal.update_accounts(default_hash, self._accounts.of, self._held)
-        return self._journal.pending(default_hash, self._accounts.of, self._held)[:ROUND_MAX]
+        update_accounts(self._journal, default_hash, self._accounts.of, self._held)
+        entries = requests_to_send(self._journal, default_hash, self._accounts.of, self._held)
+        return entries[:ROUND_MAX]
 
     async def _send_round(self, entries: list[Entry]) -> None:
         skipped_tokens = set[str]()
@@ -150,12 +166,13 @@ class Replay:
                 self._on_progress()
                 continue
 
-            retry_delay_s = await self._repeat(entry)
-            if retry_delay_s is None:
+            outcome = await self._repeat(entry)
+            if outcome is _Outcome.DONE:
                 self._on_progress()
             else:
                 skipped_tokens.add(token)
-                self._held[token] = _Hold(time.monotonic() + retry_delay_s, self._journal.mark())
+                delay_s = RETRY_S if outcome is _Outcome.RETRY_AFTER_DELAY else 0.0
+                self._held[token] = _Hold(time.monotonic() + delay_s, self._journal.next_position())
 
     async def _learns_new_account(self, request: Request) -> bool:
         """Look up the account of a request's token, and return True if it has changed."""
@@ -163,40 +180,40 @@ class Replay:
         await self._accounts.confirm(request, _LOOKUP_S)
         return self._accounts.of(request) != before
 
-    async def _repeat(self, entry: Entry) -> float | None:
-        """Send a request. Return the delay before a retry, or None if no retry is to be planned."""
+    async def _repeat(self, entry: Entry) -> _Outcome:
+        """Send a request, and record the result in the journal."""
         journal = self._journal
         if entry.kind == "status" and entry.has_expired(self._listed):
-            if journal.has_changed_since(self._listed_mark, entry.account):
-                return _NO_DELAY_S  # The check may be too new for the listing.
+            if journal.has_changed_since(self._listing_position, entry.account):
+                return _Outcome.RETRY_AFTER_LISTING  # The check may be too new for the listing.
             journal.drop(entry)
-            return None
+            return _Outcome.DONE
 
         default_hash = sha256_of(self._default_token())
         try:
             response = await self._send(entry.request, BACKGROUND)
         except Unavailable:
-            return _NO_DELAY_S
+            return _Outcome.RETRY_AFTER_LISTING
 
         status = response.status_code
         if status == 200 or (status == 404 and entry.is_removal):
             journal.confirm(entry, has_effect=status == 200)
-            return None
+            return _Outcome.DONE
         if is_outage(response) or status == 429:
-            return RETRY_S
+            return _Outcome.RETRY_AFTER_DELAY
 
         uses_default_token = not entry.request.token
         if uses_default_token and has_expired_token(response):
             # The entry stays pending, but the journal skips it until the token is replaced.
             entry.expired_hash = default_hash
-            return None
+            return _Outcome.DONE
 
         entry.attempts += 1
         if status >= 500 and entry.attempts < ATTEMPTS_MAX:
-            return RETRY_S
+            return _Outcome.RETRY_AFTER_DELAY
         self._log_rejection(entry, response.body.decode(errors="replace"))
         journal.drop(entry)
-        return None
+        return _Outcome.DONE
 
     def _log_rejection(self, entry: Entry, why: str) -> None:
         if self._rejections.admit(None, time.monotonic()):

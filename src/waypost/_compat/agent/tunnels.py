@@ -137,16 +137,19 @@ class Tunnels:
             async with self._opening.hold(account):
                 tunnel = self._take_idle() or await self._open()
 
-        self._busy[tunnel] = request.method != "GET"
+        is_write = request.method != "GET"
+        self._busy[tunnel] = is_write
         tunnel.account = account
         try:
             response = await tunnel.send(request, token)
             await pause(Priority.INPUT)  # One commit can end thousands of requests.
         except Overloaded as error:
-            if request.method != "GET":
-                # The response was dropped, so the outcome of the write is unknown.
-                raise TimedOut(error.message) from None
-            return error_response(error)  # A retry would only displace another response.
+            # The tunnel has dropped the response, because the tenant is receiving too much at once.
+            if is_write:
+                raise TimedOut(error.message) from None  # The outcome of the write is unknown.
+            # Return the error instead of raising it, so that the agent does not retry the read and
+            # fill the same memory again.
+            return error_response(error)
         except BaseException:
             tunnel.abort()
             raise
@@ -165,7 +168,7 @@ class Tunnels:
         """Open a connection for one gRPC stream, or raise ``NotSent``."""
         async with self._opening.hold(account):
             tunnel = await self._open("xds")
-        self._busy[tunnel] = False
+        self._busy[tunnel] = False  # It carries no write.
         try:
             yield tunnel.as_stream()
         finally:
@@ -194,7 +197,7 @@ class Tunnels:
 
     async def _open(self, api: _Api = "consul") -> "_Tunnel":
         tunnel = _Tunnel(self._received)
-        self._busy[tunnel] = False
+        self._busy[tunnel] = False  # It carries no write.
         try:
             if not self._is_closed:
                 await self._connect(tunnel, api)

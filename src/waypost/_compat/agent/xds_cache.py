@@ -7,7 +7,7 @@ fill the cache with every service.
 
 A stream *follows* an entry if it has received the entry's resources and is still open.
 
-An entry's key consists of its *owner*, which stands for the token, and its *subject*, which has the
+An entry's key consists of its *token key*, which stands for the token, and its *subject*, with the
 namespace and the service. The node sends the agent a *change counter* for the service about once
 per second. The entry's *stamp* is the counter's value when the entry was fetched, so the entry is
 refreshed when the two differ. See the ``cache`` module.
@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from waypost._compat.agent.cache import XDS_SUBJECT, Entry, Key
+from waypost._compat.agent.cache_entry import XDS_SUBJECT, Entry, Key
 from waypost._compat.agent.lookups import Lookups
 from waypost._compat.agent.session import AgentSession
 from waypost._compat.agent.tunnels import BACKGROUND, NO_TOKEN, Request, Tunnels
@@ -81,7 +81,7 @@ class XdsCache:
         follows, and this method adds to it.
         """
         message = parse(SOTW_RESPONSE, response)
-        owner = self._lookups.owner_of(request.token)
+        token_key = self._lookups.token_key_of(request.token)
         kind = message.type_url
         bodies: Iterable[bytes] = message.resources
         account = self._session.accounts.of(request)
@@ -89,7 +89,7 @@ class XdsCache:
 
         async for body in cooperatively(bodies):
             name = _name_of(kind, body)
-            key = _key_of(owner, namespace, name)
+            key = _key_of(token_key, namespace, name)
             resources = self._resources_of(key)
             if not resources and kind != LDS:
                 # Only a listener starts an entry. A gRPC client requests the listener first, so
@@ -103,7 +103,7 @@ class XdsCache:
             if self._cache.use(key) is None:
                 continue  # The entry was not stored, for example because it is too large.
             if not uses_default_token:
-                self._cache.tokens[owner] = request.token  # ``refresh`` needs the token.
+                self._cache.tokens[token_key] = request.token  # ``refresh`` needs the token.
             self._follow(key, followed)
 
     def _follow(self, key: Key, followed: set[Key]) -> None:
@@ -120,13 +120,13 @@ class XdsCache:
         self, token: str, namespace: str, kind: Kind, names: Iterable[str]
     ) -> tuple[Response, str]:
         """Return a response with the cached resources of these names, and its version."""
-        owner = self._lookups.owner_of(token)
+        token_key = self._lookups.token_key_of(token)
         resources = list[Resource]()
         version = ""
 
         self._lookups.honor_revocation()
         async for name in cooperatively(names):
-            entry = self._cache.use(_key_of(owner, namespace, name))
+            entry = self._cache.use(_key_of(token_key, namespace, name))
             if entry is None:
                 continue
             if body := _decode(entry.body).get((kind, name)):
@@ -141,14 +141,14 @@ class XdsCache:
         token was revoked, drop its entries. Any other status changes nothing.
         """
         session = self._session
-        owner = self._lookups.owner_of(token)
+        token_key = self._lookups.token_key_of(token)
         if status.has_expired_token:
-            self._cache.tokens.pop(owner, None)
-        elif status.code == "UNAUTHENTICATED" and session.has_current_node:
+            self._cache.tokens.pop(token_key, None)
+        elif status.code == "UNAUTHENTICATED" and session.reporter.is_node_up_to_date:
             # A registry that was restored from a backup has a new cluster id, and refuses all
             # tokens that are newer than the backup. A refusal therefore proves a revocation only if
             # the same cluster has accepted the token before, which an entry from it shows.
-            entries = self._cache.owned_by(owner)
+            entries = self._cache.entries_for(token_key)
             was_accepted_here = any(entry.cluster == session.cluster for entry in entries)
             if was_accepted_here:
                 self._cache.revoke(entries)
@@ -156,7 +156,7 @@ class XdsCache:
     async def refresh(self, entry: Entry) -> None:
         """Replace the resources of an entry with the current ones."""
         session = self._session
-        current_stamp = stamp_of(session.changes, entry.counters)
+        current_stamp = stamp_of(session.reporter.change_counters, entry.counters)
 
         if entry.key in self._followers and time.monotonic() - entry.fetched_s < PUSHED_S:
             # An open stream has just delivered the change, so only mark the entry as current. A
@@ -164,12 +164,12 @@ class XdsCache:
             entry.stamp = current_stamp
             return
 
-        is_token_known = entry.uses_default_token or entry.owner in self._cache.tokens
-        if not is_token_known or session.tunnels is None:
+        is_token_known = entry.uses_default_token or entry.token_key in self._cache.tokens
+        if not is_token_known or session.connections.tunnels is None:
             return
-        client_token = "" if entry.uses_default_token else self._cache.tokens[entry.owner]
+        client_token = "" if entry.uses_default_token else self._cache.tokens[entry.token_key]
 
-        result = await self._fetch_entry(session.tunnels, entry, client_token)
+        result = await self._fetch_entry(session.connections.tunnels, entry, client_token)
         if isinstance(result, _Contents):
             self._replace(entry, result, client_token, current_stamp)
             return
@@ -200,9 +200,9 @@ class XdsCache:
         if self._cache.get(old.key) is not old:
             return  # The entry was dropped or replaced while the refresh was running.
 
-        # The owner for clients without a token changes if the agent gains or loses its default
+        # The token key for clients without a token changes if the agent gains or loses its default
         # token. The entry then moves to a new key.
-        key = self._lookups.owner_of(client_token), old.subject
+        key = self._lookups.token_key_of(client_token), old.subject
         self._store(
             key, contents, old.account, uses_default_token=old.uses_default_token, stamp=stamp
         )
@@ -228,7 +228,7 @@ class XdsCache:
             self._cache.drop(key)
             return
 
-        owner, subject = key
+        token_key, subject = key
         _, service = _parts_of(subject)
         cluster, _, revision = version.rpartition(".")
         newest = dict(list(resources.items())[-RESOURCES_MAX:])
@@ -237,7 +237,7 @@ class XdsCache:
         )
 
         entry = Entry(
-            owner=owner,
+            token_key=token_key,
             account=account,
             subject=subject,
             body=msgspec.msgpack.encode(newest),
@@ -251,8 +251,10 @@ class XdsCache:
             stamp=stamp,
         )
         # Around an outage, ``store`` does not let an entry without endpoints replace one that has
-        # some. ``is_empty`` tells it which entries have none.
-        self._lookups.store(entry, is_empty=lambda candidate: candidate.is_disposable)
+        # some. ``test_if_empty`` tells it which entries have none.
+        self._lookups.store_unless_worse(
+            entry, test_if_empty=lambda candidate: candidate.is_disposable
+        )
 
 
 def token_for_node(session: AgentSession, client_token: str) -> str:
@@ -277,8 +279,8 @@ def _put_last(resources: Resources, kind: Kind, name: str, body: bytes) -> None:
     resources[kind, name] = body
 
 
-def _key_of(owner: bytes, namespace: str, name: str) -> Key:
-    return owner, XDS_SUBJECT + f"{namespace} {service_of(name)}".encode()
+def _key_of(token_key: bytes, namespace: str, name: str) -> Key:
+    return token_key, XDS_SUBJECT + f"{namespace} {service_of(name)}".encode()
 
 
 def _parts_of(subject: bytes) -> tuple[str, str]:

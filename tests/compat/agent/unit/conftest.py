@@ -7,7 +7,17 @@ from tests.support.node_fixtures import server  # noqa: F401
 from tests.support.nodes import LocalServer
 from tests.support.sites import network  # noqa: F401
 from tests.support.tcp import Relay, relay_to
-from waypost._compat.agent import app, consul, forwarding, lookups, replay, session
+from waypost._compat.agent import (
+    app,
+    consul,
+    forwarding,
+    lookups,
+    reconciler,
+    refresher,
+    replay,
+    reporter,
+    session,
+)
 
 
 @pytest.fixture
@@ -27,12 +37,14 @@ def short_intervals(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPa
     if request.node.get_closest_marker("virtual_time"):
         return
     monkeypatch.setattr(session, "REPORT_S", 0.1)
-    monkeypatch.setattr(session, "REPORT_TIMEOUT_S", 10)
-    monkeypatch.setattr(session, "CATCH_UP_S", 10)
+    monkeypatch.setattr(reporter, "REPORT_S", 0.1)
+    monkeypatch.setattr(reporter, "REPORT_TIMEOUT_S", 10)
+    monkeypatch.setattr(reconciler, "CATCH_UP_S", 10)
     monkeypatch.setattr(app, "LAG_S", 0)
     monkeypatch.setattr(replay, "RETRY_S", 0.09)
     monkeypatch.setattr(consul, "ACCOUNT_S", 10)
-    monkeypatch.setattr(lookups, "TICK_S", 0.02)
+    monkeypatch.setattr(lookups, "SAVE_S", 0.02)
+    monkeypatch.setattr(refresher, "TICK_S", 0.02)
     monkeypatch.setattr(lookups, "STALE_AFTER_S", 10)  # A busy machine must not look like a hang.
 
 

@@ -10,7 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from waypost._compat.agent import cache
-from waypost._compat.agent.cache import FILE, Cache, Entry
+from waypost._compat.agent.cache import Cache
+from waypost._compat.agent.cache_entry import DNS_TOKEN_KEY, Entry
+from waypost._compat.agent.cache_file import FILE
 from waypost._server.pki import private_files
 from waypost._server.tenants import account_at
 
@@ -23,7 +25,7 @@ def fill_disk(*_: object) -> None:
 
 def entry(owner: bytes, subject: bytes, **fields: Any) -> Entry:
     fields.setdefault("account", owner.decode())
-    return Entry(owner=owner, subject=subject, body=b"[]", cluster="c", revision=1, **fields)
+    return Entry(token_key=owner, subject=subject, body=b"[]", cluster="c", revision=1, **fields)
 
 
 def test_flood_displaces_only_its_own_share(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -35,7 +37,7 @@ def test_flood_displaces_only_its_own_share(monkeypatch: pytest.MonkeyPatch) -> 
         stored.put(entry(b"greedy", b"%d" % number, is_minor=True))
 
     assert sum(each.size for each in stored) <= 10_000
-    assert [each.owner for each in stored if each.subject == b"web"] == [b"modest", b"greedy"]
+    assert [each.token_key for each in stored if each.subject == b"web"] == [b"modest", b"greedy"]
 
 
 def test_tokens_and_subjects_of_one_tenant_share_its_space(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -46,10 +48,12 @@ def test_tokens_and_subjects_of_one_tenant_share_its_space(monkeypatch: pytest.M
     for number in range(100):
         stored.put(entry(b"token %d" % number, b"web", account=f"job-{number}@ci"))
 
-    assert len(stored.owned_by(b"modest")) == 3
+    assert len(stored.entries_for(b"modest")) == 3
 
 
-@pytest.mark.parametrize("flood", [{"is_disposable": True}, {"is_minor": True}, {"owner": b"http"}])
+@pytest.mark.parametrize(
+    "flood", [{"is_disposable": True}, {"is_minor": True}, {"token_key": b"http"}]
+)
 @pytest.mark.parametrize("addresses", [1, 100])
 def test_clients_without_a_token_cannot_displace_dns_answers(
     monkeypatch: pytest.MonkeyPatch, flood: dict[str, Any], addresses: int
@@ -57,10 +61,10 @@ def test_clients_without_a_token_cannot_displace_dns_answers(
     monkeypatch.setattr(cache, "BYTES_MAX", 10_000)
     stored, names = Cache(None), [b"service %d" % number for number in range(7)]
     for name in names:
-        stored.put(entry(cache.DNS_OWNER, name, account=account_at("127.0.0.1")))
+        stored.put(entry(DNS_TOKEN_KEY, name, account=account_at("127.0.0.1")))
     for number in range(100):
         account = account_at(f"127.0.0.{1 + number % addresses}")
-        stored.put(replace(entry(cache.DNS_OWNER, b"%d" % number, account=account), **flood))
+        stored.put(replace(entry(DNS_TOKEN_KEY, b"%d" % number, account=account), **flood))
 
     assert [each.subject for each in stored][:7] == names
 
@@ -69,10 +73,10 @@ def test_unknown_names_do_not_displace_the_largest_tenant(monkeypatch: pytest.Mo
     monkeypatch.setattr(cache, "BYTES_MAX", 10_000)
     stored, names = Cache(None), [b"service %d" % number for number in range(7)]
     for name in names:
-        stored.put(entry(cache.DNS_OWNER, name, account="web"))
+        stored.put(entry(DNS_TOKEN_KEY, name, account="web"))
     for number in range(100):
         stored.put(
-            entry(cache.DNS_OWNER, b"%d" % number, account=account_at("::1"), is_disposable=True)
+            entry(DNS_TOKEN_KEY, b"%d" % number, account=account_at("::1"), is_disposable=True)
         )
 
     assert [each.subject for each in stored][:7] == names
@@ -82,18 +86,18 @@ def test_earlier_tokens_do_not_displace_current_entries(monkeypatch: pytest.Monk
     monkeypatch.setattr(cache, "BYTES_MAX", 10_000)
     stored, long_ago_s = Cache(None), time.monotonic() - 2 * cache.ABANDONED_S
     for name in (b"web", b"db"):
-        stored.put(entry(cache.DNS_OWNER, name, request=name, used_s=long_ago_s))
+        stored.put(entry(DNS_TOKEN_KEY, name, request=name, used_s=long_ago_s))
     for number in range(20):
         stored.put(entry(b"token %d" % number, b"web", request=b"web", used_s=long_ago_s))
 
-    assert [each.subject for each in stored if each.owner == cache.DNS_OWNER] == [b"web", b"db"]
+    assert [each.subject for each in stored if each.token_key == DNS_TOKEN_KEY] == [b"web", b"db"]
 
 
 def test_large_entry_examines_each_old_entry_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cache, "BYTES_MAX", 110_000)
     stored, long_ago_s = Cache(None), time.monotonic() - 2 * cache.ABANDONED_S
     for number in range(100):
-        stored.put(entry(cache.DNS_OWNER, b"%d" % number, request=b"web", used_s=long_ago_s))
+        stored.put(entry(DNS_TOKEN_KEY, b"%d" % number, request=b"web", used_s=long_ago_s))
     monkeypatch.setattr(stored, "can_refresh", can_refresh := Mock(return_value=True))
 
     stored.put(replace(entry(b"other", b"large"), body=bytes(50_000)))
@@ -136,7 +140,7 @@ async def test_full_disk_keeps_the_old_file_until_a_revocation(
     stored.put(entry(b"owner", b"db"))
     await stored.save(is_last=True)
     assert len(list(Cache(tmp_path))) == 1
-    stored.revoke(stored.owned_by(b"owner")[:1])
+    stored.revoke(stored.entries_for(b"owner")[:1])
     await stored.save()
     assert not (tmp_path / FILE).exists()
 

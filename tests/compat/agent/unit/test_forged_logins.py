@@ -34,7 +34,8 @@ async def test_forged_logins_on_an_agent_do_not_hold_up_valid_ones(
         connection_string_for(node, await allow(node, "m1", agent=("m1",)))
     ) as agent:
         await agent.wait_for_sync()
-        checks, tunnels = node.features.workload_logins.issuers._checks, agent.agent.session.tunnels
+        checks = node.features.workload_logins.issuers._checks
+        tunnels = agent.agent.session.connections.tunnels
         assert tunnels is not None
         checks._paid_until_s = asyncio.get_running_loop().time() + 3_600
         post, forged = partial(agent.client.post, "acl/login"), {"BearerToken": signed(OTHER_KEY)}

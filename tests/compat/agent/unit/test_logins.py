@@ -16,7 +16,9 @@ from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
 from waypost._compat.agent import app, lookups
-from waypost._compat.agent.cache import FILE, Cache
+from waypost._compat.agent.cache import Cache
+from waypost._compat.agent.cache_file import FILE
+from waypost._compat.agent.journal_order import requests_to_send
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.access.credentials import SECRET_BYTES
 from waypost._protocol.access.identities import Grants, sha256_of, token_of
@@ -106,7 +108,7 @@ async def test_agent_starts_although_its_node_learns_its_token_late(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch, *, is_confirmed: bool
 ) -> None:
     async def create_token_after_a_refusal() -> None:
-        await wait_until(lambda: agent.session.refusal, "the agent is refused")
+        await wait_until(lambda: agent.session.reporter.refusal, "the agent is refused")
         if not is_confirmed:
             await asyncio.wait([starting])
         await allow_briefly(server, "m1", Grants(agent=("m1",)))
@@ -237,7 +239,7 @@ async def test_agent_keeps_its_cache_if_a_backup_predates_its_access(
         restored(backup, tmp_path, server) as after,
         running(connection_string_for(after, TOKEN), data_dir=tmp_path) as agent,
     ):
-        await wait_until(lambda: agent.agent.session.refusal, "the agent is refused")
+        await wait_until(lambda: agent.agent.session.reporter.refusal, "the agent is refused")
         await look_up(agent, TOKEN)
         await agent.register("db", token=await allow(after, "db"))
 
@@ -307,7 +309,7 @@ async def test_node_that_may_lag_cannot_revoke_the_agent(
     with monkeypatch.context() as patch:
         patch.setattr(server.node.freshness, "age_ms", lambda: 60_000)
         async with running(connection_string_for(server, TOKEN), data_dir=tmp_path) as agent:
-            await wait_until(lambda: agent.agent.session.refusal, "the agent is refused")
+            await wait_until(lambda: agent.agent.session.reporter.refusal, "the agent is refused")
             await look_up(agent, own)
             patch.undo()
             await wait_until(lambda: not list(agent.agent._lookups.cache), "the cache is empty")
@@ -336,10 +338,14 @@ async def test_connected_node_revokes_nothing_until_it_has_caught_up(
 
     async with running(connection_string_for(server, own), data_dir=tmp_path) as agent:
         session = agent.agent.session
-        await wait_until(lambda: is_waiting.is_set() or session.refusal, "the agent reports")
+        await wait_until(
+            lambda: is_waiting.is_set() or session.reporter.refusal, "the agent reports"
+        )
         await look_up(agent, token)
         has_caught_up.set()
-        await wait_until(lambda: session.is_in_sync or session.refusal, "the node catches up")
+        await wait_until(
+            lambda: session.is_in_sync or session.reporter.refusal, "the node catches up"
+        )
         await agent.get(PATH, 403 if lacks == "client token" else 500, token)
 
 
@@ -383,7 +389,7 @@ async def test_logout_during_an_outage_follows_the_requests_of_its_token(
         for token in tokens:
             assert (await agent.client.post("acl/logout", headers=bearer(token))).status_code == 200
         journal = agent.agent.session._journal
-        kinds = [each.kind for each in journal.pending(b"-", lambda _: "a", ())]
+        kinds = [each.kind for each in requests_to_send(journal, b"-", lambda _: "a", ())]
         assert kinds == ["service", "status", "logout", "logout"]
 
         relay.switch(server.native_address)

@@ -21,8 +21,9 @@ from tests.support.sites import SiteNetwork
 from tests.support.tcp import Relay, relay_to
 from tests.support.waiting import wait_until
 from waypost._client.link.failover import search_wait_ms
-from waypost._compat.agent import lookups
-from waypost._compat.agent.cache import DNS_OWNER, FILE
+from waypost._compat.agent import lookups, refresher
+from waypost._compat.agent.cache_entry import DNS_TOKEN_KEY
+from waypost._compat.agent.cache_file import FILE
 from waypost._compat.consul.call import Call
 from waypost._net.host_port import split_host_port
 from waypost._protocol.health_checks import SESSION_TTL_MS
@@ -101,12 +102,12 @@ async def test_equivalent_queries_share_a_cached_response(
 async def test_late_response_updates_the_cache(
     server: LocalServer, relay: Relay, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lookups, "REFRESHES_PER_TICK", 0)
+    monkeypatch.setattr(refresher, "REFRESHES_PER_TICK", 0)
     relay.is_flowing.clear()
     await server.register("web", "new", host=NEW)
     for _ in range(3):
         assert await hosts(agent) == [OLD]
-    tunnels = agent.agent.session.tunnels
+    tunnels = agent.agent.session.connections.tunnels
     assert tunnels is not None
     assert len(tunnels._busy) == 1
 
@@ -173,7 +174,7 @@ async def test_agent_with_a_cache_starts_on_a_full_disk(
 
 
 async def test_search_for_a_quorum_fits_into_the_session(agent: RunningAgent) -> None:
-    connection = agent.agent.session.connection
+    connection = agent.agent.session.connections.main
     assert connection is not None
 
     assert search_wait_ms(100, connection.lease_ms, 1) <= SESSION_TTL_MS / 2
@@ -257,10 +258,10 @@ async def test_node_without_a_copy_of_a_site_does_not_replace_its_lookups(
 async def test_lookups_do_not_postpone_the_refresh_of_a_dns_answer(agent: RunningAgent) -> None:
     """The digest that a lookup confirms does not cover the addresses of CNAME targets."""
     cache = agent.agent._lookups.cache
-    (before,) = cache.owned_by(DNS_OWNER)
+    (before,) = cache.entries_for(DNS_TOKEN_KEY)
     await agent.lookup(NAME)
 
-    assert [each.checked_s for each in cache.owned_by(DNS_OWNER)] == [before.checked_s]
+    assert [each.checked_s for each in cache.entries_for(DNS_TOKEN_KEY)] == [before.checked_s]
 
 
 async def test_unused_entries_follow_a_deployment(
@@ -288,10 +289,10 @@ async def test_other_entries_are_refreshed_by_age_until_they_are_unused(
     await server.register("db", "db", host=NEW)
     cache = agent.agent._lookups.cache
 
-    monkeypatch.setattr(lookups, "SCAN_S", 0)
-    monkeypatch.setattr(lookups, "AGE_S_MAX", 0)
+    monkeypatch.setattr(refresher, "SCAN_S", 0)
+    monkeypatch.setattr(refresher, "AGE_S_MAX", 0)
     await wait_until(lambda: any(b'"db"' in each.body for each in cache), "the list is refreshed")
-    monkeypatch.setattr(lookups, "UNUSED_S", 0)
+    monkeypatch.setattr(refresher, "UNUSED_S", 0)
     await wait_until(lambda: not list(cache), "the entries are dropped")
 
 

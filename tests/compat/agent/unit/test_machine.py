@@ -158,7 +158,7 @@ async def test_blocking_query_ends_when_its_client_leaves(server: LocalServer) -
     async with running(server.native_address) as agent:
         index = (await agent.get("health/service/web")).headers["x-consul-index"]
         query = asyncio.create_task(agent.get(f"health/service/web?index={index}"))
-        tunnels = agent.agent.session.tunnels
+        tunnels = agent.agent.session.connections.tunnels
         assert tunnels is not None
         await wait_until(lambda: tunnels._busy, "the query is forwarded")
 

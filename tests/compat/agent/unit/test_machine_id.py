@@ -65,9 +65,9 @@ async def node_id(agent: RunningAgent) -> str:
 async def stays_refused(server: LocalServer, agent: RunningAgent, words: str) -> None:
     """Check that an agent gets an error, and that its further reports write nothing."""
     session = agent.agent.session
-    await wait_until(lambda: session.refusal is not None, "the agent is refused")
-    revision, first = server.node.revision, session.refusal
-    await wait_until(lambda: session.refusal is not first, "the agent has reported again")
+    await wait_until(lambda: session.reporter.refusal is not None, "the agent is refused")
+    revision, first = server.node.revision, session.reporter.refusal
+    await wait_until(lambda: session.reporter.refusal is not first, "the agent has reported again")
     assert words in session.problem
     assert server.node.revision == revision
 
@@ -222,7 +222,7 @@ async def test_restore_brings_back_no_second_copy(
             await expire(after)
 
         def is_back() -> bool:
-            assert name != "m1" or session.refusal is None
+            assert name != "m1" or session.reporter.refusal is None
             return session.is_in_sync and session.cluster == after.node.cluster
 
         await wait_until(is_back, "the agent has joined the restored registry")
@@ -262,9 +262,11 @@ async def test_leave_waits_for_a_registration_in_progress(
         registering = asyncio.create_task(agent.register("web"))
         await is_held.wait()
         leaving = asyncio.create_task(agent.put("agent/leave"))
-        await wait_until(lambda: session.is_leaving, "the agent has begun to leave")
-        state = session._state
-        await wait_until(lambda: session._state is not state or leaving.done(), "the next report")
+        await wait_until(lambda: session.departure.is_leaving, "the agent has begun to leave")
+        state = session.reporter.response
+        await wait_until(
+            lambda: session.reporter.response is not state or leaving.done(), "the next report"
+        )
 
         may_continue.set()
         await asyncio.gather(registering, leaving)
@@ -276,7 +278,7 @@ async def test_blocked_transaction_does_not_prevent_leaving(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(server.native_address) as agent:
-        monkeypatch.setattr(agent.agent.session, "_writes", 1)
+        monkeypatch.setattr(agent.agent.session.departure, "writes_in_progress", 1)
 
         await agent.put("agent/leave")
 
@@ -358,8 +360,8 @@ async def test_listing_after_a_force_leave_does_not_erase_the_journal(
     has_left = asyncio.Event()
     async with running(server.native_address) as agent:
         await agent.register("web")
-        mark, own = agent.agent._journal.mark(), agent.agent.session
-        await wait_until(lambda: own.replay._listed_mark > mark, "the service is listed")
+        mark, own = agent.agent._journal.next_position(), agent.agent.session
+        await wait_until(lambda: own.replay._listing_position > mark, "the service is listed")
         with monkeypatch.context() as patch:
             patch.setattr(server.features.agents.machine_checks, "entries", leave_and_list)
             await agent.register("db")

@@ -10,7 +10,7 @@ from tests.compat.agent.running import RunningAgent, running
 from tests.support.nodes import LocalServer, running_server
 from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
-from waypost._compat.agent import journal
+from waypost._compat.agent import journal, journal_comparison
 from waypost._compat.agent.journal import FILE
 from waypost._compat.agent.tunnels import NotSent, Request
 from waypost._server.listeners import HttpListener
@@ -44,9 +44,10 @@ def services(server: LocalServer) -> list[str]:
 async def wait_for_reconciliation(agent: RunningAgent) -> None:
     """Wait until the agent has compared its journal with the current catalog."""
     session = agent.agent.session
-    mark = session._journal.mark()  # The response to an earlier report may still be on its way.
-    session.report_soon()
-    await wait_until(lambda: session.replay._listed_mark > mark, "a new report has a response")
+    # The response to an earlier report may still be on its way.
+    mark = session._journal.next_position()
+    session.reporter.report_soon()
+    await wait_until(lambda: session.replay._listing_position > mark, "a new report has a response")
 
 
 @pytest.mark.usefixtures("no_hold")
@@ -274,7 +275,7 @@ async def test_restored_backup_does_not_undo_removals(relay: Relay, agent: Runni
 async def test_old_removals_do_not_fill_the_journal(
     agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(journal, "REMOVALS_BYTES_MAX", 1_000)
+    monkeypatch.setattr(journal_comparison, "REMOVALS_BYTES_MAX", 1_000)
     for number in range(10):
         await agent.register("job", ID=f"job-{number}")
         await agent.put(f"agent/service/deregister/job-{number}")

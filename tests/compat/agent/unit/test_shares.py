@@ -32,7 +32,9 @@ from waypost._compat.agent import (
     forwarding,
     journal,
     journal_entries,
+    journal_order,
     link,
+    reconciler,
     session,
 )
 from waypost._compat.agent.replay import LOGGED_MAX
@@ -119,7 +121,8 @@ async def hold_queries(
 ) -> tuple[str, Awaitable[object]]:
     """Send blocking queries to the node. Return their path and their future responses."""
     index = (await agent.get(f"health/service/{service}", token=token)).headers["x-consul-index"]
-    path, tunnels = f"health/service/{service}?index={index}", agent.agent.session.tunnels
+    path = f"health/service/{service}?index={index}"
+    tunnels = agent.agent.session.connections.tunnels
     assert tunnels is not None
     held = asyncio.gather(*(agent.get(path, token=token) for _ in range(count)))
     await wait_until(lambda: sum(bool(t.account) for t in tunnels._busy) == count, "all wait")
@@ -128,7 +131,7 @@ async def hold_queries(
 
 def throttle(agent: RunningAgent, token: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Reject the writes with a token as a node would, until the patch is undone."""
-    tunnels = agent.agent.session.tunnels
+    tunnels = agent.agent.session.connections.tunnels
     assert tunnels is not None
     send = type(tunnels).send
 
@@ -242,7 +245,9 @@ async def test_result_does_not_wait_for_the_results_of_another_tenant(
         await wait_until(lambda: len(local._running) == 65, "the checks run")
         await cut(relay, agent)
         probes.update(other=ProbeResult("passing", "x" * 5_000), web=ProbeResult("passing", "ok"))
-        await wait_until(lambda: all(c.result for c in local._running.values()), "all have results")
+        await wait_until(
+            lambda: all(c.tracker.finding for c in local._running.values()), "all have results"
+        )
 
         batch = local.take_batch()
         assert batch[0].service == "web"
@@ -523,8 +528,8 @@ async def test_slow_external_names_delay_neither_heartbeats_nor_services(
 
     monkeypatch.setattr(ListenerContext, "answer_dns", hang)
     monkeypatch.setattr("waypost._server.api.native.requester.TASKS_MAX", 2)
-    monkeypatch.setattr(dns_queues, "SENT_MAX", 4)
-    monkeypatch.setattr(dns_queues, "AT_ONCE_MAX", 4)
+    monkeypatch.setattr(dns_queues, "IN_FLIGHT_MAX", 4)
+    monkeypatch.setattr(dns_queues, "WAITING_MAX", 4)
     monkeypatch.setattr(dns, "TIMEOUT_S", 60)
     async with start() as agent:
         await agent.wait_for_sync()
@@ -535,8 +540,10 @@ async def test_slow_external_names_delay_neither_heartbeats_nor_services(
         assert ledger.resources[WATCHED].held(account_at("127.0.0.1")), "The agent does not pay."
         assert await agent.lookup("more.invalid") == "SERVFAIL"
         assert await agent.lookup("m1.node.consul") == ["127.0.0.1"]
-        mark = agent.agent._journal.mark()
-        await wait_until(lambda: agent.agent.session._state_mark > mark, "a heartbeat succeeds")
+        mark = agent.agent._journal.next_position()
+        await wait_until(
+            lambda: agent.agent.session.reporter.response_position > mark, "a heartbeat succeeds"
+        )
         for task in flood:
             task.cancel()
 
@@ -556,7 +563,7 @@ async def test_slow_upstream_names_do_not_fail_the_services_of_other_tenants(
 
     waiting = list[bytes]()
     monkeypatch.setattr(forwarder.Forwarder, "forward", forward)
-    monkeypatch.setattr(dns_queues, "AT_ONCE_MAX", 4)
+    monkeypatch.setattr(dns_queues, "WAITING_MAX", 4)
     monkeypatch.setattr(dns, "TIMEOUT_S", 60)
     settings = DnsSettings(domains=(domain,), forward=(("127.0.0.1", 1),))
     async with running_server(secured_config(tmp_path), dns_port=0, dns=settings) as server:
@@ -635,10 +642,10 @@ async def test_query_outlasts_a_failover(start: Start, monkeypatch: pytest.Monke
 
         async def fail_over(*_: object) -> None:
             patch.undo()
-            own._channel._use(await own._connect_again())
+            own._channel._use(await own.connections._connect_again())
             await asyncio.Event().wait()
 
-        old = own.connection
+        old = own.connections.main
         with monkeypatch.context() as patch:
             patch.setattr(ListenerContext, "answer_dns", fail_over)
             assert await agent.lookup("m1.node.consul") == ["127.0.0.1"]
@@ -821,15 +828,15 @@ def test_confirmed_token_does_not_move_entries_beyond_its_share(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(journal, "BYTES_MAX", 10_000)
-    saved = journal.Journal("m1", None)
+    saved = journal.Journal(None)
     for number, account in enumerate(["other"] * 9 + [account_at("127.0.0.1")]):
         saved.add(
             journal_entries.Entry("service", str(number), Request("PUT", b"/"), account=account)
         )
 
-    saved.update_accounts(b"default", lambda _: "other", ())
+    journal_order.update_accounts(saved, b"default", lambda _: "other", ())
 
-    assert len(saved.pending(b"default", lambda _: "other", ())) == 10
+    assert len(journal_order.requests_to_send(saved, b"default", lambda _: "other", ())) == 10
     assert saved._sizes.held("other") <= 5_000
 
 
@@ -870,14 +877,16 @@ async def test_throttled_registrations_delay_no_other_tenant(
         await agent.register("other", token=other)
         await agent.register("web", token=web)
 
-        monkeypatch.setattr(session, "CATCH_UP_S", 3_600)
+        monkeypatch.setattr(reconciler, "CATCH_UP_S", 3_600)
         relay.switch(server.native_address)
-        await wait_until(lambda: not agent.agent.session._has_pending(web), "web is registered")
+        await wait_until(
+            lambda: not agent.agent.session.replay.has_pending(web), "web is registered"
+        )
         await agent.put("kv/web", token=web)
         await agent.put("agent/service/deregister/web", token=web)
         assert not server.node.catalog.service("web")
 
-        monkeypatch.setattr(session, "CATCH_UP_S", 0)
+        monkeypatch.setattr(reconciler, "CATCH_UP_S", 0)
         await agent.wait_for_sync()
 
 
@@ -886,10 +895,10 @@ async def test_removal_with_another_token_still_follows_a_delayed_registration(
     server: LocalServer, relay: Relay, start: Start, web: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     remover = await allow(server, "remover", register=("web",))
-    monkeypatch.setattr(session, "CATCH_UP_S", 0)
+    monkeypatch.setattr(reconciler, "CATCH_UP_S", 0)
     async with start() as agent:
         await agent.wait_for_sync()
-        has_pending = agent.agent.session._has_pending
+        has_pending = agent.agent.session.replay.has_pending
         with monkeypatch.context() as patch:
             throttle(agent, web, patch)
             await cut(relay, agent)

@@ -159,7 +159,8 @@ async def test_revoked_agent_stops_serving(server: LocalServer, agent: RunningAg
     await agent.get("health/service/web")
     await administer(server, "revoke", "m1")
     await wait_until(
-        lambda: isinstance(agent.agent.session.refusal, Unauthenticated), "the agent is refused"
+        lambda: isinstance(agent.agent.session.reporter.refusal, Unauthenticated),
+        "the agent is refused",
     )
 
     assert "token is unknown" in (await agent.get("health/service/web", 500)).text

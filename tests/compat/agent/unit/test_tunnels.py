@@ -80,7 +80,7 @@ async def test_dropped_response_fails_a_read_at_once_and_leaves_a_write_unknown(
 ) -> None:
     async with running(server.native_address) as agent:
         await agent.put("kv/a", 1)
-        tunnels = agent.agent.session.tunnels
+        tunnels = agent.agent.session.connections.tunnels
         assert tunnels is not None
         assert not tunnels._received.total
         tunnels._received.add(account_at("127.0.0.1"), RECEIVED_BYTES_MAX)

@@ -19,7 +19,7 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import administer, allow, subject
 from tests.support.tcp import Relay
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost._compat.agent import forwarding, lookups, xds
+from waypost._compat.agent import forwarding, lookups, xds_relay
 from waypost._compat.agent.clients import ClientPolicy
 from waypost._compat.agent.tunnels import NO_TOKEN
 from waypost._compat.xds import front, tunnel
@@ -197,7 +197,7 @@ def test_other_machines_get_no_default_token_and_may_send_none() -> None:
 async def test_stream_ends_when_the_default_token_is_replaced(
     server: LocalServer, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(xds, "TOKEN_S", 0.01)
+    monkeypatch.setattr(xds_relay, "TOKEN_S", 0.01)
     async with client_of(agent) as client:
         await client.resolve("web")
         (tmp_path / "default").write_text(await allow(server, "other"))
@@ -261,7 +261,7 @@ async def test_cache_serves_a_stream_that_the_node_never_accepts(
     agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await resolve(agent, "web")
-    monkeypatch.setattr(xds, "OPEN_S", 0)
+    monkeypatch.setattr(xds_relay, "OPEN_S", 0)
     monkeypatch.setattr(
         tunnel.TunneledCall, "send_initial_metadata", lambda *_: asyncio.Event().wait()
     )
@@ -274,8 +274,8 @@ async def test_cache_serves_an_agent_that_a_new_registry_refuses(
 ) -> None:
     await resolve(agent, "web")
     await cut(relay, agent)
-    monkeypatch.setattr(agent.agent.session, "_try_report", asyncio.Event().wait)
-    agent.agent.session.refusal = Unauthenticated("The token is unknown.")
+    monkeypatch.setattr(agent.agent.session.reporter, "_try_report", asyncio.Event().wait)
+    agent.agent.session.reporter.refusal = Unauthenticated("The token is unknown.")
 
     assert await resolve(agent, "web") == {1}
 
@@ -320,8 +320,8 @@ async def test_tenant_cannot_take_all_streams(server: LocalServer, agent: Runnin
 async def test_node_closes_a_tunnel_without_a_valid_opening(
     server: LocalServer, agent: RunningAgent, kind: int, body: bytes
 ) -> None:
-    assert agent.agent.session.tunnels is not None
-    async with agent.agent.session.tunnels.xds_stream("") as stream:
+    assert agent.agent.session.connections.tunnels is not None
+    async with agent.agent.session.connections.tunnels.xds_stream("") as stream:
         await tunnel.Tunnel(stream).write(kind, body)
 
         assert await stream[0].read() == b""
@@ -331,7 +331,7 @@ async def test_node_closes_a_tunnel_without_a_valid_opening(
 async def test_node_ends_the_stream_of_a_silent_agent(
     server: LocalServer, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(xds, "TOKEN_S", tunnel.PING_S)
+    monkeypatch.setattr(xds_relay, "TOKEN_S", tunnel.PING_S)
     async with client_of(agent) as client:
         await client.resolve("web")
         monkeypatch.setattr(tunnel, "PING_S", 0.01)

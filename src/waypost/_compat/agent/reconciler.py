@@ -1,0 +1,129 @@
+"""Find out which registrations the registry lacks, and decide when the agent is in sync.
+
+After each heartbeat, the agent *reconciles*: it compares the registrations that its clients have
+made (the *journal*) with the instances and checks that the catalog has on this machine (the
+*listing*). ``Replay`` then sends what the registry lacks, and the agent is *in sync*.
+
+A listing is already slightly old when it arrives. The journal therefore numbers its events, and the
+agent notes the current number before each heartbeat. This is the listing's *position*. A request
+that the registry has confirmed after that position may be missing from the listing.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Final
+
+from waypost._compat.agent import journal_comparison
+from waypost._compat.agent.check_exchange import CheckExchange
+from waypost._compat.agent.connections import NodeConnections
+from waypost._compat.agent.journal import Journal
+from waypost._compat.agent.link import Link
+from waypost._compat.agent.replay import Replay
+from waypost._compat.agent.reporter import Reporter
+from waypost._compat.agent.sync_state import Phase, SyncState
+from waypost._protocol.native import agent_wire
+
+LISTED_BYTES_PER_S: Final = 4 << 20
+"""The maximum rate of listings, which bounds a node's work if checks change constantly."""
+RECONCILED_PER_S: Final = 50_000
+"""The maximum rate of comparing journal entries with listings. It takes a tenth of a core."""
+CATCH_UP_S: Final = 2.0
+"""How long pending registrations keep the agent out of sync. Hundreds are sent in this time."""
+_CATCHING_UP: Final = "The agent is sending its registrations to the registry."
+
+
+class Reconciler:
+    """The task that compares the journal with the listing."""
+
+    def __init__(
+        self,
+        *,
+        machine: str,
+        connections: NodeConnections,
+        reporter: Reporter,
+        checks: CheckExchange,
+        journal: Journal,
+        replay: Replay,
+        sync: SyncState,
+        on_in_sync: Callable[[], None],
+    ) -> None:
+        self._machine = machine
+        self._connections = connections
+        self._reporter = reporter
+        self._checks = checks
+        self._journal = journal
+        self._replay = replay
+        self._sync = sync
+        self._on_in_sync = on_in_sync
+        self._listing = agent_wire.AgentEntries(instances=[], ttls_ms={}, probed={})
+        self._listing_version = b""
+
+    async def run(self) -> None:
+        """After each heartbeat, fetch the listing if it has changed, and reconcile the journal."""
+        reporter = self._reporter
+        link = self._connections.new_link()
+        while True:
+            await reporter.has_new_response.wait()
+            reporter.has_new_response.clear()
+            state = reporter.response
+            position = reporter.response_position
+            if state is None:
+                continue  # The agent has moved to another node since that response.
+
+            fetching_pause_s = 0.0
+            if state.version != self._listing_version:
+                size = await self._update_listing(link, state)
+                if size is None:
+                    continue
+                fetching_pause_s = size / LISTED_BYTES_PER_S
+
+            self._reconcile(state.session, position)
+            comparing_pause_s = len(self._journal) / RECONCILED_PER_S
+            await asyncio.sleep(fetching_pause_s + comparing_pause_s)
+
+    async def _update_listing(self, link: Link, state: agent_wire.AgentState) -> int | None:
+        """Fetch the listing and return its size in bytes, or None if no usable one has arrived."""
+        connection = self._connections.main
+        body = await self._checks.fetch_listing(link, self._machine)
+        if body is None or connection is not self._connections.main:
+            return None
+
+        listing = agent_wire.decode_agent_entries(body)
+        if listing.session != state.session:
+            # The machine was removed after the heartbeat. The listing lacks its services, so a
+            # comparison under the old session would drop them from the journal.
+            return None
+
+        self._listing = listing
+        self._listing_version = state.version
+        self._checks.use_listing(listing)
+        return len(body)
+
+    def _reconcile(self, session_id: str, position: int) -> None:
+        """Compare the journal with the listing, and start to send what the registry lacks."""
+        journal = self._journal
+        journal.forget_changes_until(position)  # The listing includes those changes.
+        is_new_session = journal.use_session(session_id)
+        if is_new_session:
+            # The registry may have lost the registrations together with the old session.
+            journal_comparison.repeat_all(journal, self._listing, self._machine)
+            if self._replay.has_pending():
+                self._sync.lose(_CATCHING_UP)
+        else:
+            journal_comparison.drop_obsolete(journal, self._listing, self._machine, position)
+
+        if self._reporter.is_session_open and self._sync.phase is Phase.OUT_OF_SYNC:
+            self._sync.start_catching_up(_CATCHING_UP)
+        self._replay.resume(self._listing, position)
+        self.finish_catching_up()
+
+    def finish_catching_up(self) -> None:
+        """Declare the agent in sync if no registration is pending, or ``CATCH_UP_S`` has passed."""
+        if self._sync.phase is not Phase.CATCHING_UP or self._connections.tunnels is None:
+            return
+
+        has_timed_out = time.monotonic() - self._sync.catching_up_since_s >= CATCH_UP_S
+        if has_timed_out or not self._replay.has_pending():
+            self._sync.finish_catching_up()
+            self._on_in_sync()
