@@ -5,12 +5,18 @@ the client has selected, if any. A running client keeps the entry current, and o
 refreshes it like any other lookup. Envoy's wildcard subscription is not cached, because it would
 fill the cache with every service.
 
-A stream *follows* an entry if it has received the entry's resources and is still open.
+An entry's key is a *token key* and a *subject*. The subject has the namespace and the service, as
+in ``XDS_SUBJECT + b"team-a orders"``. The token key stands for the token that the client has sent:
 
-An entry's key consists of its *token key*, which stands for the token, and its *subject*, with the
-namespace and the service. The node sends the agent a *change counter* for the service about once
-per second. The entry's *stamp* is the counter's value when the entry was fetched, so the entry is
-refreshed when the two differ. See the ``cache`` module.
+- For a token of the client's own, the token key is the token's hash.
+- A client that sends no token uses the agent's *default token*, if there is one. Such clients share
+  one token key.
+- A client that sends ``NO_TOKEN`` asks to stay anonymous, and does not get the default token.
+
+An entry also has an *account*, which only says whose share of the cache the entry uses.
+
+The node reports a change counter for each service about once per second. An entry's *stamp* is the
+counter's value when the entry was fetched, and the agent calls ``refresh`` when the two differ.
 """
 
 import time
@@ -48,6 +54,8 @@ The node pushes a change on the stream at once, but the service's change counter
 the node's next periodic report. A counter that advances this soon after a response is therefore
 taken to be about that response.
 """
+_OUTDATED: Final = b""
+"""A stamp that makes the agent call ``refresh`` for the entry."""
 
 Resources = dict[tuple[Kind, str], bytes]
 """Serialized ``Any`` messages by type and name, least recently received first."""
@@ -63,7 +71,11 @@ class _Contents(NamedTuple):
 
 
 class XdsCache:
-    """The xDS entries in an agent's cache."""
+    """The xDS entries in an agent's cache.
+
+    A stream *follows* an entry if it has received the entry's resources and is still open. The node
+    pushes changes on that stream, so the entry can stay current without being fetched.
+    """
 
     def __init__(self, session: AgentSession, lookups: Lookups) -> None:
         self._session = session
@@ -98,7 +110,10 @@ class XdsCache:
 
             _put_last(resources, kind, name, body)
             contents = _Contents(resources, message.version_info)
-            self._store(key, contents, account, uses_default_token=uses_default_token)
+            # The change counter for this response has not arrived yet. ``refresh`` sets the stamp.
+            self._store(
+                key, contents, account, uses_default_token=uses_default_token, stamp=_OUTDATED
+            )
 
             if self._cache.use(key) is None:
                 continue  # The entry was not stored, for example because it is too large.
@@ -154,7 +169,11 @@ class XdsCache:
                 self._cache.revoke(entries)
 
     async def refresh(self, entry: Entry) -> None:
-        """Replace the resources of an entry with the current ones."""
+        """Replace the resources of an entry with the current ones.
+
+        The entry gets the current stamp if it is up to date afterwards, or if the node has refused
+        its token. In all other cases it keeps its stamp, so the agent will try again.
+        """
         session = self._session
         current_stamp = stamp_of(session.reporter.change_counters, entry.counters)
 
@@ -166,7 +185,7 @@ class XdsCache:
 
         is_token_known = entry.uses_default_token or entry.token_key in self._cache.tokens
         if not is_token_known or session.connections.tunnels is None:
-            return
+            return  # A client must send the token again, or the agent must reconnect.
         client_token = "" if entry.uses_default_token else self._cache.tokens[entry.token_key]
 
         result = await self._fetch_entry(session.connections.tunnels, entry, client_token)
@@ -193,7 +212,7 @@ class XdsCache:
 
             namespace, _ = _parts_of(entry.subject)
             node = _node_of(session.name, namespace)
-            return await _fetch(tunnel, _decode(entry.body), node)
+            return await _DeltaFetch(tunnel, _decode(entry.body)).run(node)
 
     def _replace(self, old: Entry, contents: _Contents, client_token: str, stamp: bytes) -> None:
         """Store the result of a refresh in place of the entry that was refreshed."""
@@ -220,7 +239,7 @@ class XdsCache:
         account: str,
         *,
         uses_default_token: bool,
-        stamp: bytes = b"",
+        stamp: bytes,
     ) -> None:
         """Store an entry with the most recently received resources, or drop it if it has none."""
         resources, version = contents
@@ -232,7 +251,8 @@ class XdsCache:
         _, service = _parts_of(subject)
         cluster, _, revision = version.rpartition(".")
         newest = dict(list(resources.items())[-RESOURCES_MAX:])
-        has_endpoints = any(
+        # Any made-up name yields a service without endpoints, so such entries are evicted first.
+        is_disposable = not any(
             kind == EDS and _unpack(body).endpoints for (kind, _), body in resources.items()
         )
 
@@ -245,13 +265,12 @@ class XdsCache:
             revision=int(revision),
             request=XDS_SUBJECT,
             uses_default_token=uses_default_token,
-            # Any made-up name yields a service without endpoints, so evict such entries first.
-            is_disposable=not has_endpoints,
+            is_disposable=is_disposable,
             counters=(counter_of(service),),
             stamp=stamp,
         )
-        # Around an outage, ``store`` does not let an entry without endpoints replace one that has
-        # some. ``test_if_empty`` tells it which entries have none.
+        # During an outage and shortly after it, a node may wrongly report that a service has no
+        # endpoints. The old entry is then kept if only the new one is disposable.
         self._lookups.store_unless_worse(
             entry, test_if_empty=lambda candidate: candidate.is_disposable
         )
@@ -299,41 +318,62 @@ def _unpack(body: bytes) -> Any:
     return parse(packed.type_url, packed.value)
 
 
-async def _fetch(tunnel: Tunnel, cached: Resources, node: Message) -> _Contents | Status:
-    """Request the cached resources on an open delta stream, and return those that still exist.
+class _DeltaFetch:
+    """Requests the current versions of cached resources on an open delta stream."""
 
-    If the node ends the stream before it has responded for all resources, return its status.
-    """
-    names = defaultdict[Kind, list[str]](list)
-    for kind, name in cached:
-        names[kind].append(name)
+    def __init__(self, tunnel: Tunnel, cached: Resources) -> None:
+        self._tunnel = tunnel
+        self._resources = dict(cached)
+        self._pending = set(cached)
+        """The resources that the node has neither sent nor reported as removed."""
+        self._version = ""
 
-    for kind, subscribed in names.items():
-        request = {"node": node, "type_url": kind, "resource_names_subscribe": subscribed}
-        await tunnel.write(frames.MESSAGE, encode(DELTA_REQUEST, request))
+    async def run(self, node: Message) -> _Contents | Status:
+        """Return the resources that still exist, or the status if the stream ends too early."""
+        await self._subscribe(node)
+        while self._pending:
+            status = await self._receive()
+            if status is not None:
+                return status
 
-    resources = dict(cached)
-    pending = set(cached)
-    version = ""
-    while True:
-        if not pending:
-            # Close the stream properly. If it were just cut off, a running drain would count this
-            # client as unconfirmed.
-            await tunnel.write(frames.HALF_CLOSE)
-        frame, size = await tunnel.read_header()
+        await self._close()
+        return _Contents(self._resources, self._version)
+
+    async def _subscribe(self, node: Message) -> None:
+        names = defaultdict[Kind, list[str]](list)
+        for kind, name in self._resources:
+            names[kind].append(name)
+
+        for kind, subscribed in names.items():
+            request = {"node": node, "type_url": kind, "resource_names_subscribe": subscribed}
+            await self._tunnel.write(frames.MESSAGE, encode(DELTA_REQUEST, request))
+
+    async def _close(self) -> None:
+        """End the stream, and handle any further responses until its status arrives.
+
+        If the stream were just cut off, a running drain would count this client as unconfirmed.
+        """
+        status = None
+        while status is None:
+            await self._tunnel.write(frames.HALF_CLOSE)
+            status = await self._receive()
+
+    async def _receive(self) -> Status | None:
+        """Apply and acknowledge the next response. Return the status if the stream ends."""
+        frame, size = await self._tunnel.read_header()
         if frame == frames.STATUS:
-            status = await tunnel.read_status(size)
-            return status if pending else _Contents(resources, version)
+            return await self._tunnel.read_status(size)
 
-        response = parse(DELTA_RESPONSE, await tunnel.read_body(size))
+        response = parse(DELTA_RESPONSE, await self._tunnel.read_body(size))
         kind = response.type_url
-        version = response.system_version_info
+        self._version = response.system_version_info
         for resource in response.resources:
-            resources[kind, resource.name] = resource.resource
-            pending.discard((kind, resource.name))
+            self._resources[kind, resource.name] = resource.resource
+            self._pending.discard((kind, resource.name))
         for removed in response.removed_resources:
-            resources.pop((kind, removed), None)
-            pending.discard((kind, removed))
+            self._resources.pop((kind, removed), None)
+            self._pending.discard((kind, removed))
 
         ack = {"type_url": kind, "response_nonce": response.nonce}
-        await tunnel.write(frames.MESSAGE, encode(DELTA_REQUEST, ack))
+        await self._tunnel.write(frames.MESSAGE, encode(DELTA_REQUEST, ack))
+        return None

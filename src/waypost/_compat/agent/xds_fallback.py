@@ -42,7 +42,8 @@ class CacheFallback:
 
         request, _ = decode_sotw(await self._client.peek() or b"")
         is_new_client = not request.version
-        response, _ = await self._find(request.kind, request.names if is_new_client else ())
+        names = request.names if is_new_client else ()  # A running client must get nothing.
+        response, _ = await self._find(request.kind, names)
         return bool(response.resources)
 
     async def serve_until(self, wait_for_end: Callable[[], Awaitable[Status]]) -> Status:
