@@ -14,8 +14,8 @@ import msgspec
 from waypost._compat.agent.tunnels import NO_TOKEN, Request
 from waypost._compat.consul.agent_services import NODE_MAINTENANCE
 from waypost._compat.consul.bodies import decode
-from waypost._compat.consul.catalog_view import MAINTENANCE
 from waypost._compat.consul.check_forms import CheckForm, read_check
+from waypost._compat.consul.check_view import MAINTENANCE
 from waypost._compat.consul.names import qualified_id
 from waypost._compat.consul.query import ConsulQuery
 from waypost._compat.consul.service_forms import ServiceForm, inline_checks, validate_service_form

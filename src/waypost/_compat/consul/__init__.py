@@ -7,7 +7,9 @@ request to its handler. The handlers are grouped like the chapters of Consul's d
 
 - ``bodies``, ``service_forms``, ``check_forms`` and ``names`` parse requests.
 - ``agent`` finds the machine that a request refers to, and ``registration`` has the rules for ids.
-- ``catalog_view`` renders responses, and ``service_reads`` runs the queries for one service.
+- ``catalog_view`` renders responses, using ``node_view``, ``service_view`` and ``check_view``.
+- ``precedence`` chooses among the instances that have the same id on a node.
+- ``service_reads`` runs the queries for one service.
 - ``blocking_queries`` implements long polling on the topics in ``topics`` and ``table_topics``.
 - ``state`` holds the caches and the topics.
 

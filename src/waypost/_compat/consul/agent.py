@@ -18,8 +18,8 @@ that the teams A and B have both registered the id "web". When a client of A ask
 A's service, because a client's own services (those that it may change) take precedence.
 
 A Nomad client with the ``nomad`` grant manages the services of all jobs on its machine, so that
-rule cannot choose between two jobs. It gets the service that most likely had its id from Nomad,
-which is called the *original*. The others with that id are *copies*. See the ``nomad`` module.
+rule cannot choose between two jobs. It gets the service to which Nomad most likely gave that id.
+The ``nomad`` module explains how that service is recognized.
 """
 
 from collections.abc import Iterable, Mapping
@@ -27,16 +27,10 @@ from contextlib import AbstractContextManager
 from itertools import islice
 
 from waypost._compat.consul.call import Call
-from waypost._compat.consul.catalog_view import (
-    NodesView,
-    hosts_of,
-    known_address,
-    may_change,
-    precedence,
-    services_on,
-)
 from waypost._compat.consul.names import service_id_of, service_of
-from waypost._compat.consul.nomad import cleaning_up, is_nomad_of, originality
+from waypost._compat.consul.node_view import NodesView, hosts_of, known_address
+from waypost._compat.consul.nomad import is_nomad_of, originality, with_job_permission
+from waypost._compat.consul.precedence import may_change, precedence, services_on
 from waypost._compat.consul.registration import choose_instance_id
 from waypost._protocol.health_checks import CheckState
 from waypost._protocol.native.commands import DropNode
@@ -74,15 +68,16 @@ class Agent:
         """True if the node has an explicit entry, with an address, in the catalog."""
         # If a Waypost agent forwarded the request, that agent writes the node's entry itself. A
         # lookup could miss the entry, because the client may be unable to see it.
-        return self._call.agent is not None or self.node in self._call.reads.catalog.nodes.entries
+        call = self._call
+        return call.forwarding_agent is not None or self.node in call.reads.catalog.nodes.entries
 
     @property
     def address(self) -> str:
         """The node's address from the catalog, or the client's address if the catalog has none."""
         call = self._call
         hosts = self._server_hosts
-        if call.agent is not None:
-            return call.agent.address
+        if call.forwarding_agent is not None:
+            return call.forwarding_agent.address
 
         if known := known_address(call.reads.catalog, hosts, self.node):
             return known
@@ -99,7 +94,10 @@ class Agent:
         catalog = self._call.reads.catalog
         if not self.is_nomad:
             return precedence(catalog, record)
-        return originality(self._call.features, catalog, record) + precedence(catalog, record)
+
+        signs = originality(self._call.features, catalog, record)
+        missing_signs = [not sign for sign in signs]  # False sorts first.
+        return *missing_signs, *precedence(catalog, record)
 
     def find(self, service_id: str) -> Record | None:
         """Return the instance with this Consul service id on the node, or None."""
@@ -133,17 +131,17 @@ class Agent:
 
         return catalog.check_on(self.node, check_id, may_change_checks_of)
 
-    def changing(self, state: CheckState) -> AbstractContextManager[None]:
+    def with_permission_for(self, state: CheckState) -> AbstractContextManager[None]:
         """Return a context in which Nomad may change this check if it belongs to a job's service.
 
-        Other clients keep their usual permissions. See ``cleaning_up``.
+        Other clients keep their usual permissions. See ``with_job_permission``.
         """
         catalog = self._call.reads.catalog
         record = None
         if state.service:  # Otherwise the check belongs to the node.
             instance_id = state.id
             record = (catalog.service(state.service) or {}).get(instance_id)
-        return cleaning_up(catalog, self.node, record)
+        return with_job_permission(catalog, self.node, record)
 
     def instances_of(self, name: str) -> list[Record]:
         """Return the instances of the named service on this node, sorted by Consul service id."""
@@ -186,8 +184,8 @@ class Agent:
 
 def named_node(call: Call) -> str:
     """Return the node that the client or its agent has named, or "" if it must be guessed."""
-    if call.agent is not None:
-        return call.agent.name
+    if call.forwarding_agent is not None:
+        return call.forwarding_agent.name
     return call.query.headers.get(HEADER) or call.query.one("node")
 
 

@@ -1,7 +1,15 @@
 """Handlers for ``/v1/agent/check``, which registers checks and receives the results of TTL checks.
 
-Every server emulates the Consul agents of all machines. ``Agent(call)`` is the agent of the machine
-(in Consul's terms, the node) that a request refers to.
+Two kinds of agent appear here:
+
+- ``agent`` is the Consul agent that this server emulates for the machine (in Consul's terms, the
+  node) that the request refers to. Every request has one.
+- ``call.forwarding_agent`` is a Waypost agent, an optional process on the client's machine that has
+  forwarded the request. It is None if the client has connected directly.
+
+A client may normally change only the checks of its own services. Nomad, the scheduler, also manages
+the checks of its jobs' services, and uses its own token for that. The contexts ``acting_as_job``
+and ``with_permission_for`` permit those writes, and give other clients no additional permissions.
 """
 
 from typing import Final
@@ -12,7 +20,7 @@ from waypost._compat.consul.agent import Agent
 from waypost._compat.consul.call import Call
 from waypost._compat.consul.check_forms import CheckForm, WantedCheck, read_check, read_status
 from waypost._compat.consul.errors import ConsulError
-from waypost._compat.consul.nomad import job_check, restoring
+from waypost._compat.consul.nomad import acting_as_job, find_job_check
 from waypost._compat.consul.registration import CheckOwner, put_check
 from waypost._net.ip import read_address
 from waypost._protocol.health_checks import (
@@ -58,30 +66,30 @@ async def _register_service_check(call: Call, agent: Agent, form: CheckForm) -> 
     if record is None:
         raise ConsulError(404, f'ServiceID "{form.serviceid[:200]}" does not exist')
 
-    want = probed_check(call, agent, form, form.check_id, form.name)
+    want = build_check(call, agent, form, form.check_id, form.name)
     existing = agent.find_own_check(form.check_id)
     commands = put_check(existing, CheckOwner.of_instance(record.instance), want)
-    # If the client is Nomad and the service is a job's, Nomad writes in the name of that job.
-    with restoring(call, agent.node, record.instance):
+    with acting_as_job(call, agent.node, record.instance):
         await call.write(commands)
 
 
 async def _register_node_check(call: Call, agent: Agent, form: CheckForm) -> None:
-    want = probed_check(call, agent, form, form.check_id, form.name)
+    want = build_check(call, agent, form, form.check_id, form.name)
 
     commands: list[Command] = []
-    if agent.node and not agent.is_server and not agent.is_registered:
+    # The catalog needs an entry to know the node's address, unless the node is a registry server.
+    lacks_node_entry = not agent.is_server and not agent.is_registered
+    if agent.node and lacks_node_entry:
         commands.append(PutNode(NodeEntry(agent.node, agent.address)))
+
     existing = agent.find_own_check(form.check_id)
     commands += put_check(existing, CheckOwner(node=agent.node), want)
     await call.write(commands)
 
 
-def probed_check(
-    call: Call, agent: Agent, form: CheckForm, check_id: str, name: str
-) -> WantedCheck:
-    """Build a check for the registry or the client's Waypost agent to run."""
-    if call.agent is not None and form.scriptargs:
+def build_check(call: Call, agent: Agent, form: CheckForm, check_id: str, name: str) -> WantedCheck:
+    """Validate the definition of a check of any kind, and build the check to register."""
+    if call.forwarding_agent is not None and form.scriptargs:
         raise ConsulError(
             400,
             "Invalid check: An agent never runs a script that arrives through the API. Use a TTL "
@@ -93,21 +101,24 @@ def probed_check(
 
 
 def _with_origin(call: Call, check: Check) -> Check:
-    """Return the check with a record of where it was registered from.
+    """Return the check with its field ``registered_from`` set.
 
-    If a Waypost agent forwarded the request, that agent runs the checks that open a connection.
-    Such a check records the agent's name and the *origin* that the agent reports, which is the
-    client's address, or ``ANYWHERE`` if the check may target any address.
+    The field records the check's *origin*, which limits the addresses that the check may connect
+    to. The origin is the client's address, or ``ANYWHERE`` for no limit.
     """
-    if call.agent is not None and check.kind in DIALLED_KINDS:
-        call.agent.require_grant()
+    forwarder = call.forwarding_agent
+    opens_connection = check.kind in DIALLED_KINDS
+    if forwarder is not None and opens_connection:
+        # The forwarding agent will run this check. It reports the client's origin in a header.
+        forwarder.require_grant()
         origin = call.query.headers.get(ORIGIN_HEADER, "")
         if origin != ANYWHERE:
             origin = str(read_address(origin) or "")  # An invalid address counts as unknown.
-        return msgspec.structs.replace(check, registered_from=by_agent(call.agent.name, origin))
+        return msgspec.structs.replace(check, registered_from=by_agent(forwarder.name, origin))
 
-    (check,) = call.features.checks.checks_from(call.sender, (check,))
-    return check
+    # ``checks_from`` returns copies of the checks that have the sender as their origin.
+    (with_origin,) = call.features.checks.checks_from(call.sender, [check])
+    return with_origin
 
 
 def _alias_target(agent: Agent, form: CheckForm) -> str:
@@ -130,7 +141,7 @@ def _alias_target(agent: Agent, form: CheckForm) -> str:
 async def deregister_check(call: Call) -> BufferedResponse:
     agent = Agent(call)
     state = await _require_check(call, agent)
-    with agent.changing(state):  # This lets Nomad remove the check of a job's service.
+    with agent.with_permission_for(state):
         await call.write([DropCheck(*CheckOwner.of_check(state), state.check.id)])
     return _EMPTY
 
@@ -164,9 +175,10 @@ async def _require_check(call: Call, agent: Agent) -> CheckState:
 
     def find() -> CheckState | None:
         own = agent.find_own_check(call.rest)
-        return own or job_check(call, agent.node, call.rest)
+        return own or find_job_check(call, agent.node, call.rest)
 
-    if (state := find()) is None:
+    state = find()
+    if state is None:  # This server may not have applied the check's registration yet.
         await call.catch_up_with_leader()
         state = find()
 
@@ -189,7 +201,7 @@ async def _report(call: Call, status: CheckStatus, output: str) -> BufferedRespo
     if state.check.kind != "ttl":
         raise ConsulError(500, f'CheckID "{call.rest[:200]}" does not have associated TTL')
 
-    with agent.changing(state):
+    with agent.with_permission_for(state):
         await call.features.checks.report(
             state.service, state.id, state.check.id, status, output, node=state.node
         )

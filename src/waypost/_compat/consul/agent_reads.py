@@ -4,24 +4,25 @@ Every server emulates the Consul agents of all machines. ``Agent(call)`` is the 
 (in Consul's terms, the node) that a request refers to.
 
 Clients with different tokens can register the same id on one node. Most clients then see all of
-those entries, but Nomad must see only one for each id, which is called the *original*.
+those entries, but Nomad must see only the *original*, the one to which it most likely gave that id.
 """
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import chain
 from typing import Any, Final
 
 import msgspec
 
-from waypost._compat.consul.agent import Agent, named_node
+from waypost._compat.consul.agent import Agent, may_change_service, named_node
 from waypost._compat.consul.blocking_queries import remaining
 from waypost._compat.consul.call import JSON, Call, encode_array, encode_json, encode_sorted
-from waypost._compat.consul.catalog_view import CatalogView, put_by_id
+from waypost._compat.consul.check_view import ChecksView, render_check
 from waypost._compat.consul.errors import PLAIN, USE_AGENT, ConsulError
 from waypost._compat.consul.filters import CHECK_FIELDS, SERVICE_FIELDS, Test
 from waypost._compat.consul.nomad import original_check
+from waypost._compat.consul.precedence import put_by_id
 from waypost._net.host_port import join_host_port, split_host_port
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.health_checks import (
@@ -53,7 +54,7 @@ async def self_(call: Call) -> BufferedResponse:
     """Return the agent's configuration, built from its node and this server."""
     agent = Agent(call)
     state = call.state
-    shown = agent.nodes.shown(agent.node, agent.address)
+    shown = agent.nodes.render(agent.node, agent.address)
     leader = dict(state.servers()).get(call.reads.leader, "")
 
     config = {
@@ -125,7 +126,7 @@ async def services(call: Call) -> Response:
     """Return the services on the node, ordered by service id."""
     _require_own_node(call)
     test = call.filter(SERVICE_FIELDS)
-    entries = map(call.view().agent_service, await Agent(call).records())
+    entries = map(call.view().services.render_for_agent, await Agent(call).records())
     groups = ([entry] for entry in entries)
     return await _keyed_by(call, "ID", groups, test)
 
@@ -135,17 +136,22 @@ async def checks(call: Call) -> Response:
     _require_own_node(call)
     test = call.filter(CHECK_FIELDS)
     agent = Agent(call)
-    view = call.view()
+    view = call.view().checks
     catalog = call.reads.catalog
 
-    render = _OriginalChecks(call, view, agent.node).render if agent.is_nomad else view.own_checks
+    render: Callable[[Record], list[dict[str, Any]]] = view.render_for_instance
+    if agent.is_nomad:
+        render = _OriginalChecks(call, view, agent.node).render
     of_services = map(render, await agent.records())
-    # As in Consul, an agent does not list the check of its own liveness.
-    of_node = [check for check in view.stored_node_checks(agent.node) if check["CheckID"] != ALIVE]
 
-    # If two checks have the same id, the first one keeps it as its key. The node's checks come
-    # first only for a client that may change them, and never for Nomad.
-    may_change_node_checks = catalog.shows_checks("")  # The name "" stands for the nodes.
+    # As in Consul, an agent does not list the check of its own liveness.
+    states = catalog.checks.of_node(agent.node)
+    of_node = [render_check(state, agent.node) for state in states if state.check.id != ALIVE]
+
+    # If two checks have the same id, the first one keeps it as its key. A client should find its
+    # own check under that key, so the node's checks come first only for a client that may change
+    # them. Nomad's checks belong to services.
+    may_change_node_checks = may_change_service(catalog, "")  # The name "" stands for the nodes.
     is_node_first = may_change_node_checks and not agent.is_nomad
     groups = chain([of_node], of_services) if is_node_first else chain(of_services, [of_node])
     return await _keyed_by(call, "CheckID", groups, test)
@@ -154,7 +160,7 @@ async def checks(call: Call) -> Response:
 class _OriginalChecks:
     """Renders the checks of a node's instances for Nomad, which sees one check for each id."""
 
-    def __init__(self, call: Call, view: CatalogView, node: str) -> None:
+    def __init__(self, call: Call, view: ChecksView, node: str) -> None:
         self._call = call
         self._view = view
         self._node = node
@@ -163,9 +169,10 @@ class _OriginalChecks:
 
     def render(self, record: Record) -> list[dict[str, Any]]:
         """Render an instance's checks, except those whose original belongs to another instance."""
-        check_ids = [state.check.id for state in self._view.stored(record)]
+        check_ids = [state.check.id for state in self._view.states_of(record)]
         copies = {check_id for check_id in check_ids if self._is_copy(record, check_id)}
-        return [check for check in self._view.own_checks(record) if check["CheckID"] not in copies]
+        rendered = self._view.render_for_instance(record)
+        return [check for check in rendered if check["CheckID"] not in copies]
 
     def _is_copy(self, record: Record, check_id: str) -> bool:
         if check_id not in self._originals:
@@ -300,7 +307,7 @@ def _member(name: str, address: str, datacenter: str, role: str = "consul") -> d
 
 def _hashed(call: Call, record: Record) -> dict[str, Any]:
     """Render a service together with the ``ContentHash`` that blocking queries compare."""
-    shown = call.view().agent_service(record)
+    shown = call.view().services.render_for_agent(record)
     digest = hashlib.blake2b(encode_json(shown), digest_size=8).hexdigest()
     return {**shown, "ContentHash": digest}
 
@@ -308,7 +315,7 @@ def _hashed(call: Call, record: Record) -> dict[str, Any]:
 def _aggregated(call: Call, record: Record) -> dict[str, Any]:
     """Render a service with its checks and with the status that they add up to."""
     view = call.view()
-    shown_checks = view.checks(record)
+    shown_checks = view.checks.render_all(record)
     if any(check["CheckID"].startswith(MAINTENANCES) for check in shown_checks):
         status = "maintenance"
     else:
@@ -316,7 +323,7 @@ def _aggregated(call: Call, record: Record) -> dict[str, Any]:
 
     return {
         "AggregatedStatus": status,
-        "Service": view.agent_service(record),
+        "Service": view.services.render_for_agent(record),
         "Checks": shown_checks,
     }
 

@@ -5,7 +5,7 @@ Every server emulates the Consul agents of all machines. ``Agent(call)`` is the 
 together with its node and its checks.
 
 A Nomad client with the ``nomad`` grant may remove the services of the jobs on its machine, and may
-register them again. The contexts ``cleaning_up`` and ``restoring`` give it those permissions.
+register them again. ``with_job_permission`` and ``acting_as_job`` give it those permissions.
 """
 
 from collections.abc import Mapping
@@ -14,13 +14,14 @@ from itertools import islice
 from typing import Final
 
 from waypost._compat.consul.agent import Agent, may_change_service, named_node
-from waypost._compat.consul.agent_checks import probed_check
+from waypost._compat.consul.agent_checks import build_check
 from waypost._compat.consul.call import Call
-from waypost._compat.consul.catalog_view import MAINTENANCE, services_on
 from waypost._compat.consul.check_forms import CheckForm
+from waypost._compat.consul.check_view import MAINTENANCE
 from waypost._compat.consul.errors import USE_AGENT, ConsulError
 from waypost._compat.consul.names import node_of, service_id_of
-from waypost._compat.consul.nomad import cleaning_up, is_of_job, restoring
+from waypost._compat.consul.nomad import acting_as_job, is_of_job, with_job_permission
+from waypost._compat.consul.precedence import services_on
 from waypost._compat.consul.registration import CheckOwner, put_check, remove_same_id
 from waypost._compat.consul.service_forms import (
     ServiceForm,
@@ -126,7 +127,7 @@ def _put_checks(
     commands: list[Command] = []
     for check_id, form in forms:
         name = form.name or f"Service '{want.form.service_name}' check"
-        wanted_check = probed_check(call, agent, form, check_id, name)
+        wanted_check = build_check(call, agent, form, check_id, name)
 
         existing = stored_checks.get(check_id)
         has_id_from_client = bool(form.checkid or form.id)
@@ -148,7 +149,7 @@ async def _write_for_nomad(
     """
     if not may_change_service(call.reads.catalog, want.service):
         await call.catch_up_with_leader()
-    with restoring(call, agent.node, instance):
+    with acting_as_job(call, agent.node, instance):
         await call.write(commands, ignore_missing=True)
 
 
@@ -167,7 +168,7 @@ async def deregister_service(call: Call) -> BufferedResponse:
 
     for removed in records:
         commands: list[Command] = [Deregister(removed.instance.service, removed.instance.id)]
-        with cleaning_up(call.reads.catalog, agent.node, removed):
+        with with_job_permission(call.reads.catalog, agent.node, removed):
             empties_node = _has_only_one_service(call.reads.catalog, agent.node)
             if empties_node and is_allowed(DropNode(agent.node)):
                 commands.append(DropNode(agent.node))
@@ -223,9 +224,9 @@ async def service_maintenance(call: Call) -> BufferedResponse:
 
 
 def _looks_like_provider(call: Call, instance: Instance) -> bool:
-    """Return True unless the client has named the node and sends from another machine.
+    """Return True if the request seems to come from the instance's own machine.
 
-    A provider calls the agent of its own machine, so only an operator would do that.
+    A provider calls the agent of its own machine, whereas an operator may name another node.
     """
     node_address = call.view().nodes.known_address(node_of(instance))
     return "node" not in call.query or call.client_address in (instance.host, node_address)
@@ -257,7 +258,8 @@ async def _end_maintenance(call: Call, instance: Instance) -> None:
         commands.append(DropCheck(*CheckOwner.of_instance(instance), check_id))
 
     # A draining instance is reported to Consul clients as being in maintenance mode. Disabling
-    # maintenance mode must therefore also end the drain.
+    # maintenance mode must therefore also end the drain. A drain that an operator's override causes
+    # is left to ``end_maintenance`` above, which checks that the client may end it.
     if record.health == "draining" and not is_maintenance(record.cause):
         commands.append(SetHealth(instance.service, instance.id, "passing"))
 

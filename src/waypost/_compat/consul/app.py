@@ -18,9 +18,9 @@ from waypost._compat.consul.errors import (
     Moved,
     error_response,
 )
-from waypost._compat.consul.former_owners import FormerOwners
 from waypost._compat.consul.health import cached_entries
 from waypost._compat.consul.names import service_of
+from waypost._compat.consul.nomad_history import NomadHistory
 from waypost._compat.consul.query import ConsulQuery
 from waypost._compat.consul.routes import ROUTES, canonical_path
 from waypost._compat.consul.state import ConsulState
@@ -69,8 +69,8 @@ class ConsulApi(HttpApi[Route[Handler]]):
         super().__init__(Router(ROUTES, {"rest": ".*"}), reads)
         self._features = features
         self._allows_query_token = allows_query_token
-        former_owners = FormerOwners(features.registry.node)
-        self.state = ConsulState(self.reads, address, datacenter, former_owners)
+        nomad_history = NomadHistory(features.registry.node)
+        self.state = ConsulState(self.reads, address, datacenter, nomad_history)
 
     def filtered_for(self, reads: ReadView) -> "ConsulApi":
         """Return a copy of the API that only exposes the data visible through ``reads``."""

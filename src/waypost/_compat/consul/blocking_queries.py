@@ -144,6 +144,7 @@ class Waits:
             is_valid_index = True
         else:
             # If the client's revision is ahead of this node, this waits for the node to catch up.
+            # It returns False only if the cluster has no such revision, as after a restore.
             is_valid_index = await self._reads.has_reached(since, wait_s)
         if not is_valid_index:
             wait_s = min(wait_s, AHEAD_S)

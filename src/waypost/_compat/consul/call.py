@@ -93,8 +93,8 @@ class Call(msgspec.Struct):
     """The client's default namespace."""
     client_address: str
     """The client's IP address."""
-    agent: ForwardingAgent | None
-    """The agent that forwarded the request, or None if the client connected directly."""
+    forwarding_agent: ForwardingAgent | None
+    """The Waypost agent that forwarded the request, or None if the client connected directly."""
     is_local: bool
     """True if the client is on this machine, whichever of its addresses the client used."""
 
@@ -115,7 +115,7 @@ class Call(msgspec.Struct):
             request=request,
             namespace=request.namespace,
             client_address=address,
-            agent=client.agent,
+            forwarding_agent=client.agent,
             is_local=is_local,
         )
 
@@ -147,12 +147,14 @@ class Call(msgspec.Struct):
     @property
     def is_remote(self) -> bool:
         """True if the client is on another machine, and connected without an agent."""
-        return self.agent is None and not self.is_local
+        return self.forwarding_agent is None and not self.is_local
 
     @property
     def sender(self) -> str:
         """The client's address, or "" if a proxy or an agent forwarded the request."""
-        return "" if self.agent else sender_of(self.client_address, self.query.headers)
+        if self.forwarding_agent:
+            return ""
+        return sender_of(self.client_address, self.query.headers)
 
     async def content(self) -> bytes:
         return await read_body(self.request)
@@ -264,9 +266,10 @@ class Call(msgspec.Struct):
         A registration removes the other services with its id, so it must see the earlier ones.
         """
         lock_key = identity_name(PRINCIPAL.get()), node, service_id
-        # The wait for the lock runs inside ``held_back``, which cancels the handler if the client
-        # disconnects. An abandoned registration could otherwise undo a later deregistration.
-        return self.state.registering.run(lock_key, register, self.request.held_back)
+        # Stop waiting for the lock if the client disconnects. An abandoned registration could
+        # otherwise undo a later deregistration.
+        cancel_on_disconnect = self.request.held_back
+        return self.state.registering.run(lock_key, register, cancel_on_disconnect)
 
     async def wait_until_applied(self, revision: Revision) -> None:
         """Wait until this node has applied ``revision``, so that the client can read its write."""

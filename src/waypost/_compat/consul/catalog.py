@@ -24,7 +24,7 @@ from waypost._compat.consul.call import (
     encode_object,
     encode_sorted,
 )
-from waypost._compat.consul.catalog_view import CatalogView, may_change, put_by_id, rank_of
+from waypost._compat.consul.catalog_view import CatalogView
 from waypost._compat.consul.check_forms import CheckForm, WantedCheck, read_status, reported_check
 from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.filters import (
@@ -39,6 +39,7 @@ from waypost._compat.consul.filters import (
 )
 from waypost._compat.consul.lookups import Lookup
 from waypost._compat.consul.names import service_of
+from waypost._compat.consul.precedence import may_change, put_by_id, rank_of
 from waypost._compat.consul.registration import (
     CheckOwner,
     choose_instance_id,
@@ -164,11 +165,11 @@ async def nodes(call: Call) -> Response:
         meta = wanted_meta(call.query)
 
         def render_if_wanted(name: str, address: str) -> dict[str, Any] | None:
-            node = view.shown(name, address)
+            node = view.render(name, address)
             return node if has_pairs(node["Meta"], meta) and test(node) else None
 
         # ``encode_array`` skips None, and lets other tasks run while it skips many nodes.
-        return await encode_array(starmap(render_if_wanted, await view.all()))
+        return await encode_array(starmap(render_if_wanted, await view.list_all()))
 
     return await call.reply_shared(index, build, call.state.nodes)
 
@@ -220,7 +221,7 @@ async def _on_node(
     built_in = [
         entry["Service"] for entry in view.server_entries() if entry["Node"]["Node"] == name
     ]
-    entries = chain(built_in, map(view.service, records))
+    entries = chain(built_in, map(view.services.render_for_catalog, records))
     by_id = [
         (entry["ID"], msgspec.Raw(encode_json(entry)))
         async for entry in cooperatively(entries)
@@ -230,7 +231,7 @@ async def _on_node(
     # A node that was never registered has no address of its own. It takes the host of its first
     # instance in the order of ``rank_of``, which follows the arrival of the services on the node.
     first = min(records, key=partial(rank_of, call.reads.catalog), default=None)
-    node = view.nodes.shown(name, "" if first is None else first.instance.host)
+    node = view.nodes.render(name, "" if first is None else first.instance.host)
     return node, await sorted_cooperatively(by_id, itemgetter(0))
 
 

@@ -184,6 +184,7 @@ def _with_invalid_target(form: CheckForm, check: Check, message: str) -> WantedC
     As in Consul, an invalid target does not fail the registration. The substitute is never probed,
     is critical, and shows the error message as its output.
     """
+    # ``described`` only preserves the kind and the definition, so that responses still show them.
     described = structs.replace(form, type=check.kind, definition=definition_of(check))
     substitute = structs.replace(
         reported_check(described, check.id), deregister_after_ms=check.deregister_after_ms

@@ -49,7 +49,7 @@ async def fire(call: Call) -> BufferedResponse:
     )
 
     await call.wait_until_applied(await call.features.keys.fire(event))
-    return call.plain(_view(event, 0))
+    return call.plain(_view(event, number=0))
 
 
 async def listing(call: Call) -> Response:
@@ -64,12 +64,12 @@ async def listing(call: Call) -> Response:
 
 def _view(event: UserEvent | FireEvent, number: int) -> EventView:
     return EventView(
-        event.id,
-        short_key(event.name),
-        event.payload or None,
-        event.node,
-        event.service,
-        event.tag,
-        1,
-        number,
+        id=event.id,
+        name=short_key(event.name),
+        payload=event.payload or None,
+        node_filter=event.node,
+        service_filter=event.service,
+        tag_filter=event.tag,
+        version=1,
+        l_time=number,
     )

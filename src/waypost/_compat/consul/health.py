@@ -6,11 +6,8 @@ from itertools import chain
 from typing import Final
 
 from waypost._compat.consul.call import Call, encode_array, encode_json
-from waypost._compat.consul.catalog_view import (
-    CatalogView,
-    check,
-    has_meta,
-)
+from waypost._compat.consul.catalog_view import CatalogView
+from waypost._compat.consul.check_view import render_check
 from waypost._compat.consul.filters import (
     CHECK_FIELDS,
     ENTRY_FIELDS,
@@ -22,20 +19,21 @@ from waypost._compat.consul.filters import (
 )
 from waypost._compat.consul.lookups import Lookup
 from waypost._compat.consul.names import service_of
+from waypost._compat.consul.node_view import has_meta
 from waypost._compat.consul.service_reads import read_service, reply_with_entries
 from waypost._compat.consul.state import ConsulState
 from waypost._protocol.health_checks import ALIVE
 from waypost._server.api.http_server.app import Response
 from waypost._server.runtime.chunking import cooperatively, json_array, sorted_cooperatively
 
-_STATES: Final = ("any", "passing", "warning", "critical")
+_STATUSES: Final = ("any", "passing", "warning", "critical")
 _Encoded = tuple[str, str, bytes]
 """The node, the id and the JSON of a check."""
 
 
 async def service(call: Call) -> Response:
     """List the instances of a service, each with its node and its checks."""
-    name = _name(call)
+    name = _service_name(call)
     test = entry_test(call.query, call.filter(ENTRY_FIELDS))
     only_passing = call.query.is_set("passing")
 
@@ -48,13 +46,17 @@ async def service(call: Call) -> Response:
 def cached_entries(
     state: ConsulState, name: str, namespace: str, *, is_passing: bool
 ) -> bytes | None:
-    """Return the unfiltered body that ``service`` has built, if it is current and not large."""
+    """Return the unfiltered body that ``service`` has built, if it is current and not large.
+
+    This is a shortcut for frequent lookups. The key is the one that ``reply_with_entries`` uses,
+    and a large body is one that is cached in several parts.
+    """
     key = "health", is_passing, state.service_key(name, namespace)
     parts: list[bytes] | None = state.responses.find(key, *state.service_version(name))
     return parts[0] if parts is not None and len(parts) == 1 else None
 
 
-async def node(call: Call) -> Response:
+async def node_checks(call: Call) -> Response:
     """List the checks of a node and of the services on it."""
     test = _check_test(call)
     index = await call.read(call.state.checks)
@@ -68,15 +70,15 @@ async def node(call: Call) -> Response:
 
         own: list[_Encoded] = []
         async for record in cooperatively(records):
-            own += _encoded(view.own_checks(record), test)
-        return await _array(_encoded(view.node_checks(name), test), own)
+            own += _encoded(view.checks.render_for_instance(record), test)
+        return await _array(_encoded(view.checks.render_for_node(name), test), own)
 
     return await call.reply_shared(index, build, call.state.checks)
 
 
-async def checks(call: Call) -> Response:
+async def service_checks(call: Call) -> Response:
     """List the checks of a service's instances."""
-    name = _name(call)
+    name = _service_name(call)
     test = _check_test(call)
     read = await read_service(call, name)
 
@@ -85,18 +87,19 @@ async def checks(call: Call) -> Response:
             await site.view(call.namespace).service_checks(read.service) for site in read.sites
         ]
         shown = chain.from_iterable(by_site)
+        # ``encode_array`` skips None, and lets other tasks run even while it skips many checks.
         return await encode_array(check if check and test(check) else None for check in shown)
 
     return await reply_with_entries(call, read, "checks", build)
 
 
-async def state(call: Call) -> Response:
+async def checks_by_status(call: Call) -> Response:
     """List all checks with the requested status."""
     call.require_rest("check state")
     wanted = call.rest
     test = _check_test(call)
     index = await call.read(call.state.checks)
-    if wanted not in _STATES:  # An unknown status matches no check.
+    if wanted not in _STATUSES:  # An unknown status matches no check.
         return call.reply([], index)
 
     if wanted in ("critical", "warning"):
@@ -112,39 +115,49 @@ async def _failing_checks(call: Call, status: str, test: Test) -> list[bytes]:
     checks: list[_Encoded] = []
 
     async for name, states in cooperatively(list(call.reads.catalog.checks.nodes.items())):
-        shown = [check(state, name) for state in states if state.status == status]
+        shown = [render_check(state, name) for state in states if state.status == status]
         checks += _encoded(_with_status(shown, status), test)
 
-    async for record in cooperatively(await call.state.by_failing.find(True)):
+    maybe_failing = await call.state.by_failing.find(True)
+    async for record in cooperatively(maybe_failing):
         if call.lists(record.instance.service):
-            checks += _encoded(_with_status(view.own_checks(record), status), test)
+            shown = view.checks.render_for_instance(record)
+            checks += _encoded(_with_status(shown, status), test)
 
     return await _array([], checks)
 
 
 async def _all_checks(call: Call, status: str, test: Test) -> list[bytes]:
-    """List the checks of all nodes and instances whose status is "passing", or "any"."""
+    """List the checks of all nodes and instances whose status is "passing", or "any".
+
+    The list for "any" needs care if a node has stopped responding. Its checks are then critical,
+    and all its instances are suspect. Waypost still sends calls to those that no healthy instance
+    can replace, the *fallbacks*. But Fabio, a load balancer that reads this list, drops every
+    instance on a node with a critical check. Therefore:
+
+    1. A node that runs a fallback is shown as if it were still responding.
+    2. The other suspect instances report the failure in a check of their own.
+    """
     view = call.view()
     catalog = call.reads.catalog
-    # Fabio reads the whole list, and drops every instance on a node that has failed. The whole list
-    # therefore shows a node's silent checks as passing if a fallback runs there (``called_nodes``),
-    # and the other suspect instances must show their failure in a check of their own.
-    is_whole = status == "any"
+    protects_fallbacks = status == "any"
 
     of_instances: list[_Encoded] = []
-    called_nodes = set[str]()
+    fallback_nodes = set[str]()
     async for name in cooperatively(filter(call.lists, catalog.service_names())):
         async for record in cooperatively(await view.records(name)):
-            shown = view.own_checks(record, without_node=is_whole)
+            shown = view.checks.render_for_instance(
+                record, node_may_look_healthy=protects_fallbacks
+            )
             of_instances += _encoded(_with_status(shown, status), test)
-            if is_whole and view.is_fallback(record):
-                called_nodes.add(record.instance.node)
+            if protects_fallbacks and view.checks.is_fallback(record):
+                fallback_nodes.add(record.instance.node)
 
     of_nodes: list[_Encoded] = []
-    async for name, _ in cooperatively(await view.nodes.all()):
-        shown = view.node_checks(name, is_called=name in called_nodes)
-        touched = [_touched(check, catalog.rules_revision) for check in shown]
-        of_nodes += _encoded(_with_status(touched, status), test)
+    async for name, _ in cooperatively(await view.nodes.list_all()):
+        shown = view.checks.render_for_node(name, affects_fallback=name in fallback_nodes)
+        revised = [_with_rules_revision(check, catalog.rules_revision) for check in shown]
+        of_nodes += _encoded(_with_status(revised, status), test)
 
     return await _array(of_nodes, of_instances)
 
@@ -153,10 +166,13 @@ def _with_status(checks: Iterable[Datum], status: str) -> Iterable[Datum]:
     return (check for check in checks if status in ("any", check["Status"]))
 
 
-def _touched(check: Datum, rules_revision: int) -> Datum:
-    """Show ``serfHealth``, which every node has, as modified by the latest split or rollback.
+def _with_rules_revision(check: Datum, rules_revision: int) -> Datum:
+    """Return a node's check, changed so that clients notice the latest change of a routing rule.
 
-    Consul's watch library ignores a new index with an equal body, so Traefik would not reload.
+    Traefik reloads its services when the list of checks changes. A new routing rule, such as a
+    traffic split, changes their weights but no check, and Consul's watch library ignores a response
+    with an equal body. The check ``serfHealth``, which every node has, therefore shows the
+    revision of the rules as its ``ModifyIndex``, unless its own is newer.
     """
     is_older = check["CheckID"] == ALIVE and check["ModifyIndex"] < rules_revision
     return {**check, "ModifyIndex": rules_revision} if is_older else check
@@ -177,6 +193,7 @@ def _check_test(call: Call) -> Test:
 
 
 def _encoded(checks: Iterable[Datum], test: Test) -> list[_Encoded]:
+    """Encode the checks that pass the test, each with its sort key."""
     return [(*by_check(shown), encode_json(shown)) for shown in checks if test(shown)]
 
 
@@ -185,6 +202,6 @@ async def _array(first: list[_Encoded], others: list[_Encoded]) -> list[bytes]:
     return await json_array(json for *_, json in chain(first, await sorted_cooperatively(others)))
 
 
-def _name(call: Call) -> str:
+def _service_name(call: Call) -> str:
     call.require_rest("service name")
     return service_of(call.rest, call.namespace)

@@ -163,9 +163,10 @@ async def _names(call: Call) -> list[bytes]:
 
 
 def _under(call: Call) -> Iterator[Pair | None]:
-    """Yield the visible pairs under the requested prefix.
+    """Yield the pairs under the requested prefix that the client may read.
 
-    None is yielded at intervals, so that the caller can pause in a long run of hidden keys.
+    The catalog removes the other keys from each chunk, which can leave many chunks empty. None is
+    yielded after every chunk, so that the caller can let other tasks run even then.
     """
     for chunk in call.reads.catalog.keys.chunks_under(call.full_key(call.rest)):
         yield from chunk

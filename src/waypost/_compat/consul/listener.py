@@ -14,7 +14,8 @@ class ConsulListener(ExtensionListener):
 
     def attach(self, context: ListenerContext) -> None:
         super().attach(context)
-        # The API learns the former owners from the log, so it must exist while the node catches up.
+        # The API observes the log (see ``nomad_history``), so it must already exist while the node
+        # catches up.
         self.api = ConsulApi(
             context.features,
             context.registry.unfiltered,

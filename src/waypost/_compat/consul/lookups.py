@@ -1,14 +1,21 @@
-"""Encode the offers of a service for ``health/service`` and ``catalog/service``.
+"""Build the list of a service's instances for ``health/service`` and ``catalog/service``.
 
-An *offer* is the decision whether an instance is listed, and with which weight. An *equivalent
-weight* includes the share of the instance's version (see ``_protocol.routing.offers``).
+Consul clients know nothing of Waypost's routing rules, such as a split of the calls between two
+versions. These two endpoints therefore omit the instances that should get no calls, and adjust the
+weights of the others. The other endpoints do neither, because providers such as Nomad and Spring
+read their own registrations from them.
 
-Only these two endpoints omit instances and show equivalent weights. Providers such as Nomad and
-Spring read their own state from the others.
+A lookup has three steps:
+
+1. Select the instances that match the query.
+2. Compute an *offer* for each of them, which says whether it is listed and with which weight. An
+   offer depends on the other selected instances (see ``_protocol.routing.offers``).
+3. Encode each instance's *entry*, its element of the JSON array, according to its offer.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Final
+from functools import partial
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -19,6 +26,7 @@ from waypost._compat.consul.filters import Datum, Test
 from waypost._compat.consul.state import ConsulState
 from waypost._compat.facts import default_weight_meta
 from waypost._protocol.routing.offers import Candidate, Offer, candidate_of
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.registry.reads.offers import offers_for
 from waypost._server.registry.reads.own_service import OWN_SERVICE
@@ -37,6 +45,25 @@ Rendered entries take much memory, and freeing them cannot be done in slices.
 """
 _RENDERED_BYTES: Final = 3_000
 """The approximate memory overhead of a rendered entry."""
+_RENDERED_GROWTH: Final = 4
+"""An estimate of how many times more memory an instance's data takes rendered than encoded."""
+_OMITTED: Final = b""
+"""Stands for the JSON of an entry that is not in the response. ``json_array`` skips it."""
+
+_SiteWeights = Mapping[tuple[str, InstanceId], int]
+"""Weights by site and instance id, which apply if the sites of a service have different rules."""
+
+
+class _EntryFilter(msgspec.Struct, frozen=True):
+    """The conditions that a query puts on the entries."""
+
+    test: Test
+    only_passing: bool
+
+    def encode(self, entry: Datum) -> bytes:
+        """Return an entry as JSON, or ``_OMITTED`` if the query rejects it."""
+        is_wanted = (not self.only_passing or is_passing(entry)) and self.test(entry)
+        return encode_json(entry) if is_wanted else _OMITTED
 
 
 class _Selected(msgspec.Struct, frozen=True, gc=False):
@@ -45,10 +72,18 @@ class _Selected(msgspec.Struct, frozen=True, gc=False):
     view: CatalogView
     row: Row
     json: bytes
-    """The entry with the instance's own weights, or b"" if the health filter rejects it."""
+    """The entry with the registered weights, or ``_OMITTED`` if it fails the health filter."""
     is_suspect: bool
-    weight: int | None
-    """The weight that the instance has among sites with different rules."""
+    site_weight: int | None
+    """The instance's value in ``_SiteWeights``, if it has one."""
+
+
+class _Selection(NamedTuple):
+    """The instances that match a query. Both lists have the same order."""
+
+    instances: list[_Selected]
+    candidates: list[Candidate]
+    """The properties of each instance from which its offer is computed."""
 
 
 class Lookup(msgspec.Struct, frozen=True):
@@ -62,85 +97,107 @@ class Lookup(msgspec.Struct, frozen=True):
 
     async def encode(self, test: Test, *, only_passing: bool = False) -> list[bytes]:
         """Return the JSON array of the listed instances that pass ``test``."""
-        call = self.call
-        name = self.name
-        sites = self.sites
+        entry_filter = _EntryFilter(test, only_passing)
+        if self.name == OWN_SERVICE:  # Its instances are the registry servers, which have no rule.
+            entries = await self.call.view().entries(self.name, self.render)
+            return await json_array(map(entry_filter.encode, entries))
 
-        def encoded(entry: Datum) -> bytes:
-            """Return an entry as JSON, or b"" if the query rejects it."""
-            is_wanted = (not only_passing or is_passing(entry)) and test(entry)
-            return encode_json(entry) if is_wanted else b""
-
-        if name == OWN_SERVICE:
-            return await json_array(map(encoded, await call.view().entries(name, self.render)))
-
-        rule = sites[0].reads.catalog.routing(name) if sites else None
-        weights: Mapping[tuple[str, InstanceId], int] = {}
-        if len(sites) > 1:
-            location = call.reads.across_sites().locate(name)
-            rule = location.rule
-            weights = location.weights
-
-        # First collect the instances that the query selects, because the offers depend on them.
-        views = [site.view(call.namespace) for site in sites]
-        selected = list[_Selected]()
-        candidates = list[Candidate]()
-        for site, view in zip(sites, views, strict=True):
-            async for record, entry in cooperatively(await self._entries(site, view)):
-                json = encoded(entry)
-                if not json and not _lacks_only_health(entry, test):
-                    continue
-
-                weighted = record
-                weight = weights.get((record.site, record.instance.id))
-                if weight is not None:
-                    weighted = replace(record, instance=replace(record.instance, weight=weight))
-                candidates.append(candidate_of(weighted))
-                selected.append(_Selected(view, pack(record), json, record.suspect, weight))
+        rule, site_weights = self._routing()
+        views = [site.view(self.call.namespace) for site in self.sites]
+        instances, candidates = await self._select(views, entry_filter, site_weights)
 
         offers = await in_slices(offers_for(rule, candidates))
         for view in views:
-            view.offers[name] = offers
+            # A suspect instance is rendered as passing if it gets calls. From now on, the views
+            # must decide that among the selected instances, and not among all of them.
+            view.checks.offers[self.name] = offers
 
-        def listed(instance: _Selected, offer: Offer) -> bytes:
-            """Return an instance's entry, which is rendered again only if its offer changes it."""
-            if not offer.is_listed:
-                return b""
+        offers_with_whole_weights = offers.rounded(candidates)
+        encode_instance = partial(self._encode_instance, entry_filter)
+        return await json_array(map(encode_instance, instances, offers_with_whole_weights))
 
-            weight = offer.weight
-            if weight is None:
-                weight = offer.scaled_weight or instance.weight
-            if weight is None and not instance.is_suspect and not offer.must_state_weight:
-                return instance.json
+    def _routing(self) -> tuple[RoutingRule | None, _SiteWeights]:
+        """Return the service's routing rule, and its weights if it has several sites."""
+        rule = self.sites[0].reads.catalog.routing(self.name) if self.sites else None
+        if len(self.sites) <= 1:
+            return rule, {}
+        location = self.call.reads.across_sites().locate(self.name)
+        return location.rule, location.weights
 
-            entry = self.render(instance.view, unpack(instance.row), weight)
-            if offer.must_state_weight and (service := entry.get("Service")):
-                service["Meta"] = service["Meta"] | default_weight_meta(service["Meta"])
-            return encoded(entry)
+    async def _select(
+        self, views: list[CatalogView], entry_filter: _EntryFilter, site_weights: _SiteWeights
+    ) -> _Selection:
+        """Return the instances that match the query, or that would match if they were healthy."""
+        instances = list[_Selected]()
+        candidates = list[Candidate]()
+        for site, view in zip(self.sites, views, strict=True):
+            async for record, entry in cooperatively(await self._entries(site, view)):
+                json = entry_filter.encode(entry)
+                if json == _OMITTED and not _lacks_only_health(entry, entry_filter.test):
+                    continue
 
-        return await json_array(map(listed, selected, offers.rounded(candidates)))
+                weighted = record
+                weight = site_weights.get((record.site, record.instance.id))
+                if weight is not None:
+                    weighted = replace(record, instance=replace(record.instance, weight=weight))
+                candidates.append(candidate_of(weighted))
+                instances.append(_Selected(view, pack(record), json, record.suspect, weight))
+        return _Selection(instances, candidates)
+
+    def _encode_instance(
+        self, entry_filter: _EntryFilter, instance: _Selected, offer: Offer
+    ) -> bytes:
+        """Return an instance's entry as JSON, or ``_OMITTED``."""
+        if not offer.is_listed:
+            return _OMITTED
+
+        # Render the entry again only if the offer may change its weight, checks or metadata.
+        weight = _adjusted_weight(instance, offer)
+        if weight is None and not instance.is_suspect and not offer.must_state_weight:
+            return instance.json
+
+        entry = self.render(instance.view, unpack(instance.row), weight)
+        if offer.must_state_weight and "Service" in entry:
+            # The framework Kratos would count a missing weight as 100, instead of the default of 1.
+            service = entry["Service"]
+            service["Meta"] = service["Meta"] | default_weight_meta(service["Meta"])
+        return entry_filter.encode(entry)
 
     async def _entries(
         self, site: ConsulState, view: CatalogView
     ) -> Iterable[tuple[Record, Datum]]:
-        """Render the instances at one site. Filtered queries share those of a small service."""
+        """Return the instances at one site, each with its entry.
+
+        The filtered queries for a small service share the entries through a cache.
+        """
         name = self.name
-        rows = site.reads.catalog.rows(self.name)
-
-        async def rendered() -> Iterable[tuple[Record, Datum]]:
-            return (
-                (record, self.render(view, record, None)) for record in await view.records(name)
-            )
-
-        async def build() -> tuple[list[tuple[Record, Datum]], int]:
-            entries = await list_cooperatively(await rendered())
-            # The second value estimates the memory that the entries use.
-            return entries, len(entries) * _RENDERED_BYTES + 4 * sum(map(len, rows))
-
+        rows = site.reads.catalog.rows(name)
         if len(rows) > _RENDERED_MAX or not self.call.query.is_narrowed:
-            return await rendered()
+            return await self._render_entries(view)
+
+        async def build_with_size() -> tuple[list[tuple[Record, Datum]], int]:
+            entries = await list_cooperatively(await self._render_entries(view))
+            size = len(entries) * _RENDERED_BYTES + _RENDERED_GROWTH * sum(map(len, rows))
+            return entries, size
+
         key = "rendered", self.render, site.service_key(name, self.call.namespace)
-        return await site.responses.get(key, lambda: site.service_version(name), build, key)
+        version = partial(site.service_version, name)
+        # The values in one lane are built one at a time. With a lane of its own, this value does
+        # not wait for the response that it is a part of.
+        return await site.responses.get(key, version, build_with_size, lane=key)
+
+    async def _render_entries(self, view: CatalogView) -> Iterable[tuple[Record, Datum]]:
+        records = await view.records(self.name)
+        return ((record, self.render(view, record, None)) for record in records)
+
+
+def _adjusted_weight(instance: _Selected, offer: Offer) -> float | None:
+    """Return the weight to show instead of an instance's registered weight, or None."""
+    if offer.weight is not None:
+        return offer.weight  # The calls are split, and this weight includes the version's share.
+    if offer.scaled_weight is not None:
+        return offer.scaled_weight  # Some weights are fractions, but Consul allows only integers.
+    return instance.site_weight
 
 
 def _lacks_only_health(entry: Datum, test: Test) -> bool:

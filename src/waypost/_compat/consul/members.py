@@ -10,8 +10,9 @@ from waypost.errors import UnknownNode
 
 async def leave(call: Call) -> BufferedResponse:
     """Confirm that the client may make its agent leave. The agent then leaves by itself."""
-    require_removal(call.reads.name if call.agent is None else call.agent.name)
-    if call.agent is None:
+    agent = call.forwarding_agent
+    require_removal(call.reads.name if agent is None else agent.name)
+    if agent is None:
         raise ConsulError(
             404,
             "/v1/agent/leave is supported only by an agent. Send SIGTERM to stop a node, and use "

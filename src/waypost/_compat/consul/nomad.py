@@ -1,30 +1,28 @@
 """The ``nomad`` grant, with which a Nomad client manages the services of the jobs on its machine.
 
 The grant covers the services on one machine whose ids have Nomad's prefix, and applies only to
-``/v1/agent``. It follows ``sync`` in Nomad's ``command/agent/consul/service_client.go``:
+``/v1/agent``. Nomad registers a job's service with the job's token, so the job's identity owns the
+service. Three things then need special rules:
 
-- Nomad registers a job's service with the job's token, but removes the service and its checks with
-  its own token.
-- When a task restarts, Nomad removes the group's services and loses their tokens. It then registers
-  them again, and updates their TTL checks, with its own token. Waypost accepts such a registration
-  only for a name and an id that a job has registered on that machine, and attributes it to the job.
-  The id contains the allocation's id, so one job cannot obtain another's name in this way.
-- Nomad looks up services and checks by id, and removes the listed ids that it does not know.
-  Another tenant can copy an id, so Nomad sees only one entry for each id (see ``originality``).
-- Nomad logs in for a service with a JWT that has the claim ``nomad_service``, and gives neither the
-  JWT nor the token to a task. If a trust rule requires that claim, Nomad has therefore chosen the
-  ids of all services that the rule's identities own.
+1. Nomad removes the service and changes its checks with Nomad's own token, which has no permission
+   for that service. ``with_job_permission`` gives it the permission for one write.
+2. When a task restarts, Nomad removes the service and registers it again with Nomad's own token.
+   ``acting_as_job`` attributes that registration to the job.
+3. Nomad finds services and checks by id. Another tenant on the machine could register a *copy* with
+   the same id, for example a failing check that makes Nomad restart the job's task. Nomad therefore
+   sees only the *original* of each id, which ``originality`` and ``original_check`` recognize.
+
+Source: ``sync`` in Nomad's ``command/agent/consul/service_client.go``.
 """
 
-from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from waypost._compat.consul.call import Call
-from waypost._compat.consul.catalog_view import may_change
 from waypost._compat.consul.names import qualified_id, service_id_of, shown_name
+from waypost._compat.consul.precedence import may_change
 from waypost._protocol.access.identities import Grants, Identity, covers
 from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.health_checks import CheckState, NodeName
@@ -33,7 +31,6 @@ from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
-    Principal,
     identity_grants,
     using_principal,
 )
@@ -41,7 +38,9 @@ from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Instance, Record
 
 _SERVICE_PREFIX: Final = "_nomad-task-"
+"""The start of the id of a job's service, which is ``_nomad-task-ALLOCATION-TASK-NAME-PORT``."""
 _SERVICE_CLAIM: Final = "nomad_service"
+"""A claim in the JWT with which Nomad logs in for a service. No task gets that JWT or its token."""
 
 
 def is_nomad_of(node: NodeName) -> bool:
@@ -56,54 +55,75 @@ def is_of_job(record: Record) -> bool:
     return service_id_of(record.instance).startswith(_SERVICE_PREFIX)
 
 
-def originality(features: Features, catalog: CatalogReader, record: Record) -> tuple[bool, ...]:
-    """Return a sort key that puts a service of Nomad or of a job before the copies of its id.
+class Originality(NamedTuple):
+    """The signs that a service is the original of its id, from the strongest to the weakest.
 
-    A service that the caller may change comes first. Next is one whose owner's trust rule requires
-    Nomad's claim, which proves that Nomad chose the id. The last criterion is only a guess: the
-    service's name is in its id, which is ``_nomad-task-ALLOCATION-TASK-NAME-PORT`` for a job.
+    Of the services with one id, the one with the greatest value counts as the original.
     """
+
+    is_own: bool
+    """The client may change the service even without the ``nomad`` grant."""
+    is_proven: bool
+    """Only Nomad can have the token of the service's owner, so Nomad has chosen the id."""
+    looks_original: bool
+    """The id has Nomad's prefix and contains the service's name. This is only a guess."""
+
+
+def originality(features: Features, catalog: CatalogReader, record: Record) -> Originality:
+    """Return the signs that a service is an original. ``catalog`` is the client's view."""
+    # Owners and trust rules are not part of a client's view. A trust rule lists the claims that a
+    # JWT must have to log in as one of the rule's identities.
+    unfiltered = features.registry.node.catalog
+    owner = unfiltered.owners.owner_of(key_of(record))
+    trust_rule = unfiltered.identities.rules.get(rule_name_of(owner))
+    requires_nomad_claim = trust_rule is not None and _SERVICE_CLAIM in dict(trust_rule.globs)
+
     instance = record.instance
-    stored = features.registry.node.catalog
-    owner = stored.owners.owner_of(key_of(record))
-    rule = stored.identities.rules.get(rule_name_of(owner))
-    is_from_nomad = rule is not None and _SERVICE_CLAIM in dict(rule.globs)
-
     has_name_in_id = f"-{shown_name(instance)}-".lower() in service_id_of(instance).lower()
-    looks_original = has_name_in_id and is_of_job(record)
-
-    # False sorts first, so each preferred property is negated.
-    return not may_change(catalog, record), not is_from_nomad, not looks_original
+    return Originality(
+        is_own=may_change(catalog, record),
+        is_proven=requires_nomad_claim,
+        looks_original=has_name_in_id and is_of_job(record),
+    )
 
 
 def original_check(call: Call, node: NodeName, check_id: str) -> CheckState | None:
-    """Return the check that Nomad sees among those with this id on a node's services, or None."""
-    features = call.features
-    catalog = call.reads.catalog
-    # The instance that was the first to use this check id, if it is known.
-    first = call.state.former_owners.first_with_check(node, check_id)
+    """Return the original among the checks with this id on a node's services, or None.
 
-    candidates: list[tuple[Record, CheckState]] = []
-    for service, instance_id in features.registry.node.catalog.checks.owners(node, check_id):
+    The originality of a check's service decides. In a tie, the first instance that used the id
+    wins, and after that a passing check, because Nomad restarts a task whose check fails.
+    """
+    first_user = call.state.nomad_history.check_ids.first_user(node, check_id)
+
+    def rank(candidate: tuple[Record, CheckState]) -> tuple[Originality, bool, bool]:
+        record, state = candidate
+        is_of_first_user = (state.service, state.id) == first_user
+        is_passing = state.status == "passing"
+        return originality(call.features, call.reads.catalog, record), is_of_first_user, is_passing
+
+    candidates = _checks_with_id(call, node, check_id)
+    if not candidates:
+        return None
+    _, original = max(candidates, key=rank)
+    return original
+
+
+def _checks_with_id(call: Call, node: NodeName, check_id: str) -> list[tuple[Record, CheckState]]:
+    """Return the visible checks with this id on a node's services, each with its instance."""
+    catalog = call.reads.catalog
+    unfiltered = call.features.registry.node.catalog  # Only this one has an index by check id.
+
+    checks: list[tuple[Record, CheckState]] = []
+    for service, instance_id in unfiltered.checks.owners(node, check_id):
         record = catalog.find(service, instance_id) if catalog.shows(service) else None
         if record is None:
             continue
         states = catalog.checks.own((service, instance_id))
-        candidates += [(record, state) for state in states if state.check.id == check_id]
-    if not candidates:
-        return None
-
-    def order(pair: tuple[Record, CheckState]) -> tuple[bool, ...]:
-        # Nomad restarts a task whose check fails, so prefer a passing check if nothing else helps.
-        record, state = pair
-        is_later = (state.service, state.id) != first
-        return *originality(features, catalog, record), is_later, state.status != "passing"
-
-    _, original = min(candidates, key=order)
-    return original
+        checks += [(record, state) for state in states if state.check.id == check_id]
+    return checks
 
 
-def job_check(call: Call, node: NodeName, check_id: str) -> CheckState | None:
+def find_job_check(call: Call, node: NodeName, check_id: str) -> CheckState | None:
     """Return the check with this id on a node if the ``nomad`` grant covers it, or None."""
     if not is_nomad_of(node):
         return None
@@ -115,7 +135,7 @@ def job_check(call: Call, node: NodeName, check_id: str) -> CheckState | None:
     return state if record is not None and is_of_job(record) else None
 
 
-def cleaning_up(
+def with_job_permission(
     catalog: CatalogReader, node: NodeName, record: Record | None
 ) -> AbstractContextManager[None]:
     """Return a context in which a ``nomad`` grant permits changing an instance on a node.
@@ -131,33 +151,35 @@ def cleaning_up(
     if not is_nomad_of(node):
         raise denied(principal.identity, f"remove Nomad's services on {node!r} (--nomad)")
     grants = Grants(operate=(record.instance.service,))
-    return _in_role(principal, node, lambda own: replace(own, grants=grants))
+
+    # This runs again when a write is retried, and the grant may have been withdrawn by then.
+    def identity_to_use(own: Identity) -> Identity:
+        return replace(own, grants=grants) if covers(own.grants.nomad, node) else own
+
+    return using_principal(principal.acting_as(identity_to_use))
 
 
-def restoring(call: Call, node: NodeName, instance: Instance) -> AbstractContextManager[None]:
-    """Return a context in which a ``nomad`` grant permits writing as the job of an instance."""
+def acting_as_job(call: Call, node: NodeName, instance: Instance) -> AbstractContextManager[None]:
+    """Return a context in which a client with the ``nomad`` grant writes as an instance's job.
+
+    The job is the identity that owns, or has recently owned, an instance with this name and id on
+    this node. The id contains the allocation's id, so one job cannot obtain another's name in this
+    way. A client without the grant keeps its own identity.
+    """
     principal = PRINCIPAL.get()
     service_id = service_id_of(instance)
     if principal is None or not service_id.startswith(_SERVICE_PREFIX):
         return nullcontext()
-    name = call.state.former_owners.owner_of((instance.service, qualified_id(service_id, node)))
+    key = instance.service, qualified_id(service_id, node)
+    job_name = call.state.nomad_history.former_owners.owner_of(key)
 
-    def role(own: Identity) -> Identity:
-        """Return the job's identity, unless it is gone, has no credentials or is an admin."""
-        job = call.registry.node.catalog.identities.by_name.get(name)
-        if job is None or not job.credentials or job.grants.admin:
+    # This runs again when a write is retried, and either identity may have changed by then.
+    def identity_to_use(own: Identity) -> Identity:
+        if not covers(own.grants.nomad, node):
             return own
+        job = call.registry.node.catalog.identities.by_name.get(job_name)
+        if job is None or not job.credentials or job.grants.admin:
+            return own  # Nomad must not act as a revoked identity or as an admin.
         return job
 
-    return _in_role(principal, node, role)
-
-
-def _in_role(
-    principal: Principal, node: NodeName, role: Callable[[Identity], Identity]
-) -> AbstractContextManager[None]:
-    """Return a context in which a principal has a role while its ``nomad`` grant covers a node."""
-
-    def identity_of(own: Identity) -> Identity:
-        return role(own) if covers(own.grants.nomad, node) else own
-
-    return using_principal(principal.acting_as(identity_of))
+    return using_principal(principal.acting_as(identity_to_use))

@@ -9,9 +9,9 @@ checks that the client may change.
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from waypost._compat.consul.catalog_view import may_change, services_on
 from waypost._compat.consul.check_forms import WantedCheck, read_status
 from waypost._compat.consul.names import is_plain_id, node_of, qualified_id, service_id_of
+from waypost._compat.consul.precedence import may_change, services_on
 from waypost._compat.consul.service_forms import WantedService
 from waypost._protocol.health_checks import CheckState
 from waypost._protocol.native.commands import Command, Deregister, DropCheck, PutCheck

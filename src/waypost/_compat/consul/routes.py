@@ -57,9 +57,9 @@ ROUTES: Final[tuple[Route[Handler], ...]] = (
     Route("PUT", "catalog/register", catalog.register),
     Route("PUT", "catalog/deregister", catalog.deregister),
     Route("GET", "health/service/{rest}", health.service),
-    Route("GET", "health/node/{rest}", health.node),
-    Route("GET", "health/checks/{rest}", health.checks),
-    Route("GET", "health/state/{rest}", health.state),
+    Route("GET", "health/node/{rest}", health.node_checks),
+    Route("GET", "health/checks/{rest}", health.service_checks),
+    Route("GET", "health/state/{rest}", health.checks_by_status),
     Route("GET", "kv/{rest}", kv.get),
     Route("PUT", "kv/{rest}", kv.put),
     Route("DELETE", "kv/{rest}", kv.delete),
@@ -95,7 +95,11 @@ def canonical_path(raw_path: str) -> str:
     """Remove the empty, "." and ".." segments from the route in a percent-encoded path.
 
     The id or key after the route is unchanged, because a request body can create any id or key. As
-    in Consul, a key or a name loses its leading slashes, unless they are percent-encoded.
+    in Consul, a key or a name loses its leading slashes, unless they are percent-encoded. The
+    id in a path of the agent keeps them::
+
+        /v1//kv//a/./b                    becomes  /v1/kv/a/./b
+        /v1/agent//check/pass//a/./b      becomes  /v1/agent/check/pass//a/./b
     """
     if "//" not in raw_path and "/." not in raw_path:
         return raw_path

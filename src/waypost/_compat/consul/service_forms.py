@@ -123,7 +123,8 @@ class WantedService(msgspec.Struct, frozen=True):
 
         extras = Extras(
             id="" if is_derived else self.service_id,
-            # Any other address can be recognized later, because it differs from the node's.
+            # Responses show no address for a service whose host is its node's address. If the
+            # client has sent exactly that address, store it so that responses still show it.
             address=form.address if form.address == node_address else "",
             no_port=not port,
             warning=1 if weights is None else weights.warning,
@@ -148,6 +149,7 @@ class WantedService(msgspec.Struct, frozen=True):
         )
 
         try:
+            # ``with_facts`` fills unset fields, such as the version, from the metadata and tags.
             return validate_instance(with_facts(instance))
         except Invalid as error:
             raise ConsulError(400, f"Invalid service: {error.message}") from None

@@ -49,21 +49,21 @@ async def read_service(call: Call, name: str) -> ServiceRead:
     """Wait until the consistency mode and the blocking index of a query are satisfied."""
     # A query that names a datacenter reads only that site.
     names_datacenter = bool(call.query.datacenter)
-    reads = call.reads if names_datacenter else call.reads.across_sites()
+    view = call.reads if names_datacenter else call.reads.across_sites()
 
     # Just after a restore from a backup, a service's providers may not have returned yet, so the
     # list that a client already has is better than this node's. Consul's clients recognize the
     # first words of this error as temporary, and keep their lists. The built-in service consists
     # of the servers, so it has no providers to wait for.
-    if name != OWN_SERVICE and reads.awaits_providers(name):
+    if name != OWN_SERVICE and view.awaits_providers(name):
         raise ConsulError(500, f"No cluster leader: {RECENT}")
 
     is_wanted_but_absent = (
-        not names_datacenter and reads.catalog.shows(name) and not reads.catalog.service(name)
+        not names_datacenter and view.catalog.shows(name) and not view.catalog.service(name)
     )
     if is_wanted_but_absent:
         return await _read_as_consumer(call, name)
-    return await _read(call, name)
+    return await _read_here_or_across_sites(call, name)
 
 
 async def _read_as_consumer(call: Call, name: str) -> ServiceRead:
@@ -77,12 +77,12 @@ async def _read_as_consumer(call: Call, name: str) -> ServiceRead:
     consumer = Consumer(account, name=lambda: account or "consul", request_sample=lambda: None)
     consumers.add(name, consumer)
     try:
-        return await _read(call, name)
+        return await _read_here_or_across_sites(call, name)
     finally:
         consumers.remove(name, consumer)
 
 
-async def _read(call: Call, name: str) -> ServiceRead:
+async def _read_here_or_across_sites(call: Call, name: str) -> ServiceRead:
     """Read a service from all sites if other sites may provide it, and otherwise from one."""
     has_sites = bool(call.reads.site_names)
     names_datacenter = bool(call.query.datacenter)
@@ -96,10 +96,10 @@ async def _read(call: Call, name: str) -> ServiceRead:
 
 async def _read_across_sites(call: Call, name: str) -> ServiceRead:
     """Wait for a service at all sites, and then find the sites that provide its instances."""
-    state = call.state
+    here = call.state
     query = call.query
     across = call.reads.across_sites()
-    topic = state.topic_across_sites(name, query.index)
+    topic = here.topic_across_sites(name, query.index)
     if query.consistency == "consistent":
         await across.catch_up(name)
     index = await call.read(topic)
@@ -115,30 +115,30 @@ async def _read_across_sites(call: Call, name: str) -> ServiceRead:
     if not accepts_partial_list:
         across.require_sites(name)
 
-    sites = [state] if location.includes_here else []
-    sites += [state.sites[site.name] for site in location.sites]
+    sites = [here] if location.includes_here else []
+    sites += [here.sites[site.name] for site in location.sites]
     if not location.instances:
         sites = []
     return ServiceRead(index, location.service, sites, age_ms)
 
 
 async def reply_with_entries(
-    call: Call, read: ServiceRead, endpoint: str, build: Build
+    call: Call, result: ServiceRead, endpoint: str, build: Build
 ) -> Response:
     """Respond with an endpoint's list for one service.
 
     The body is cached, so that it is built once for all principals with the same access to the
     service. It is reused until the service changes at any of the sites.
     """
-    name = read.service
-    sites = read.sites
-    cache_key = _cache_key(call, read, endpoint)
+    name = result.service
+    sites = result.sites
+    cache_key = _cache_key(call, result, endpoint)
 
     def current_version() -> Version:
         if sites == [call.state]:
             return call.state.service_version(name)
-        # The revisions of several sites cannot be combined into one. List them in ``state``
-        # instead, which the cache compares for equality.
+        # The revisions of several sites cannot be combined into one. List them in
+        # ``Version.state`` instead, which the cache compares for equality.
         by_site = [(site.datacenter, site.service_version(name)) for site in sites]
         return Version(revision=0, state=by_site)
 
@@ -146,14 +146,14 @@ async def reply_with_entries(
     audience = call.state.audience if call.query.is_narrowed else None
     parts = await call.cached_body(cache_key, current_version, build, _ServiceLane(name, audience))
 
-    headers = read_headers(call.reads, read.index, call.query, read.replica_age_ms)
+    headers = read_headers(call.reads, result.index, call.query, result.replica_age_ms)
     return response_of(parts, JSON, headers)
 
 
-def _cache_key(call: Call, read: ServiceRead, endpoint: str) -> Hashable:
+def _cache_key(call: Call, result: ServiceRead, endpoint: str) -> Hashable:
     """Return a key with everything that affects the body, including the principal's access."""
     query = call.query
-    service_keys = [site.service_key(read.service, call.namespace) for site in read.sites]
+    service_keys = [site.service_key(result.service, call.namespace) for site in result.sites]
     if query.is_narrowed:
         return endpoint, query.selection, *service_keys
 

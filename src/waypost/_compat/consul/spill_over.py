@@ -13,6 +13,8 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
 from waypost._compat.consul.blocking_queries import TIMED, Topic, Wake
 from waypost._compat.consul.topics import wake_on_change
 from waypost._server.registry.views.interface import ReadView
@@ -32,16 +34,35 @@ To bound memory use, the least recently used index is dropped when the cache rea
 UNUSED_S: Final = 900.0
 """How long an unused index stays cached. It exceeds the longest wait of a blocking query."""
 
-TimedIndexes = OrderedDict[ServiceName, tuple[object, Revision, float]]
-"""The last state, index and time of use of each service that uses other sites, oldest use first."""
+_DataVersion = tuple[int, Revision]
+"""This node's change counter for a service's instances, and the revision of the service's checks.
+
+It is cheaper to compare than a checksum is to compute, but other nodes have different values.
+"""
+
+
+class _CachedIndex(msgspec.Struct, frozen=True, gc=False):
+    """The timed index that this node last computed for a service."""
+
+    index: Revision
+    version: _DataVersion | None
+    """The version of the data that the index stands for, or None if there were no instances."""
+    used_s: float
+
+
+_NEVER_HAD_INSTANCES: Final = _CachedIndex(index=TIMED, version=None, used_s=0.0)
+"""The starting point for a service that is not in the cache."""
+
+TimedIndexes = OrderedDict[ServiceName, _CachedIndex]
+"""The index of each service that uses other sites, least recently used first."""
 
 
 def _expire(cached: TimedIndexes) -> None:
     """Drop the unused indexes, and do so again later if any remain."""
     used_since_s = time.monotonic() - UNUSED_S
     while cached:
-        _, _, used_s = next(iter(cached.values()))
-        if used_s > used_since_s:
+        oldest = next(iter(cached.values()))
+        if oldest.used_s > used_since_s:
             break
         cached.popitem(last=False)
     if cached:
@@ -72,43 +93,50 @@ class SpillTopic:
 
     def _is_timed(self) -> bool:
         """Return True if the service needs a timed index, or the client or this node has one."""
-        location = self._reads.locate(self._name)
-        return self._since >= TIMED or not location.is_plain or self._name in self._timed_indexes
+        uses_other_sites = not self._reads.locate(self._name).is_plain
+        return uses_other_sites or self._since >= TIMED or self._name in self._timed_indexes
 
     def index(self) -> Revision:
         if not self._is_timed():
             return self._here.index()
 
         index = self._timed_index()
-        if self._since >= TIMED and _have_same_checksum(index, self._since):
+        checksum = _checksum_in(index)
+        if self._since >= TIMED and _checksum_in(self._since) == checksum:
             # The client is up to date. Its index may still contain a different timestamp, assigned
             # by another node, so return that index unchanged.
             return self._since
-        return _next_with(index, max(index, self._since))
+
+        # The client's index may be from a node whose clock is ahead. Stay above it, but keep this
+        # node's checksum.
+        return _next_index(checksum, at_least=max(index, self._since))
 
     def _timed_index(self) -> Revision:
-        """Return this node's index for the service, and advance it if the checksum has changed."""
+        """Return this node's index for the service, and advance it if the data has changed."""
         location = self._reads.locate(self._name)
         checks_revision = self._reads.catalog.checks.revision_of(location.service)
-        state = (location.version, checks_revision) if location.instances else None
+        version = (location.version, checks_revision) if location.instances else None
 
-        last_state, index, _ = self._timed_indexes.get(self._name, (None, TIMED, 0.0))
-        if state != last_state:
-            checksum = checks_revision + self._reads.checksum(self._name)
-            if last_state is None or not _have_same_checksum(checksum, index):
+        last = self._timed_indexes.get(self._name, _NEVER_HAD_INSTANCES)
+        index = last.index
+        if version != last.version:
+            # Responses also show the checks, which the checksum of the instances does not cover.
+            checksum = (self._reads.checksum(self._name) + checks_revision) % _CHECKSUMS
+            has_gained_instances = last.version is None
+            if has_gained_instances or checksum != _checksum_in(index):
                 index_of_now = int(time.time()) * _CHECKSUMS
-                index = _next_with(checksum, max(index + 1, index_of_now))
+                index = _next_index(checksum, at_least=max(index + 1, index_of_now))
 
         if index > TIMED:  # The index stays at ``TIMED`` until the service has had instances.
-            self._remember(state, index)
+            self._remember(index, version)
         return index
 
-    def _remember(self, state: object, index: Revision) -> None:
+    def _remember(self, index: Revision, version: _DataVersion | None) -> None:
         cached = self._timed_indexes
         now_s = time.monotonic()
-        if not cached:
+        if not cached:  # The timer runs only while the cache has entries.
             asyncio.get_running_loop().call_later(UNUSED_S, _expire, cached)
-        cached[self._name] = state, index, now_s
+        cached[self._name] = _CachedIndex(index, version, now_s)
         cached.move_to_end(self._name)
         if len(cached) > _CACHE_MAX:
             cached.popitem(last=False)
@@ -127,10 +155,10 @@ class SpillTopic:
         return end
 
 
-def _have_same_checksum(first: int, second: int) -> bool:
-    return first % _CHECKSUMS == second % _CHECKSUMS
+def _checksum_in(index: Revision) -> int:
+    return index % _CHECKSUMS
 
 
-def _next_with(checksum: int, lowest: Revision) -> Revision:
-    """Return the smallest index that is >= ``lowest`` and has ``checksum`` in its low bits."""
-    return lowest + (checksum - lowest) % _CHECKSUMS
+def _next_index(checksum: int, *, at_least: Revision) -> Revision:
+    """Return the smallest index from ``at_least`` on that has ``checksum`` in its low bits."""
+    return at_least + (checksum - at_least) % _CHECKSUMS

@@ -5,8 +5,9 @@ from collections.abc import Hashable
 from functools import partial
 
 from waypost._compat.consul.blocking_queries import CONSTANT, Topic, Waits
-from waypost._compat.consul.catalog_view import CatalogView, may_change, precedence, services_on
-from waypost._compat.consul.former_owners import FormerOwners
+from waypost._compat.consul.catalog_view import CatalogView
+from waypost._compat.consul.nomad_history import NomadHistory
+from waypost._compat.consul.precedence import may_change, precedence, services_on
 from waypost._compat.consul.spill_over import SpillTopic, TimedIndexes
 from waypost._compat.consul.table_topics import DigestTable, Table, nodes_digest, tags_digest
 from waypost._compat.consul.topics import ServiceTopics, service_index
@@ -24,10 +25,10 @@ class ConsulState:
     """The state of the Consul API for one datacenter."""
 
     def __init__(
-        self, reads: ReadView, address: str, datacenter: str, former_owners: FormerOwners
+        self, reads: ReadView, address: str, datacenter: str, nomad_history: NomadHistory
     ) -> None:
         self.reads = reads
-        self.former_owners = former_owners
+        self.nomad_history = nomad_history
         self.datacenter = datacenter
         self.address = address
         """The native address that this node advertises."""
@@ -64,7 +65,7 @@ class ConsulState:
         """True if this state describes a remote site."""
         sites = () if self._is_elsewhere else others
         self.sites: dict[str, ConsulState] = {
-            name: ConsulState(reads.at_site(name), address, name, former_owners) for name in sites
+            name: ConsulState(reads.at_site(name), address, name, nomad_history) for name in sites
         }
         """The state of every other datacenter, by name."""
         self.timed_indexes = TimedIndexes()

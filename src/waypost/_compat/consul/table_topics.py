@@ -12,8 +12,8 @@ from typing import Final, Generic, TypeVar
 import msgspec
 
 from waypost._compat.consul.blocking_queries import Wake
-from waypost._compat.consul.catalog_view import listed_tags
 from waypost._compat.consul.names import listed_name, node_of
+from waypost._compat.consul.service_view import listed_tags
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.watcher import ChangeBatch

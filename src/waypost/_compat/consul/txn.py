@@ -24,8 +24,9 @@ from waypost._compat.consul.blocking_queries import CONSTANT
 from waypost._compat.consul.bodies import UINT64_MAX, decode
 from waypost._compat.consul.call import Call
 from waypost._compat.consul.catalog import require_node, validate_node_id
-from waypost._compat.consul.catalog_view import CatalogView, check
+from waypost._compat.consul.catalog_view import CatalogView
 from waypost._compat.consul.check_forms import CheckForm, read_status, reported_check
+from waypost._compat.consul.check_view import render_check
 from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.kv import pair_view
 from waypost._compat.consul.names import node_of, qualified_id
@@ -276,13 +277,13 @@ def _shown(found: TransactionEntry, view: CatalogView) -> dict[str, Any]:
     record = found.record
     if found.check is not None:
         node = found.check.node if record is None else node_of(record.instance)
-        return {"Check": check(found.check, node, record, view.namespace)}
+        return {"Check": render_check(found.check, node, record, view.namespace)}
     if record is not None:
-        return {"Service": view.service(record)}
+        return {"Service": view.services.render_for_catalog(record)}
     assert found.entry is not None, (
         "A transaction result must contain a check, a service or a node."
     )
-    return {"Node": view.nodes.entry(found.entry)}
+    return {"Node": view.nodes.render_entry(found.entry)}
 
 
 # Operations on keys, and the transaction as a whole

@@ -15,9 +15,9 @@ from tests.support.secured import administer, allow, bearer
 from tests.support.waiting import wait_until
 from tests.unit.server.api.direct import mounted_api
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, log_in, signed
-from waypost._compat.consul import former_owners
+from waypost._compat.consul import nomad_history
 from waypost._compat.consul.call import Call
-from waypost._compat.consul.nomad import cleaning_up, restoring
+from waypost._compat.consul.nomad import acting_as_job, with_job_permission
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.native.commands import PutIdentity
 from waypost._server.app import Server
@@ -138,9 +138,9 @@ async def test_role_ends_with_the_nomad_grant(client: Client, restores: bool) ->
     with (
         using_principal(own),
         (
-            restoring(call, "m1", record.instance)
+            acting_as_job(call, "m1", record.instance)
             if restores
-            else cleaning_up(view.catalog, "m1", record)
+            else with_job_permission(view.catalog, "m1", record)
         ),
     ):
         acting = PRINCIPAL.get()
@@ -170,7 +170,7 @@ async def test_nomad_restores_nothing_that_the_job_did_not_register(client: Clie
 async def test_former_owners_are_bounded_and_expire(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(former_owners, "OWNERS_MAX", 3)
+    monkeypatch.setattr(nomad_history, "OWNERS_MAX", 3)
     for name, service_id in *(("api", f"_nomad-task-{n}") for n in range(4)), ("web", WEB):
         await client.register(name, service_id)
         await client.put("nomad", f"service/deregister/{service_id}")
@@ -180,7 +180,7 @@ async def test_former_owners_are_bounded_and_expire(
     assert await client.put("nomad", "service/register", evicted) == 403
 
     owners, later_ns = (
-        mounted_api(client.node, "v1").state.former_owners,
+        mounted_api(client.node, "v1").state.nomad_history.former_owners,
         client.node.node.clock() + 10**12,
     )
     monkeypatch.setattr(owners, "_node", SimpleNamespace(clock=lambda: later_ns))
@@ -217,7 +217,7 @@ async def test_job_cannot_touch_another_job(client: Client) -> None:
 async def test_only_the_ids_of_removed_checks_are_forgotten(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(former_owners, "CHECKS_MAX", 3)
+    monkeypatch.setattr(nomad_history, "CHECKS_MAX", 3)
     await client.register("web")
     for number in range(10):
         check = {"CheckID": f"_nomad-check-{number}", "TTL": "1h"}
@@ -225,9 +225,9 @@ async def test_only_the_ids_of_removed_checks_are_forgotten(
         assert await client.put("api", "service/register", body) == 200
         await client.put("api", "service/deregister/api")
 
-    owners = mounted_api(client.node, "v1").state.former_owners
-    assert owners.first_with_check("m1", CHECK)
-    assert not owners.first_with_check("m1", "_nomad-check-0")
+    check_ids = mounted_api(client.node, "v1").state.nomad_history.check_ids
+    assert check_ids.first_user("m1", CHECK)
+    assert not check_ids.first_user("m1", "_nomad-check-0")
 
 
 async def test_copied_ids_neither_hide_nor_fail_a_job(client: Client) -> None:
@@ -269,7 +269,7 @@ async def test_nomad_sees_and_updates_the_original_of_a_copied_id(
 async def test_service_from_nomad_wins_against_an_earlier_copy(
     client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, copy_id: str, checks_max: int
 ) -> None:
-    monkeypatch.setattr(former_owners, "CHECKS_MAX", checks_max)
+    monkeypatch.setattr(nomad_history, "CHECKS_MAX", checks_max)
     (tmp_path / "jwks").write_text(jwks(KEY))
     claims = (*RULE.globs, ("nomad_service", "*"))
     rule = replace(RULE, claims=claims, jwks_file=str(tmp_path / "jwks"))
@@ -291,9 +291,8 @@ async def test_forgotten_check_id_goes_to_a_passing_check(client: Client) -> Non
     await client.register("api", "_nomad-task-2-group-api-api-http")
     await client.register("web")
     await client.put("web", f"check/pass/{CHECK}")
-    mounted_api(
-        client.node, "v1"
-    ).state.former_owners._checks.clear()  # As after a restart of the node.
+    check_ids = mounted_api(client.node, "v1").state.nomad_history.check_ids
+    check_ids._first_users.clear()  # As after a restart of the node.
 
     assert (await client.get("nomad", "checks"))[CHECK]["ServiceName"] == "web"
 

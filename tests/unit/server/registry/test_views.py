@@ -295,9 +295,9 @@ def test_views_neither_forward_nor_inherit_unfiltered_members() -> None:
 
 
 MAY_READ_UNFILTERED = {
-    "consul/former_owners.py": "the owners of Nomad's instances, which no response contains",
     "consul/listener.py": "the default view, which the dispatcher replaces for each principal",
     "consul/nomad.py": "the identity of a job, as which Nomad registers the job's service again",
+    "consul/nomad_history.py": "the owners of Nomad's instances, which no response contains",
     "consul/service_reads.py": "the statistics of consumers",
     "dns/server.py": "replaced by the view of the identity 'dns' while grants are enforced",
     "eureka/listener.py": "the default view, which the dispatcher replaces for each principal",

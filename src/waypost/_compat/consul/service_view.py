@@ -1,0 +1,214 @@
+"""Render instances in Consul's JSON format, in which each instance is called a service.
+
+Frameworks such as Spring and Kratos look for an instance's version, zone and URLs in its metadata,
+tags and tagged addresses. Responses therefore have *additions* that Waypost derives from the
+instance's fields, such as the tag ``version=2`` (see ``_compat.facts``).
+
+Nomad and Terraform compare what they have registered with what the agent and catalog endpoints
+list, and would try to remove every addition. An instance that was registered through the Consul API
+therefore has the additions only in ``health/service``.
+"""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from waypost._compat.consul.names import (
+    Extras,
+    extras_of,
+    service_id_of,
+    shown_name,
+    without_extras,
+)
+from waypost._compat.consul.node_view import NodesView, ip_family
+from waypost._compat.facts import added_tags, equivalent_weight_meta, to_consul, whole_weight
+from waypost._net.host_port import split_host_port
+from waypost._server.registry.reads.own_service import OWN_SERVICE
+from waypost.model import Instance, Record, Revision
+
+_PROXY: Final[dict[str, Any]] = {"Mode": "", "MeshGateway": {}, "Expose": {}}
+"""The empty proxy settings, which every service in the catalog shows."""
+
+
+class ServicesView:
+    """Renders the instances of services for a client whose default namespace is ``namespace``."""
+
+    __slots__ = ("_namespace", "_nodes")
+
+    def __init__(self, nodes: NodesView, namespace: str) -> None:
+        self._nodes = nodes
+        self._namespace = namespace
+
+    def render_for_catalog(
+        self, record: Record, weight: float | None = None, *, always_adds: bool = False
+    ) -> dict[str, Any]:
+        """Render an instance in the format of the catalog and health endpoints.
+
+        Args:
+            record: The instance.
+            weight: The weight to show instead of the registered weights, or None. A lookup passes
+                one to make its clients follow a traffic split.
+            always_adds: Whether even an instance from the Consul API gets the additions.
+        """
+        service = self._render_common(record, always_adds=always_adds)
+        if weight is not None:
+            # The metadata records the registered weights, so that they can be restored if a tool
+            # reads this entry and registers it again.
+            meta = service["Meta"]
+            passing = record.instance.weight or service["Weights"]["Passing"]
+            warning = service["Weights"]["Warning"]
+            service["Meta"] = meta | equivalent_weight_meta(meta, int(weight), passing, warning)
+            service["Weights"] = dict.fromkeys(service["Weights"], int(weight))
+        return _add_catalog_fields(service, created_at(record), record.revision)
+
+    def render_for_agent(self, record: Record) -> dict[str, Any]:
+        """Render an instance in the format of the agent endpoints."""
+        service = self._render_common(record, always_adds=False)
+        return {**service, "Datacenter": self._nodes.datacenter}
+
+    def _render_common(self, record: Record, *, always_adds: bool) -> dict[str, Any]:
+        """Render the fields that all endpoints have in common."""
+        instance = record.instance
+        extras = extras_of(instance)  # Consul's fields for which an ``Instance`` has no place
+        address = self._address_of(instance, extras)
+        port = 0 if extras.no_port else instance.port
+        from_consul = is_from_consul(record)
+        service: dict[str, Any] = {
+            "ID": service_id_of(instance),
+            "Service": shown_name(instance, self._namespace),
+            "Tags": instance.tags,
+            "Meta": without_extras(instance.meta),
+            "Port": port,
+            "Address": address,
+            "Weights": {"Passing": whole_weight(instance.weight), "Warning": extras.warning},
+            "EnableTagOverride": extras.enable_tag_override,
+        }
+
+        if extras.kind:
+            service["Kind"] = extras.kind
+        if instance.ports:
+            service["Ports"] = _named_ports(instance.ports, port)
+
+        if _needs_locality(instance, extras, from_consul=from_consul):
+            service["Locality"] = {"Region": extras.region, "Zone": instance.zone}
+        if extras.socket_path:
+            service["SocketPath"] = extras.socket_path
+
+        addresses = {
+            name: {"Address": tagged.address, "Port": tagged.port}
+            for name, tagged in extras.tagged.items()
+        }
+        if always_adds or not from_consul:
+            meta, tags, urls = to_consul(instance, addresses, is_from_same_api=from_consul)
+            if meta:  # The metadata records every addition, so there are no tags without it.
+                service["Meta"] = service["Meta"] | meta
+                service["Tags"] = instance.tags + tags
+            for name, (url, url_port) in urls.items():
+                addresses[name] = {"Address": url, "Port": url_port}
+
+        # As in Consul, an IP address is also the default for two of the tagged addresses.
+        if family := ip_family(address):
+            default = {"Address": address, "Port": port}
+            addresses = {f"lan_{family}": default, f"wan_{family}": default} | addresses
+        if addresses:
+            service["TaggedAddresses"] = addresses
+        return service
+
+    def _address_of(self, instance: Instance, extras: Extras) -> str:
+        """Return an instance's address, or an empty string if it uses its node's address."""
+        if extras.address:
+            return extras.address
+        if instance.node and instance.host == self._nodes.known_address(instance.node):
+            return ""
+        return instance.host
+
+
+def render_server_service(address: str) -> dict[str, Any]:
+    """Render the built-in service ``consul`` of the registry server at an address."""
+    service: dict[str, Any] = {
+        "ID": OWN_SERVICE,
+        "Service": OWN_SERVICE,
+        "Tags": [],
+        "Meta": {},
+        "Port": split_host_port(address)[1],
+        "Address": "",
+        "Weights": {"Passing": 1, "Warning": 1},
+        "EnableTagOverride": False,
+    }
+    return _add_catalog_fields(service, created=1, modified=1)
+
+
+def flatten(node: dict[str, Any], service: dict[str, Any]) -> dict[str, Any]:
+    """Merge a rendered node and service into Consul's flat ``ServiceNode`` object."""
+    flat = {
+        "ID": node["ID"],
+        "Node": node["Node"],
+        "Address": node["Address"],
+        "Datacenter": node["Datacenter"],
+        "TaggedAddresses": node["TaggedAddresses"],
+        "NodeMeta": node["Meta"],
+        "ServiceKind": service.get("Kind", ""),
+        "ServiceID": service["ID"],
+        "ServiceName": service["Service"],
+        "ServiceTags": service["Tags"],
+        "ServiceAddress": service["Address"],
+        "ServiceWeights": service["Weights"],
+        "ServiceMeta": service["Meta"],
+        "ServicePort": service.get("Port", 0),
+        "ServiceSocketPath": service.get("SocketPath", ""),
+        "ServiceEnableTagOverride": service["EnableTagOverride"],
+        "ServiceProxy": _PROXY,
+        "ServiceConnect": {},
+        "ServiceLocality": service.get("Locality"),
+        "CreateIndex": service["CreateIndex"],
+        "ModifyIndex": service["ModifyIndex"],
+    }
+
+    for name in ("Ports", "TaggedAddresses"):
+        if name in service:
+            flat[f"Service{name}"] = service[name]
+    return flat
+
+
+def is_from_consul(record: Record) -> bool:
+    """Return True if an instance looks like a registration through this site's Consul API."""
+    return bool(record.instance.node) and not record.session and not record.site
+
+
+def listed_tags(record: Record) -> tuple[str, ...]:
+    """Return the tags that the catalog shows for an instance."""
+    return record.instance.tags + (() if is_from_consul(record) else added_tags(record.instance))
+
+
+def created_at(record: Record) -> Revision:
+    """Return the best available estimate of the revision at which an instance was registered."""
+    return min(record.instance.incarnation, record.revision)
+
+
+def _needs_locality(instance: Instance, extras: Extras, *, from_consul: bool) -> bool:
+    """Return True if an instance has a region or a zone to show as its ``Locality``."""
+    # If a Consul client gave the zone in its metadata, do not repeat that zone as a locality.
+    zone_in_meta = instance.meta.get("zone") if from_consul else ""
+    has_separate_zone = instance.zone not in ("", zone_in_meta)
+    return has_separate_zone or bool(extras.region)
+
+
+def _named_ports(ports: Mapping[str, int], main_port: int) -> list[dict[str, Any]]:
+    """Render a service's ``Ports``. The default is the first one that equals the main port."""
+    default = next((name for name, port in ports.items() if port == main_port), "")
+    return [
+        {"Name": name, "Port": port, "Default": name == default} for name, port in ports.items()
+    ]
+
+
+def _add_catalog_fields(service: dict[str, Any], created: int, modified: int) -> dict[str, Any]:
+    """Add the fields of the catalog endpoints to a rendered service, in place, and return it."""
+    service |= {
+        "Proxy": _PROXY,
+        "Connect": {},
+        "PeerName": "",
+        "CreateIndex": created,
+        "ModifyIndex": modified,
+    }
+    if not service["Port"]:
+        del service["Port"]
+    return service
