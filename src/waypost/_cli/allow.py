@@ -370,7 +370,7 @@ async def _add(server: str, name: str, more: Grants) -> int:
     if state.warning:
         warn(state.warning)
 
-    has_changed = bool(state.outcome)
+    has_changed = bool(state.outcome)  # For this request, the outcome is 0 if nothing changed.
     output.print_event(
         f"Identity {name} may {grants_text(state.identities[0].grants)}. Its tokens are unchanged.",
         "allowed" if has_changed else "unchanged",
@@ -450,7 +450,7 @@ def _report_without_token(
     else:
         hint = ""
 
-    has_changed = bool(state.outcome)
+    has_changed = bool(state.outcome)  # For this request, the outcome is 0 if nothing changed.
     event = "allowed" if has_changed else "unchanged"
     output.print_event(
         f"Identity {request.name} is {event}.{hint}",
@@ -506,7 +506,7 @@ async def _revoke(server: str, name: str, *, confirm: bool) -> int:
         click.confirm(f"Revoking {name} also deregisters its {instances}. Continue?", abort=True)
 
     state = await request_access(server, AccessRequest("revoke", name))
-    deregistered = state.outcome
+    deregistered = state.outcome  # For this request, the outcome is a number of instances.
     output.print_event(
         f"Revoked {name} and deregistered {output.count_text(deregistered, 'instance')}.",
         "revoked",

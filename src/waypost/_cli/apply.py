@@ -157,28 +157,30 @@ async def _send(
     return exits.OK
 
 
-def _configuration_at(path: Path, option: str | None, default: str) -> Configuration:
+def _configuration_at(
+    path: Path, namespace_option: str | None, default_namespace: str
+) -> Configuration:
     """Read the files. For an application, ``--namespace`` selects an environment as in a deploy.
 
     Args:
         path: A file, or a directory with files.
-        option: The value of ``--namespace``, if it is given.
-        default: The namespace from that option, or else from the shell or the identity.
+        namespace_option: The value of ``--namespace``, if it is given.
+        default_namespace: The namespace from that option, or else from the shell or the identity.
     """
     file_namespace = read_namespace(path)
-    if file_namespace and option is None:
+    if file_namespace and namespace_option is None:
         # The files name their own namespace. If the shell or the identity has a different one, it
         # is unclear whether the user means production or that environment, so raise an error.
-        refuse_ambient(default, file_namespace)
+        refuse_ambient(default_namespace, file_namespace)
 
-    configuration = read_configuration(path, default, os.environ)
+    configuration = read_configuration(path, default_namespace, os.environ)
     has_named_source = configuration.source != str(path.resolve())  # The path is the default.
     is_application = bool(configuration.programs) and has_named_source
-    if option and (file_namespace or is_application):
+    if namespace_option and (file_namespace or is_application):
         # Here, the option names an environment, such as staging, whose entries are derived from
         # those of production. Read the files again without a default namespace to get those.
         production = read_configuration(path, "", os.environ)
-        return in_environment(production, environment=option)
+        return in_environment(production, environment=namespace_option)
     return configuration
 
 

@@ -124,7 +124,8 @@ async def _nearest(registry: "waypost.Registry", service: str, instance_id: str)
     full_name = namespace.qualify(service) if service else ""
     if full_name not in services:
         hint = did_you_mean(full_name, services)
-        if full_name.endswith(f"/{service}"):
+        was_namespace_added = full_name.endswith(f"/{service}")
+        if was_namespace_added:
             source = NAMESPACE_SOURCES[namespace.source]
             return f" The name means {full_name!r}, because of the namespace from {source}.{hint}"
         return hint

@@ -225,30 +225,32 @@ async def _write_host_drain(registry: "waypost.Registry", command: DrainHost) ->
 
 
 async def _undrain_host(registry: "waypost.Registry", host: str) -> None:
-    listed = await _all_overrides(registry)
+    before = await _all_overrides(registry)
     _warn_of_namespace(registry)
-    drains = [drain for drain in hosts_in_namespace(registry, listed.hosts) if drain.host == host]
-    for drain in drains:
+    host_drains = [
+        drain for drain in hosts_in_namespace(registry, before.hosts) if drain.host == host
+    ]
+    for drain in host_drains:
         await _undrain_arrivals(registry, drain)
 
     # Search again, because an instance may have arrived just before the host's drain ended.
-    listed = await _all_overrides(registry)
-    drained = [
+    after = await _all_overrides(registry)
+    instance_drains = [
         override
-        for override in in_namespace(registry, listed.overrides)
+        for override in in_namespace(registry, after.overrides)
         if override.host == host and override.enabled is False
     ]
-    if not (drains or drained):
+    if not (host_drains or instance_drains):
         raise UnknownInstance("Nothing is drained on this host. See 'waypost list overrides'.")
 
-    for override in drained:
+    for override in instance_drains:
         with suppress(UnknownService, UnknownInstance):  # Its drain has ended with the instance.
             await _undrain(registry, override.service, override.id)
 
-    # `listed` was read after the attempts to end the host's drains, so it shows those that remain.
-    # Either an attempt has had no effect, or an instance is covered by another drain of the host.
-    has_surviving_drain = any(drain in listed.hosts for drain in drains)
-    has_covered_instance = any(override.is_host_drained for override in drained)
+    # New instances still start drained if a drain of the host remains, which shows in two ways.
+    # Either ending it has had no effect, or an instance is covered by another drain of the host.
+    has_surviving_drain = any(drain in after.hosts for drain in host_drains)
+    has_covered_instance = any(override.is_host_drained for override in instance_drains)
     if has_surviving_drain or has_covered_instance:
         warn(
             f"New instances at {host} may still start drained, because its drain covers other "

@@ -95,7 +95,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
 }
 """The rules of the core's commands, by their paths. ``with_rules`` adds those of extensions."""
 _CONNECTING: Final = Excludes("--data-dir", "--server")
-"""The rule of the commands that have all options of ``server_option``."""
+"""The rule of the commands that connect to a registry, through ``options.server_option``."""
 
 
 def with_rules(*rules: Rule) -> Callable[[click.Command], click.Command]:

@@ -9,7 +9,6 @@ import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import NAMESPACE_SOURCES, client_command, shown_server
 from waypost._client.registry import core_of
-from waypost._client.settings.namespace import UNKNOWN
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.access.identities import OPERATOR, Whoami, grants_text
 from waypost._protocol.access.static_instances import is_static
@@ -17,8 +16,6 @@ from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.native.wire import Inspect
 from waypost.errors import Unavailable
 
-_ANY_SERVICE: Final = "name"
-"""A service name without a namespace. Its full name is certain once the default namespace is."""
 _NEVER_EXPIRES: Final = -1
 """The value for which ``expiry_text`` returns "never". In ``Whoami``, that value is 0."""
 
@@ -44,8 +41,6 @@ async def whoami(registry: "waypost.Registry") -> int:
         error = refusal
 
     namespace = core.namespace
-    # Without a connection, an empty namespace can mean either "none" or "not learned yet".
-    is_known = namespace.is_certain(_ANY_SERVICE) or namespace.name not in ("", UNKNOWN)
     facts: dict[str, Any] = {
         "identity": None,
         "login": "operator" if caller and caller.identity == OPERATOR else _login_of(server),
@@ -54,7 +49,7 @@ async def whoami(registry: "waypost.Registry") -> int:
         "mode": None,
         "grants": None,
         "expires_in_ms": None,
-        "namespace": namespace.name if is_known else None,
+        "namespace": namespace.name if namespace.is_known else None,
         "namespace_source": namespace.source,
         "registry": shown_server(server),
         "error": None if error is None else {"code": error.code, "message": error.message},

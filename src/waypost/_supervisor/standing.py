@@ -23,6 +23,7 @@ from waypost._client.link.connection import ClientOrigin, NodeConnection
 from waypost._client.link.node_tls import connect_to_node
 from waypost._net.host_names import server_names
 from waypost._os.cache_files import replace_cache_file
+from waypost._os.signals import on_signals
 from waypost._os.terminal import warn
 from waypost._protocol.access.addresses import Address
 from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
@@ -219,6 +220,13 @@ class StandingGuard:
         """Whether this guard has begun to stop the program because of a verdict."""
         self._has_signal = False
         """Whether a stop signal has arrived."""
+
+    def watch_under_systemd(self, program: Program, stop: Stop) -> Stop:
+        """Act like ``watch``, and also kill the program if systemd finds its stop overdue."""
+        # systemd sends SIGABRT when a stop exceeds the unit's timeout. A timer in this process
+        # could be too early, because a later deploy may have raised that timeout.
+        on_signals([signal.SIGABRT], lambda _: kill_overdue(program))
+        return self.watch(program, stop)
 
     def watch(self, program: Program, stop: Stop) -> Stop:
         """Start asking, and return the handler for the stop signals."""

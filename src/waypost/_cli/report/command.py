@@ -113,6 +113,7 @@ class _Reporter:
 
     async def _read(self) -> None:
         while time.monotonic() < self._stops_s:
+            # Read the flag first, or lines that arrive just before the end could be missed.
             has_ended = self._reader.has_ended
             lines, dropped = self._reader.take()
             self._counts.note_dropped(dropped)
@@ -147,7 +148,8 @@ class _Reporter:
         while reports:
             try:
                 self._apply_receipt(await core.report_attempts(reports[-1], SEND_S))
-            except Denied as error:  # The node has recorded the other services.
+            except Denied as error:
+                # The node has recorded the report's other services, so the report counts as sent.
                 self._error = error
             except WaypostError as error:
                 self._error = error

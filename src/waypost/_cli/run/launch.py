@@ -48,7 +48,10 @@ if TYPE_CHECKING:
 _VARIABLES: Final = {"version": VERSION_VARIABLE, "zone": ZONE_VARIABLE}
 """These settings are passed as variables, so that they also apply to the program's own clients."""
 _NO_SERVICE: Final = " "
-"""The value of ``RUN_VARIABLE`` for a program that is instrumented, but not registered."""
+"""The value of ``RUN_VARIABLE`` for a program that is instrumented, but not registered.
+
+It is not empty, because ``waypost.pth`` takes an empty value for a process outside ``waypost run``.
+"""
 
 
 class Launch(NamedTuple):

@@ -3,12 +3,17 @@
 A program with a service name, an upstream or a ``--file`` runs as a child, because this process has
 work to do beside it. Any other program replaces this process.
 
-A child is started in two steps, because any time before its start prolongs every restart:
+Any time before a child's start prolongs every restart, so the child starts first:
 
-1. ``_fork`` starts the program, before the client is imported and before any thread exists.
-2. The event loop then runs a coroutine that follows the program until it ends.
+1. ``_fork`` starts the program, before the client is imported and before any thread exists. It
+   returns ``attach``, an async function that later connects the event loop to the child.
+2. ``_start_registered`` or ``_start_unregistered`` creates the *follower*. This coroutine calls
+   ``attach``, forwards signals to the program, and returns when the program has ended. It also
+   starts the *guard*, which stops a deployed program that a later deploy has superseded.
+3. ``_run_event_loop`` runs the follower.
+4. ``_end_like_program`` turns the follower's result into the exit of this process.
 
-The imports of the second step are therefore inside the functions, after the call of ``_fork``.
+The imports for the later steps are therefore inside the functions, after the call of ``_fork``.
 """
 
 import os
@@ -43,7 +48,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
 
     from waypost._application.local_programs import LocalProgram
-    from waypost._supervisor.child import Guard, Program, Start, Stop
+    from waypost._supervisor.child import Guard, Program, Start
     from waypost._supervisor.program_server import ProgramServer
 
     _Outcome = Program | OSError | int
@@ -63,31 +68,38 @@ class Invocation(NamedTuple):
     """The program's options, with the values of ``--server`` and ``--namespace``."""
     stop_signal: int
     """The number of ``--stop-signal``, or 0 if the option is not set."""
-    program: "LocalProgram | None" = None
-    """The program of ``--file``, if any."""
+    file_entry: "LocalProgram | None" = None
+    """The entry of ``--file`` that describes the program, or None without that option."""
     confirmation: Path | None = None
     """The file in which a deploy accepts the program's version, or None for a run by hand."""
+
+    @property
+    def is_deployed(self) -> bool:
+        """Whether a deploy has installed the program, as opposed to a user starting it by hand."""
+        return self.confirmation is not None
 
 
 def run_program(invocation: Invocation) -> int:
     """Run a program to its end, and return its exit code."""
     service = invocation.service
-    program = invocation.program
+    file_entry = invocation.file_entry
     options = invocation.options
 
     os.environ |= access_log_variables(options)  # This covers the proxy and the program.
     variables = variables_from_options(options)
 
-    needs_parent = program is not None or service is not None or "upstream" in options
+    needs_parent = file_entry is not None or service is not None or "upstream" in options
     if not needs_parent:
         return _replace_this_process(invocation.command, variables)
 
-    if program is not None:
-        variables |= variables_from_file(program)
+    if file_entry is not None:
+        variables |= variables_from_file(file_entry)
     settings = None if service is None else settings_of(service, options)
     if "mtls" in options:
         require_proxy()
-    launch = prepare_launch(invocation.command, program, variables, value_of(options, "upstream"))
+    launch = prepare_launch(
+        invocation.command, file_entry, variables, value_of(options, "upstream")
+    )
 
     if settings is None:
         follower = _start_unregistered(invocation, launch)
@@ -127,18 +139,18 @@ def _start_unregistered(invocation: Invocation, launch: Launch) -> "_Follower":
     from waypost._supervisor.child import follow_unregistered
 
     log_events()
-    program = invocation.program
-    if program is None:
+    file_entry = invocation.file_entry
+    if file_entry is None:
         return follow_unregistered(attach, invocation.stop_signal)
 
     from waypost._supervisor.job_times import seconds_until_next_run
     from waypost._supervisor.records import Recorder
 
     guard = _guard_of(invocation)
-    # Only a deployed job is started by a timer, so a run by hand has no next run that it delays.
-    has_timer = program.times and invocation.confirmation is not None
-    due_in_s = seconds_until_next_run(program.times) if has_timer else None
-    recorder = Recorder(program.name, program.kind, invocation.options, due_in_s)
+    # The recorder needs to know when the job's next run is due. Only a deployed job has a timer.
+    has_timer = file_entry.times and invocation.is_deployed
+    due_in_s = seconds_until_next_run(file_entry.times) if has_timer else None
+    recorder = Recorder(file_entry.name, file_entry.kind, invocation.options, due_in_s)
     return recorder.follow(attach, invocation.stop_signal, guard)
 
 
@@ -180,13 +192,14 @@ def _fork(invocation: Invocation, launch: Launch, own_sockets: Iterable[socket.s
 
     Returns:
         An async function that attaches the event loop to the child, and returns the running
-        program. Windows cannot fork, so the program starts there only when that function is called.
+        ``Program``. Its argument is a check for whether the program has turned into a daemon.
+        Windows cannot fork, so the program starts there only when that function is called.
     """
     if sys.platform == "win32":
         from waypost._supervisor.windows import start_program
 
-        # The callback detects a program that has daemonized, which is supported only on Unix.
-        return lambda _callback: start_program(launch.command, launch.env, launch.directory)
+        # Daemons exist only on Unix, so the check is not used.
+        return lambda _daemon_check: start_program(launch.command, launch.env, launch.directory)
 
     supervisor = fork_supervisor(launch.command, launch.env, launch.directory, own_sockets)
 
@@ -194,7 +207,7 @@ def _fork(invocation: Invocation, launch: Launch, own_sockets: Iterable[socket.s
 
     # A stop also waits for the program's child processes, such as a server behind a shell script.
     # For a program of a file, its setting "drain" limits that wait, so no other limit applies.
-    descendants_s = DESCENDANTS_S if invocation.program is None else None
+    descendants_s = DESCENDANTS_S if invocation.file_entry is None else None
     return partial(follow_program, supervisor, descendants_s)
 
 
@@ -210,7 +223,7 @@ def _server_of(
     """
     from waypost._supervisor.program_server import ProgramServer
 
-    program = invocation.program
+    file_entry = invocation.file_entry
     options = invocation.options
     load_from = options.get("load_from", "")
 
@@ -226,43 +239,34 @@ def _server_of(
             load_from,
             port=options.get("mtls_port"),
             open_paths=value_of(options, "open"),
-            expects_enforcement=program is not None and program.mtls == "enforced",
+            expects_enforcement=file_entry is not None and file_entry.mtls == "enforced",
         )
 
-    if program is not None and not is_given("port"):
+    if file_entry is not None and not is_given("port"):
         from waypost._application.local_programs import port_in_table
 
         # The server's error messages name the setting that has chosen the port.
-        server.port_source = "port" if port_in_table(program, os.environ) else "$PORT"
+        server.port_source = "port" if port_in_table(file_entry, os.environ) else "$PORT"
     return server
 
 
 def _guard_of(invocation: Invocation) -> "Guard":
-    """Return the function that stops a deployed program once a later deploy forbids it to run.
+    """Return the guard, which the follower starts once the program is running.
 
-    That function is called with the running program and the handler for stop signals. It begins to
-    poll the registry, and returns the handler to install instead. A program that was started by
-    hand is never stopped in this way, and a running job may finish.
+    The guard of a deployed service or worker polls the registry, and stops the program if a later
+    deploy forbids it to run. The guard of a job or of a program started by hand does nothing.
     """
-    program = invocation.program
-    if program is None or invocation.confirmation is None or program.kind == "job":
+    file_entry = invocation.file_entry
+    if file_entry is None or not invocation.is_deployed or file_entry.kind == "job":
         from waypost._supervisor.child import unguarded
 
         return unguarded
 
-    from waypost._os.signals import on_signals
-    from waypost._supervisor.standing import StandingGuard, kill_overdue
+    from waypost._supervisor.standing import StandingGuard
 
-    standing = StandingGuard(invocation.confirmation, invocation.options["server"], program.stop_s)
-
-    def guard(running: "Program", stop: "Stop") -> "Stop":
-        # systemd sends SIGABRT when a stop exceeds the unit's timeout. Kill the program then, and
-        # record why. A timer in this process could be too early, because a later deploy may have
-        # raised the unit's timeout.
-        on_signals([signal.SIGABRT], lambda _: kill_overdue(running))
-        return standing.watch(running, stop)
-
-    return guard
+    assert invocation.confirmation is not None
+    guard = StandingGuard(invocation.confirmation, invocation.options["server"], file_entry.stop_s)
+    return guard.watch_under_systemd
 
 
 # Waiting for the child's end

@@ -166,10 +166,10 @@ class RunCommand(_Command):
         """Return the program after it has ended, or the error if it cannot be run.
 
         Args:
-            start: Returns the running program. It takes a callback, with which it checks for a
-                daemon if the main process exits successfully but leaves children behind.
-            guard: Takes the program and the handler for stop signals, and returns the handler to
-                install. The guard also calls the handler if a later deploy supersedes the program.
+            start: Attaches to the program, and returns its handle. If the main process later exits
+                successfully but leaves children, the handle calls ``_has_daemonized``.
+            guard: Stops the program if a later deploy supersedes it. The stop signals pass through
+                the guard, so that such a stop and a signal together count as one request.
         """
         try:
             program = await start(self._has_daemonized)
@@ -242,4 +242,6 @@ class RunCommand(_Command):
         listening = self._server.listening
         if listening is None:
             return False
-        return bool(self._server.library) or await accepts(listening)
+
+        has_hook = bool(self._server.library)  # A hook reports the name of the server's library.
+        return has_hook or await accepts(listening)

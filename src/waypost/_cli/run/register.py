@@ -61,8 +61,9 @@ def settings_of(name: str, options: Mapping[str, Any]) -> InstanceSettings:
     if options["namespace"] is not None:
         values["namespace"] = options["namespace"]
 
-    # The program receives --server and --version as variables, and may change them, as at a reload.
-    # So treat them like variables here too. given() drops the ones without a value.
+    # Store --server and --version as environment variables rather than as options, because that is
+    # how the program receives them. Options take precedence over variables, and would hide a
+    # version that the program sets itself, as at a reload. given() drops the ones without a value.
     server = options["server"] if is_given("server") else None
     variables = given({"registry": conceal(server), "version": options.get("version")})
     settings = InstanceSettings(name, values, read_variables() | variables)

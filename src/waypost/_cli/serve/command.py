@@ -204,7 +204,8 @@ def _address_text(text: str) -> str:
     "--accept-data-loss",
     is_flag=True,
     help="Start even if the log is corrupt or etcd was restored from a backup. Unreadable "
-    "data is discarded. With --etcd, so is the log from a failed entry that --shut-out names.",
+    "data is discarded. With --etcd, the log is truncated at the failed entry that --shut-out "
+    "names.",
 )
 @click.option("-v", "--verbose", is_flag=True, help="Include debug messages in the log.")
 @click.option("-q", "--quiet", is_flag=True, help="Log only warnings and errors.")

@@ -26,17 +26,20 @@ _INSTALL_OPTIONS: Final = "waypost.install"
 class InstallableCommand(GroupedCommand):
     """A command that, with ``--install``, saves its options instead of using them.
 
-    The options are then left unparsed, because they are valid only together with the saved ones.
+    The options are then left unparsed, because they are valid only together with those that an
+    earlier ``--install`` has saved.
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if ctx.resilient_parsing or "--install" not in args:
             return super().parse_args(ctx, args)
 
-        values, rest, order = self.make_parser(ctx).parse_args(list(args))
-        given = {_name(option): _saved(option, values[str(option.name)]) for option in order}
+        # Click's low-level parser only splits the arguments. It returns the raw values by name, the
+        # arguments that are left over, and the parameters that appear on the command line.
+        values, leftover, present = self.make_parser(ctx).parse_args(list(args))
+        given = {_name(option): _saved(option, values[str(option.name)]) for option in present}
         is_installing = given.pop("install", False)  # "--install" could be another option's value.
-        if rest or "help" in given or not is_installing:
+        if leftover or "help" in given or not is_installing:
             return super().parse_args(ctx, args)
 
         ctx.meta[_INSTALL_OPTIONS] = given
@@ -61,6 +64,7 @@ def _saved(option: click.Parameter, value: Any) -> Any:
 
 
 def configurable(command: click.Command) -> click.Command:
+    """Add ``--config`` to a command, and let an environment variable set each of its options."""
     config = click.Option(
         ["--config"],
         type=click.Path(exists=True, dir_okay=False, path_type=Path),

@@ -93,47 +93,45 @@ WantedBy=multi-user.target
 """
 
 
-def install(command: click.Command, given: dict[str, Any]) -> int:
+def install(command: click.Command, arguments: dict[str, Any]) -> int:
     """Install or update the node of this machine, and wait until it is ready.
 
     Args:
         command: The command ``serve``, which validates the configuration.
-        given: The unparsed values on the command line, by their keys in the configuration file.
+        arguments: The unparsed command-line values, by their keys in the configuration file.
     """
-    join = given.pop("join", "")
+    join = arguments.pop("join", "")
     host.require_systemd()
     require_usable_python()
 
     # Keep the current contents of the files, so that a failed start can restore them.
-    earlier = {
+    old_files = {
         file: file.read_text("utf-8-sig") for file in (CONFIG_FILE, SECRET_FILE) if file.exists()
     }
-    before = earlier.get(CONFIG_FILE, "")
-    settings = merged_settings(before, given)
-    options = _validated(command, settings, join)
+    old_config_text = old_files.get(CONFIG_FILE, "")
+    settings = merged_settings(old_config_text, arguments)  # These are saved in the file.
+    options = _validated(command, settings, join)  # These are the parsed settings, with defaults.
 
-    state = _cluster_state()
-    is_running = _property("MainPID") != "0"  # systemd reports 0 for a unit without a process.
-    if state is not None and not is_running:
+    old_state = _cluster_state()
+    was_running = _property("MainPID") != "0"  # systemd reports 0 for a unit without a process.
+    if old_state is not None and not was_running:
         raise Rejected(f"A node outside systemd uses {USUAL_DATA_DIR}. Stop it, and try again.")
-    _, invite = read_join(join)
-    if invite and state and _has_joined(state, must_vote=not options["learner"]):
-        join = ""  # The command is being repeated, so its invite is no longer needed.
+    pending_join = _pending_join(join, old_state, is_learner=options["learner"])
 
     host.ensure_user(host.NODE_USER, "Waypost node", USUAL_DATA_DIR.parent)
-    digest = _write_config(before, settings)
+    saved_settings = _write_config_and_secret(old_config_text, settings)
+    digest = _installation_digest(saved_settings)
+    host.write_file(UNIT_FILE, unit_text(digest))
 
     # Start or restart the node only to join, or if its build or configuration is out of date.
-    must_start = bool(join) or not _runs_with(digest)
+    must_start = bool(pending_join) or not _runs_with(digest)
     try:
         if must_start:
-            _restart(join)
-        # A node with --cluster but without an identity on disk is forming a new cluster.
-        is_forming = bool(options["members"]) and member_identity(str(USUAL_DATA_DIR)) is None
-        must_vote = bool(join) and not options["learner"]
-        state = _wait(must_vote=must_vote, is_forming=is_forming)
+            _restart(pending_join)
+        state = _wait_until_ready(options, is_joining=bool(pending_join))
     except Rejected as error:
-        raise Rejected(f"{error.message} {_undo(earlier, was_running=is_running)}") from None
+        result = _handle_failed_start(old_files, was_running=was_running)
+        raise Rejected(f"{error.message} {result}") from None
     finally:
         JOIN_FILE.unlink(missing_ok=True)
 
@@ -159,9 +157,25 @@ def require_usable_python() -> None:
             )
 
 
-def merged_settings(before: str, given: dict[str, Any]) -> dict[str, Any]:
+def _has_data() -> bool:
+    """Return True if the data directory holds a node, which has founded or joined a cluster."""
+    return member_identity(str(USUAL_DATA_DIR)) is not None
+
+
+def _pending_join(join: str, state: ClusterState | None, *, is_learner: bool) -> str:
+    """Return the value of ``--join``, or "" if it has an invite and the node has already joined.
+
+    The latter happens when the command is repeated. ``state`` is that of the running node, if any.
+    """
+    _, invite = read_join(join)
+    if invite and state and _has_joined(state, must_vote=not is_learner):
+        return ""
+    return join
+
+
+def merged_settings(old_config_text: str, arguments: dict[str, Any]) -> dict[str, Any]:
     """Return the settings of an earlier configuration file, updated with the given options."""
-    settings = _parsed(before) | given
+    settings = _parsed(old_config_text) | arguments
     for key, problem in _REFUSED.items():
         if settings.get(key):
             raise click.UsageError(f"An installed node {problem}")
@@ -242,8 +256,8 @@ def unit_text(digest: str) -> str:
     )
 
 
-def _write_config(before: str, settings: dict[str, Any]) -> str:
-    """Write the configuration and the unit, and return their digest."""
+def _write_config_and_secret(old_config_text: str, settings: dict[str, Any]) -> dict[str, Any]:
+    """Write the configuration file and the secret, and return the settings as they were saved."""
     if not CONFIG_FILE.parent.exists():
         CONFIG_FILE.parent.mkdir()
         CONFIG_FILE.parent.chmod(0o755)
@@ -255,20 +269,19 @@ def _write_config(before: str, settings: dict[str, Any]) -> str:
         settings = settings | {"secret-file": str(SECRET_FILE)}
 
     # If no setting has changed, keep the file's text with the user's comments.
-    text = before if settings == _parsed(before) else config_text(settings)
+    text = old_config_text if settings == _parsed(old_config_text) else config_text(settings)
     host.write_file(CONFIG_FILE, text, 0o640, host.NODE_USER)
-    return _write_unit(settings)
+    return settings
 
 
-def _write_unit(settings: dict[str, Any]) -> str:
-    """Write the unit, and return the digest of its text, the settings and Waypost's files."""
-    digest = hashlib.sha256(f"{unit_text('')}{sorted(settings.items())}".encode())
+def _installation_digest(settings: dict[str, Any]) -> str:
+    """Return a digest of the unit, the settings and Waypost's files."""
+    unit_without_digest = unit_text(digest="")
+    digest = hashlib.sha256(f"{unit_without_digest}{sorted(settings.items())}".encode())
     # The version number is not enough, because builds between releases share it.
     for file in sorted(Path(waypost.__file__).parent.rglob("*")):
         if file.is_file() and file.parent.name != "__pycache__":
             digest.update(file.read_bytes())
-
-    host.write_file(UNIT_FILE, unit_text(digest.hexdigest()))
     return digest.hexdigest()
 
 
@@ -294,37 +307,52 @@ def _restart(join: str) -> None:
     JOIN_FILE.unlink(missing_ok=True)
 
     if join:
-        seeds, invite = read_join(join)
-        token = invite.token if invite else ""
-        fingerprint = invite.fingerprint if invite else ""
-        value = connection_text(token, seeds, fingerprint)
-        host.write_file(JOIN_FILE, f'WAYPOST_SERVE_JOIN="{value}"\n', 0o600)
-        if member_identity(str(USUAL_DATA_DIR)) is None:
+        _write_join_file(join)
+        if not _has_data():
             # The unit may still be enabled for an earlier node whose data was erased. A reboot
             # before the join would then create a second registry.
             host.run("systemctl", "disable", UNIT)
-
-    # If root has restored a backup, the node's user does not own the data. systemd gives the whole
-    # state directory to that user, but only if the directory itself has another owner. Give the
-    # directory to root to trigger that.
-    if USUAL_DATA_DIR.exists() and USUAL_DATA_DIR.stat().st_uid == 0:
-        os.chown(USUAL_DATA_DIR.parent, 0, 0)
+    _hand_over_restored_data()
 
     host.run("systemctl", "daemon-reload")
     host.run("systemctl", "reset-failed", UNIT, check=False)
     host.run("systemctl", "start", "--no-block", UNIT)
 
 
-def _wait(*, must_vote: bool, is_forming: bool) -> ClusterState | None:
+def _write_join_file(join: str) -> None:
+    """Pass the value of ``--join`` to the node, through the unit's environment file."""
+    seeds, invite = read_join(join)
+    token = invite.token if invite else ""
+    fingerprint = invite.fingerprint if invite else ""
+    value = connection_text(token, seeds, fingerprint)
+    host.write_file(JOIN_FILE, f'WAYPOST_SERVE_JOIN="{value}"\n', 0o600)
+
+
+def _hand_over_restored_data() -> None:
+    """Make systemd give the data to the node's user, if root has restored it from a backup.
+
+    The data directory is inside the unit's state directory. At each start, systemd looks at the
+    owner of the state directory. If that is not the node's user, systemd changes the owner of the
+    whole tree. Giving the state directory to root triggers that.
+    """
+    state_directory = USUAL_DATA_DIR.parent
+    is_data_owned_by_root = USUAL_DATA_DIR.exists() and USUAL_DATA_DIR.stat().st_uid == 0
+    if is_data_owned_by_root:
+        os.chown(state_directory, 0, 0)
+
+
+def _wait_until_ready(options: dict[str, Any], *, is_joining: bool) -> ClusterState | None:
     """Return the state of the ready node, or None if it waits for the rest of a new cluster.
 
-    Args:
-        must_vote: Whether the node is ready only once it is a voting member.
-        is_forming: Whether the node belongs to a new cluster, whose other members may be missing.
+    A joining node is ready only once it is a voting member, unless it is a learner.
 
     Raises:
         Rejected: The node has exited, or is not ready in time.
     """
+    # A node with --cluster but without data is forming a new cluster.
+    is_forming = bool(options["members"]) and not _has_data()
+    must_vote = is_joining and not options["learner"]
+
     deadline = time.monotonic() + (_FORMING_S if is_forming else READY_S)
     while True:
         # The unit is in "start" until the node reports that it is ready, and then in "running". It
@@ -350,26 +378,34 @@ def _error_with_log(problem: str) -> Rejected:
     return Rejected(f"{problem} Its log ends with: {log or 'nothing.'}")
 
 
-def _undo(earlier: dict[Path, str], *, was_running: bool) -> str:
-    """Return to the earlier configuration after a failed start, and describe the result."""
-    # Restart a node that was running before, but only if it has its data. Without the data, it
-    # would start as a new registry.
-    must_return = was_running and member_identity(str(USUAL_DATA_DIR)) is not None
-    if must_return and _property("SubState") == "start":
+def _handle_failed_start(old_files: dict[Path, str], *, was_running: bool) -> str:
+    """Return to the old configuration unless the node is merely slow, and describe the result."""
+    # A node that was running before should run again, but only if it has its data. Without the
+    # data, it would start as a new registry.
+    must_keep_running = was_running and _has_data()
+    if must_keep_running and _property("SubState") == "start":
+        # The node has not failed, and may yet become ready. Another restart would only delay that.
         return "It is still starting, so watch 'journalctl -fu waypost'."
 
     host.run("systemctl", "stop", UNIT)
+    _restore_files(old_files)
+
+    if not must_keep_running:
+        return "The node is stopped, and the options were not saved."
+    _restart(join="")
+    return "The node is restarting with its earlier options. Check 'waypost status'."
+
+
+def _restore_files(old_files: dict[Path, str]) -> None:
+    """Restore the configuration file and the secret, and write the unit that matches them."""
     for file in CONFIG_FILE, SECRET_FILE:
-        if file in earlier:
-            host.write_file(file, earlier[file], 0o640, host.NODE_USER)
+        if file in old_files:
+            host.write_file(file, old_files[file], 0o640, host.NODE_USER)
         else:
             file.unlink(missing_ok=True)
-    _write_unit(_parsed(earlier.get(CONFIG_FILE, "")))
 
-    if not must_return:
-        return "The node is stopped, and the options were not saved."
-    _restart("")
-    return "The node is restarting with its earlier options. Check 'waypost status'."
+    old_settings = _parsed(old_files.get(CONFIG_FILE, ""))
+    host.write_file(UNIT_FILE, unit_text(_installation_digest(old_settings)))
 
 
 def _cluster_state() -> ClusterState | None:

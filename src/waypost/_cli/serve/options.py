@@ -1,6 +1,6 @@
 """The API options of ``waypost serve``, and their parsers.
 
-The options are named after the corresponding ``ServerConfig`` fields.
+``api_arguments`` converts the options to the fields of ``ServerConfig``.
 """
 
 import ipaddress
@@ -395,36 +395,44 @@ def _sites(given: tuple[str, ...], own_name: str) -> dict[str, str]:
 
     sites: dict[str, str] = {}
     for text in texts:
-        name, _, address = text.partition("=")
         try:
-            # "@" follows the token in a connection string, but a leading "@" introduces a file.
-            has_token = "@" in name or ("@" in address and not address.startswith("@"))
-            if has_token:
-                raise ValueError(
-                    "A token on the command line is visible in 'ps'. Save the connection string "
-                    "to a file and use NAME=@FILE."
-                )
-            if not address:
-                raise ValueError(
-                    "The address is missing. Use NAME=HOST:PORT or NAME=@FILE, as in "
-                    "b=10.2.0.1:8300."
-                )
-            name = _label(name).lower()
-            if name == own_name.lower():
-                raise ValueError(
-                    f"{name!r} is the name of the local site. Use another name, or rename the "
-                    "local site with --datacenter."
-                )
-            if name in sites:
-                raise ValueError(
-                    f"Site {name!r} is listed twice. List it once and separate its nodes with "
-                    "commas."
-                )
-            if name in ("service", "node", "addr", "dc", "ns"):
-                raise ValueError(f"{name!r} is reserved in DNS names. Choose another site name.")
+            name, address = _parse_site(text)
+            _validate_site_name(name, own_name, earlier_names=sites)
             parse_connection_string(address)
         except (ValueError, Invalid, click.BadParameter) as error:
             raise click.BadParameter(str(error), param_hint="--site") from None
 
         sites[name] = address
     return sites
+
+
+def _parse_site(text: str) -> tuple[str, str]:
+    """Split NAME=ADDRESS into the lowercase name and the address."""
+    name, _, address = text.partition("=")
+    # "@" follows the token in a connection string, but a leading "@" introduces a file.
+    has_token = "@" in name or ("@" in address and not address.startswith("@"))
+    if has_token:
+        raise ValueError(
+            "A token on the command line is visible in 'ps'. Save the connection string to a file "
+            "and use NAME=@FILE."
+        )
+    if not address:
+        raise ValueError(
+            "The address is missing. Use NAME=HOST:PORT or NAME=@FILE, as in b=10.2.0.1:8300."
+        )
+    return _label(name).lower(), address
+
+
+def _validate_site_name(name: str, own_name: str, earlier_names: Collection[str]) -> None:
+    """Raise ``ValueError`` if the name of a remote site is taken or reserved."""
+    if name == own_name.lower():
+        raise ValueError(
+            f"{name!r} is the name of the local site. Use another name, or rename the local site "
+            "with --datacenter."
+        )
+    if name in earlier_names:
+        raise ValueError(
+            f"Site {name!r} is listed twice. List it once and separate its nodes with commas."
+        )
+    if name in ("service", "node", "addr", "dc", "ns"):
+        raise ValueError(f"{name!r} is reserved in DNS names. Choose another site name.")

@@ -265,17 +265,24 @@ class _Application:
                     is_blocked = self._prerequisites[replica.service] & (unready | missing)
                     if not is_blocked:
                         self._start_replica(replica, is_awaited=is_awaited)
-                elif replica.poll():  # It has just ended.
-                    self._report_end(replica)
-                    if _end_prevents_start(replica, is_awaited=is_awaited):
-                        return replica
-                    replica.is_ready = True
-                elif not replica.is_ready:
-                    self._update_readiness(replica)
+                elif not self._follow_start(replica, is_awaited=is_awaited):
+                    return replica
 
             self._remind_of_start(unready, missing)
             time.sleep(_BUSY_POLL_S)
         return None
+
+    def _follow_start(self, replica: Replica, *, is_awaited: bool) -> bool:
+        """Update ``is_ready`` of a started replica. Return False if its end prevents the start."""
+        has_just_ended = replica.poll()
+        if has_just_ended:
+            self._report_end(replica)
+            if _end_prevents_start(replica, is_awaited=is_awaited):
+                return False
+            replica.is_ready = True  # Its end is harmless, so nothing has to wait for it any more.
+        elif not replica.is_ready:
+            self._update_readiness(replica)
+        return True
 
     def _remind_of_start(self, unready: set[str], missing: set[str]) -> None:
         """Name the replicas that are still starting, and the left-out programs that others need."""

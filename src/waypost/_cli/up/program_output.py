@@ -21,7 +21,7 @@ from typing import Final
 _LINE_CHARS_MAX: Final = 64 << 10
 """The length at which a line is split, so that an endless line cannot fill the memory."""
 _UNFINISHED_S: Final = 1.0
-"""How long a terminal waits for the end of a line, which a prompt or a progress bar lacks."""
+"""How long to wait before showing a line without an end, such as a prompt or a progress bar."""
 _COLUMNS_MIN: Final = 40
 """The width below which wrapped lines are easier to read than a program's own layout."""
 _STDERR: Final = 2
@@ -32,8 +32,8 @@ _CONTROL: Final = re.compile(
     rf"({_COLOR.pattern})"
     r"|\x1b\[[0-?]*[ -/]*[@-~]?"  # A control sequence, such as a move of the cursor.
     r"|\x1b[\]PX^_][^\x07\x1b]*"  # A control string, such as the title of the window.
-    r"|\x1b[ -/]*[0-~]?"
-    r"|[\x00-\x08\x0a-\x1f\x7f-\x9f]"
+    r"|\x1b[ -/]*[0-~]?"  # Any other escape sequence.
+    r"|[\x00-\x08\x0a-\x1f\x7f-\x9f]"  # A single control character, except for a tab.
 )
 
 

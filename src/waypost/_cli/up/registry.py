@@ -84,21 +84,23 @@ class LocalRegistry:
         except (Denied, Invalid, Rejected) as error:
             raise with_file(error, configuration.entries) from None
 
-        async def create_token(identity: str) -> None:
-            token = token_of(secrets.token_bytes(SECRET_BYTES))
-            await request_access(
-                operator, AccessRequest("rotate", identity, sha256=sha256_of(token))
-            )
-            file = self._token_file(identity)
-            file.touch(0o600)
-            # If this directory exists, clients cache their keys in it instead of in the user's
-            # cache. The keys are then deleted together with the workspace.
-            directory_beside(file).mkdir(0o700)
-            file.write_text(f"WAYPOST={self._connection_string(token)}\n")
+        identities = [DEVELOPER]
+        for program in configuration.programs.values():
+            identity, _grants = program.identity(namespace)
+            identities.append(identity)
+        await asyncio.gather(*(self._create_token(operator, identity) for identity in identities))
 
-        programs = configuration.programs.values()
-        names = DEVELOPER, *(program.identity(namespace)[0] for program in programs)
-        await asyncio.gather(*map(create_token, names))
+    async def _create_token(self, operator: str, identity: str) -> None:
+        """Give an identity a new token, and write the file that ``login_of`` refers to."""
+        token = token_of(secrets.token_bytes(SECRET_BYTES))
+        await request_access(operator, AccessRequest("rotate", identity, sha256=sha256_of(token)))
+
+        file = self._token_file(identity)
+        file.touch(0o600)
+        # If this directory exists, clients cache their keys in it instead of in the user's cache.
+        # The keys are then deleted together with the workspace.
+        directory_beside(file).mkdir(0o700)
+        file.write_text(f"WAYPOST={self._connection_string(token)}\n")
 
     def find_instance(self, service: str, instance_id: str) -> Instance | str:
         """Return a usable instance of a service, or else the obstacle."""

@@ -101,6 +101,7 @@ class Replica:
             if self.status:  # The process has obeyed a stop signal from somebody else.
                 return "was stopped by a signal"
 
+        # The process has crashed, or has finished by itself with status 0.
         if self.status is not None and self.status < 0:
             return f"was killed by signal {-self.status}"
         if ending := self.program.timeout_ending(self.status, self.age_s):

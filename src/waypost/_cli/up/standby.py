@@ -2,11 +2,12 @@
 
 Most of the CPU time and the memory of a new ``waypost run`` go into its imports. ``waypost up``
 knows all replicas before its first thread starts, and restarts none, so one early fork for each is
-enough. That is also before the registry has any key. The fork waits for its arguments, variables
-and streams, and then runs the command as a new interpreter would.
+enough. The registry has no key yet at that time, so no child inherits one in its memory. The fork
+waits for its arguments, environment variables and streams, and then runs the command as a new
+interpreter would.
 
-A shared module must not retain the value of a variable, or anything else that differs between
-replicas, from the time of its import.
+A shared module must not retain the value of an environment variable, or anything else that differs
+between replicas, from the time of its import.
 """
 
 import atexit

@@ -109,6 +109,11 @@ class DefaultNamespace:
         validate_service(name)
         return validate_service(self.qualify(name))
 
+    @property
+    def is_known(self) -> bool:
+        """Whether ``name`` can be shown. Before a connection, "" may only mean "not known yet"."""
+        return self.is_final or self.source != "identity" or self.name not in ("", UNKNOWN)
+
     def is_certain(self, name: str) -> bool:
         """Return True if the first connection cannot change the full name of a service."""
         return self.is_final or self.source != "identity" or "/" in written_name(name)
