@@ -61,7 +61,7 @@ class SyncCall(BalancedCall[_R]):
 
     def pause(self, wait: Wait) -> None:
         if wait.subject == "registry":
-            self.route.service.catch_up_blocking(wait.seconds)
+            self.route.service.freshness.catch_up_blocking(wait.seconds)
         else:
             time.sleep(wait.seconds)
 

@@ -1,5 +1,12 @@
 """Follows a response body that the caller reads, because an attempt lasts until its body ends.
 
+The end of an attempt is recorded in up to four places:
+
+- The *pool* balances the load. It gets the outcome, and the time spent waiting for the instance.
+- The *traffic report* goes to the registry. It counts the outcome, the status and the latency.
+- The *attempt report* describes the attempt to the application. It gets the error, if any.
+- The *access log* gets the status. The call's entry in it is written when the body has ended.
+
 Invariants:
 
 - The attempt ends exactly once: when the body is complete, breaks, is closed or is dropped.
@@ -8,17 +15,16 @@ Invariants:
   and the next call to the service passes it to the pool. The traffic report counts it at once.
 """
 
-from asyncio import CancelledError
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from time import monotonic_ns
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 from waypost._balance.outcome import Outcome, outcome_of_error
 from waypost._calls.access_log import AccessEntry
 from waypost._calls.report import AttemptReport
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall, status_of_error
-from waypost._protocol.reports.statuses import RESET, TIMEOUT
+from waypost._protocol.reports.statuses import CANCELED, RESET, TIMEOUT
 from waypost._protocol.reports.tally import is_early
 
 _STALLED_NS: Final = 250_000_000
@@ -27,6 +33,17 @@ _STALLED_NS: Final = 250_000_000
 The OpenAI SDK cancels its last read after 0.1 seconds, although the response is complete by then.
 """
 _T = TypeVar("_T")
+_Ending = Outcome | Literal["abandoned", "expired"]
+"""An outcome, or the reason why there is none: the caller gave up, or its deadline passed."""
+
+
+def _has_stalled(silent_ns: int, earlier_waits_ns: int) -> bool:
+    """Return True if the final silence of a body was longer than all earlier waits together.
+
+    A caller that stops waiting counts against the instance only in that case. Otherwise, the caller
+    has merely stopped a stream that was still flowing.
+    """
+    return silent_ns > max(earlier_waits_ns, _STALLED_NS)
 
 
 class OpenBody:
@@ -34,10 +51,10 @@ class OpenBody:
 
     A library that lets its caller read the body passes the reads through ``read``, ``chunks`` or
     ``async_chunks``, which time them and end the attempt after an error. The methods below end the
-    attempt directly. Only the first of them has an effect.
+    attempt directly. Once the attempt has ended, further calls have no effect.
 
     - ``close``: The body is complete, or the caller needs no more of it.
-    - ``arrive``: The library has received the whole body without ``read``, as aiohttp does.
+    - ``complete``: The library has received the whole body without ``read``, as aiohttp does.
     - ``fail``: Reading the body has raised an exception.
     - ``end_with``: The protocol has reported a final status, such as a WebSocket's close code.
     - ``abandon``: The caller has gone away while it waited for more data.
@@ -46,11 +63,12 @@ class OpenBody:
     """
 
     __slots__ = (
+        "_began_ns",
         "_entry",
         "_headers_ns",
         "_is_already_recorded",
+        "_normal_ending",
         "_open",
-        "_outcome",
         "_report",
         "_request",
         "_route",
@@ -84,8 +102,9 @@ class OpenBody:
         self._route = route
         self._status = status
         self._report = report
-        self._outcome: Outcome | None = outcome
         self._is_already_recorded = outcome is None
+        self._normal_ending: _Ending = outcome or "abandoned"
+        """The ending if the body ends normally. It is ignored for an already recorded attempt."""
         self._request = request
         self._entry = entry
 
@@ -94,6 +113,7 @@ class OpenBody:
 
         self._open = [started]
         """The attempt until it ends. ``pop`` is atomic, so only one thread can end it."""
+        self._began_ns = started.began_ns
         self._headers_ns = monotonic_ns() - started.began_ns
         """The time that the response headers took to arrive."""
         self._waited_ns = self._headers_ns
@@ -144,15 +164,9 @@ class OpenBody:
                 await chunks.aclose()
 
     def _interrupt(self, error: BaseException, silent_ns: int) -> None:
-        """End the attempt, because a read raised an exception after ``silent_ns``.
-
-        A cancellation counts against the instance only if the body had stalled, which means that
-        this last read took longer than all earlier waits together. Otherwise, the caller has merely
-        stopped a stream that was still flowing.
-        """
+        """End the attempt, because a read raised an exception after ``silent_ns``."""
         is_cancellation = not isinstance(error, Exception)
-        has_stalled = silent_ns > max(self._waited_ns, _STALLED_NS)
-        if is_cancellation and not has_stalled:
+        if is_cancellation and not _has_stalled(silent_ns, self._waited_ns):
             self._waited_ns += silent_ns
             self.close()
         else:
@@ -160,16 +174,20 @@ class OpenBody:
 
     def abandon(self, silent_s: float) -> None:
         """End the attempt, because the caller has gone after ``silent_s`` seconds without data."""
-        started = self.started
-        if started is not None:
-            silent_ns = int(silent_s * 1e9)
-            self._waited_ns = monotonic_ns() - started.began_ns - silent_ns
-            self._interrupt(CancelledError(), silent_ns)
+        if not self._open:
+            return
 
-    def arrive(self) -> None:
+        silent_ns = int(silent_s * 1e9)
+        elapsed_ns = monotonic_ns() - self._began_ns
+        if _has_stalled(silent_ns, earlier_waits_ns=elapsed_ns - silent_ns):
+            self._give_up()
+        else:
+            self._waited_ns = elapsed_ns
+            self.close()
+
+    def complete(self) -> None:
         """End the attempt like ``close``, but count its whole duration as the response time."""
-        for started in self._open[:]:  # The list is empty if the attempt has already ended.
-            self._waited_ns = monotonic_ns() - started.began_ns
+        self._waited_ns = monotonic_ns() - self._began_ns
         self.close()
 
     def close(self) -> None:
@@ -178,16 +196,23 @@ class OpenBody:
         This also applies if the caller needs no more of the body. Some SDKs close every stream at
         its last event, and their calls must count as successes.
         """
-        self._end(self._outcome, self._status, self._waited_ns)
+        self._end(self._normal_ending, self._status, self._waited_ns)
+
+    __del__ = close  # A body that the caller drops without closing it counts as closed.
 
     def fail(self, error: BaseException) -> None:
         """End the attempt, because the body broke or the caller stopped waiting for it."""
         is_cancellation = not isinstance(error, Exception)
-        if self._open and self._report is not None:
-            self._report.error = "abandoned" if is_cancellation else type(error).__name__
+        if is_cancellation:
+            self._give_up()
+        else:
+            self._report_error(type(error).__name__)
+            status = status_of_error(error, otherwise=RESET)
+            self._end("failed_after_sending", status, waited_ns=None)
 
-        outcome: Outcome | None = None if is_cancellation else "failed_after_sending"
-        self._end(outcome, status_of_error(error, otherwise=RESET), waited_ns=None)
+    def _give_up(self) -> None:
+        self._report_error("abandoned")
+        self._end("abandoned", CANCELED, waited_ns=None)
 
     def forget(self) -> None:
         """End the attempt without counting it, because the caller has never used it."""
@@ -197,7 +222,7 @@ class OpenBody:
 
     def expire(self) -> None:
         """End the attempt at its deadline. Only its duration can count against the instance."""
-        self._end(outcome=None, status="", waited_ns=None)
+        self._end("expired", status="", waited_ns=None)
 
     def end_with(self, status: str, outcome: Outcome | None = None) -> None:
         """End the attempt with one of ``STATUSES``, or with "" if nothing went wrong.
@@ -208,15 +233,19 @@ class OpenBody:
             self.close()
             return
 
-        if self._open and self._report is not None:
-            self._report.error = status
+        self._report_error(status)
         self._end(outcome or outcome_of_error(status), status, self._waited_ns)
 
-    def _end(self, outcome: Outcome | None, status: str, waited_ns: int | None) -> None:
+    def _report_error(self, error: str) -> None:
+        """Put an error into the attempt report, unless the attempt has already ended."""
+        if self._open and self._report is not None:
+            self._report.error = error
+
+    def _end(self, ending: _Ending, status: str, waited_ns: int | None) -> None:
         """End the attempt, unless it has already ended.
 
         Args:
-            outcome: The outcome for the pool, or None if the caller has stopped waiting.
+            ending: How the attempt has ended.
             status: The status for the traffic report and the access log.
             waited_ns: The time spent waiting for the instance, or None if it was not measured.
         """
@@ -230,26 +259,23 @@ class OpenBody:
 
         if self._is_already_recorded:
             pass  # This object has only kept the attempt in flight.
-        elif outcome is None:
-            self._record_abandoned(started, status)
+        elif ending in ("abandoned", "expired"):
+            self._record_without_outcome(started, status)
         else:
             # The traffic report gets the latency of the headers, and the pool gets the whole wait.
-            started.service.traffic.count(started, outcome, self._headers_ns, status, self._request)
+            started.service.traffic.count(started, ending, self._headers_ns, status, self._request)
             # The caller already has the response, so a failure is not retried and fails the call.
             # A stream that breaks after a long time is exempt, because every deployment ends some.
-            has_failed = outcome in ("failed_after_sending", "overloaded")
+            has_failed = ending in ("failed_after_sending", "overloaded")
             if has_failed and is_early(monotonic_ns() - started.began_ns):
                 started.service.count_failed_call()
-            self._route.ended.append((started, outcome, waited_ns))
+            self._route.ended.append((started, ending, waited_ns))
 
         if self._entry is not None:
-            has_expired = outcome is None and not status
-            self._entry.close_body(TIMEOUT if has_expired else status)
+            self._entry.close_body(TIMEOUT if ending == "expired" else status)
 
-    def _record_abandoned(self, started: StartedCall, status: str) -> None:
-        """Count and queue an attempt that the caller gave up on, with its whole duration."""
+    def _record_without_outcome(self, started: StartedCall, status: str) -> None:
+        """Count and queue an abandoned or expired attempt, with its whole duration."""
         elapsed_ns = monotonic_ns() - started.began_ns
         started.service.traffic.count(started, None, elapsed_ns, status, self._request)
         self._route.ended.append((started, None, elapsed_ns))
-
-    __del__ = close

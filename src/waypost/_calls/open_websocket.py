@@ -41,7 +41,7 @@ class Frames:
         self.has_unanswered_ping = False
         self._head = b""
         """The start of a frame whose header is incomplete."""
-        self._skipped = 0
+        self._bytes_to_skip = 0
         """The number of bytes of the current payload that have yet to arrive."""
 
     def feed(self, data: bytes) -> None:
@@ -49,7 +49,7 @@ class Frames:
         if self._head:
             data = self._head + data
 
-        frame_at = self._skipped
+        frame_at = self._bytes_to_skip
         while self.close_code is None and frame_at + _HEADER_BYTES <= len(data):
             opcode = data[frame_at] & _OPCODE_BITS
             is_masked = data[frame_at + 1] & _MASK_BIT
@@ -78,7 +78,7 @@ class Frames:
             frame_at = payload_at + length
 
         self._head = bytes(data[frame_at:]) if self.close_code is None else b""
-        self._skipped = max(0, frame_at - len(data))
+        self._bytes_to_skip = max(0, frame_at - len(data))
 
 
 class OpenWebSocket:

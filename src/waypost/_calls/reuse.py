@@ -72,8 +72,9 @@ def is_too_old(endpoint: TrackedEndpoint, responded_s: float, is_open: Callable[
     if now_s - responded_s <= safe_idle_s:
         return False
 
-    # The server's timer starts when a response body ends. If another call is in flight, its body
-    # may have just ended on this connection without being recorded, so the idle time is unknown.
+    # The server measures the idle time from the end of the connection's last response body. The
+    # instance's ``ended_s`` covers only the calls that have ended, so it gives a safe estimate of
+    # that time only if no other call is in flight.
     is_only_call = endpoint.in_flight == 1
     if is_only_call and is_open():
         _learn_keep_alive(endpoint, idle_s=now_s - max(responded_s, endpoint.ended_s))

@@ -26,7 +26,7 @@ Without caching, every call to an unknown name would block on a new lookup.
 """
 
 
-def is_machine(host: str) -> bool:
+def resolves_in_dns(host: str) -> bool:
     """Return True if the system resolver can resolve the host. This function blocks."""
     try:
         return bool(socket.getaddrinfo(host, None))
@@ -42,7 +42,7 @@ class Route:
         self.has_had_instances = False
         """Whether a lookup has ever found instances, which proves that the name is a service."""
         self.tls_picker = TlsPicker()
-        self.is_host = False
+        self.is_in_dns = False
         """Whether the service name also resolves as a host name in DNS.
 
         The DNS lookup is done only if the service has no instances.
@@ -58,13 +58,14 @@ class Route:
         """The attempts whose bodies have ended, and that the pool has yet to learn from.
 
         ``OpenBody`` appends the attempt, its outcome, and the nanoseconds that it waited for the
-        instance. The outcome is None if the caller gave up, and the time if it was not measured.
+        instance. The outcome is None if the caller gave up. The nanoseconds are None if they were
+        not measured.
         """
 
     def load(self, *, dns_name: str | None = None) -> None:
         """Block until the service's instances are loaded.
 
-        If the service has no instances, and ``dns_name`` is given, also set ``is_host`` from DNS.
+        If the service has no instances, also look up ``dns_name``, if given, to set ``is_in_dns``.
         """
         try:
             client_loop_of(self.service).wait(self.service.ready())
@@ -72,15 +73,15 @@ class Route:
             self.error = error
 
         if dns_name and not self.service.records:
-            self.is_host = is_machine(dns_name)
-        self.next_lookup_at_s = inf if self.is_host else monotonic() + LOOKUP_LASTS_S
+            self.is_in_dns = resolves_in_dns(dns_name)
+        self.next_lookup_at_s = inf if self.is_in_dns else monotonic() + LOOKUP_LASTS_S
 
     async def catch_up(self, time_left_s: float = 0.0) -> None:
-        """Wait for ``LiveService.catch_up``, on asyncio or on Trio."""
+        """Wait for ``Freshness.catch_up``, on asyncio or on Trio."""
         if any_loop.asyncio_loop() is not None:
-            await self.service.catch_up(time_left_s)
+            await self.service.freshness.catch_up(time_left_s)
         else:
-            await any_loop.to_thread(partial(self.service.catch_up_blocking, time_left_s))
+            await any_loop.to_thread(partial(self.service.freshness.catch_up_blocking, time_left_s))
 
     async def pause(self, wait: Wait) -> None:
         """Carry out a call's decision to wait, on asyncio or on Trio."""

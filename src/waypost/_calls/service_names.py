@@ -1,16 +1,24 @@
 """The rules that decide which URLs name a service. Every adapter uses them.
 
-- The case of a host and a trailing dot make no difference.
-- A scheme's default port is the same as no port (RFC 9110, section 4.2.3).
-- A service's DNS name under ".waypost", or a host in ``services``, is a service with any port.
-- A name under ".consul" may belong to a real Consul, so it follows the rules of a short name.
-- A short name with another port, such as ``db:8080``, usually is a real host. It is a service only
-  if DNS does not know the name and an instance has that port. SDKs such as Elasticsearch's require
-  such URLs, and nginx writes them in its redirects.
+The host of a URL is either a service or an *ordinary host*, which is called without Waypost.
 
-A *short name* is a host without a dot, such as ``orders``. A *route* is the state that the calls to
-one service share. A *candidate* is a service and a tag that a host may refer to. For example,
-``v2.orders.service.consul`` has two: the service "v2.orders", and "orders" with the tag "v2".
+- An *explicit* name is a service with any port. It is a name under ".waypost", or one of the
+  ``services`` that the user has listed.
+- A *short name* is a host without a dot, such as ``orders``. It is a service, unless it has no
+  instances and DNS knows it. A name under ".consul" may belong to a real Consul, so it counts as a
+  short name too.
+- A short name with another port, such as ``db:8080``, usually is an ordinary host. It is a service
+  only if DNS does not know the name and an instance has that port. SDKs such as Elasticsearch's
+  require such URLs, and nginx writes them in its redirects.
+- A host that ends in the name of a linked site, such as ``orders.west``, is a service at that site,
+  unless DNS knows it.
+
+The case of a host and a trailing dot make no difference, and a scheme's default port is the same as
+no port (RFC 9110, section 4.2.3).
+
+A *route* is the state that the calls to one service share. A *candidate* is a service and a tag
+that a host may refer to. For example, ``v2.orders.service.consul`` has two: the service
+"v2.orders", and "orders" with the tag "v2".
 """
 
 import re
@@ -23,7 +31,7 @@ from time import monotonic
 from typing import Final
 
 from waypost._calls import any_loop
-from waypost._calls.route import LOOKUP_LASTS_S, Route, is_machine
+from waypost._calls.route import LOOKUP_LASTS_S, Route, resolves_in_dns
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._os.client_thread import client_loop_of
 from waypost._protocol.calls.service_hosts import DOMAINS, Candidate, parse_service_host
@@ -82,10 +90,26 @@ def candidates_of(host: str, only_site: str = "") -> list[Candidate]:
 class ServiceNames(ABC):
     """Maps the hosts of URLs to routes.
 
-    The methods named ``_find_cached...`` never block, and the methods named ``_look_up...`` may.
+    ``find`` first calls ``_find_cached``, which never blocks. If the answer is not known yet, that
+    method returns one of these blocking lookups, which ``find`` then runs:
+
+    ======================  ===================  ======================
+    Kind of host            Example              Lookup
+    ======================  ===================  ======================
+    Explicit or short name  ``orders``           ``_look_up_by_name``
+    Short name with a port  ``search:9200``      ``_look_up_with_port``
+    Name with a site        ``orders.west``      ``_look_up_at_site``
+    Any other               ``api.example.com``  None (ordinary host)
+    ======================  ===================  ======================
     """
 
     def __init__(self, services: Collection[str] | None) -> None:
+        """Create an empty map.
+
+        Args:
+            services: The hosts that are services. With a list, all other hosts outside ".waypost"
+                are ordinary. With None, short names and names with a site may be services too.
+        """
         self._services = None if services is None else {name.lower() for name in services}
         self.routes: dict[str, Route] = {}
         """The routes by "host" or "host:port", for services that have had at least one instance."""
@@ -109,8 +133,8 @@ class ServiceNames(ABC):
             lookup = self._find_cached(host, port, scheme)
             route = lookup() if callable(lookup) else lookup
 
-        if route is not None and route.service.must_catch_up():
-            route.service.catch_up_blocking()
+        if route is not None and route.service.freshness.must_catch_up():
+            route.service.freshness.catch_up_blocking()
         return route
 
     async def find_async(
@@ -122,9 +146,11 @@ class ServiceNames(ABC):
             lookup = self._find_cached(host, port, scheme)
             route = await any_loop.to_thread(lookup) if callable(lookup) else lookup
 
-        if route is not None and route.service.must_catch_up():
+        if route is not None and route.service.freshness.must_catch_up():
             await route.catch_up()
         return route
+
+    # Lookups that do not block
 
     def _find_cached(self, host: str, port: int | None, scheme: str) -> _Lookup:
         """Return the result of ``find`` if it is known, or else a blocking function to get it."""
@@ -163,8 +189,10 @@ class ServiceNames(ABC):
             return partial(self._look_up_by_name, host, route, candidates)
         return self._route_if_service(host, route)
 
+    # The kinds of hosts
+
     def _is_short_name(self, host: str) -> bool:
-        """Return True if the host may be a service, although the user has not listed it."""
+        """Return True for a short name, unless the user has listed the services explicitly."""
         return self._services is None and _SHORT_NAME.fullmatch(host) is not None
 
     def candidates(self, host: str) -> list[Candidate]:
@@ -179,11 +207,27 @@ class ServiceNames(ABC):
         """Return True if the host can only be a service name."""
         return host.endswith((SUFFIX, LITERAL)) or host in (self._services or ())
 
+    def _may_name_site(self, host: str) -> bool:
+        """Return True if a host's last label is a linked site, or that cannot be ruled out yet."""
+        match = _MAY_NAME_SITE.fullmatch(host) if self._services is None else None
+        if match is None:
+            return False
+
+        client = self._client()
+        site = match[1]
+        known_sites = client.site_names
+        if known_sites is None or site in known_sites:
+            return True
+        # A client that has never reached the registry may still have the service in its disk cache.
+        return client.is_only_cached(host)
+
+    # Lookups that may block
+
     def _look_up_by_name(self, host: str, route: Route, assumed: list[Candidate]) -> Route | None:
         """Load ``route``, which is the first ``assumed`` candidate, and the others if necessary."""
         if _needs_loading(route):
-            may_be_machine = not self._is_explicit(host)
-            route.load(dns_name=host if may_be_machine else None)
+            may_be_ordinary = not self._is_explicit(host)
+            route.load(dns_name=host if may_be_ordinary else None)  # This sets ``is_in_dns``.
 
         candidates = self.candidates(host)
         if candidates != assumed:  # The first connection has changed them, so start again.
@@ -204,10 +248,12 @@ class ServiceNames(ABC):
             if route.service.records:
                 break
 
-        # ``max`` returns the first of equally likely routes. If none has instances, that should be
-        # the second candidate, which reads the host's first label as a tag.
-        with_tag, *rest = loaded
-        chosen = max((with_tag, first, *rest), key=_likelihood)
+        # Choose the second candidate, such as "orders" with the tag "v2" for "v2.orders", unless
+        # another one is more likely.
+        chosen, *later = loaded
+        for route in (first, *later):
+            if _likelihood(route) > _likelihood(chosen):
+                chosen = route
 
         for route in (first, *loaded):
             _set_guess(route, is_guess=route is not chosen)
@@ -217,11 +263,11 @@ class ServiceNames(ABC):
         """Return the route for a short name with a port, such as ``search:9200``, or None."""
         key = f"{host}:{port}"
 
-        # Query DNS before the registry, so that calls to real hosts never depend on the registry.
-        # If a known service lacks the port, DNS is not needed to rule the service out.
-        known = self.routes.get(host)
-        is_known_without_port = known is not None and not _has_port(known, port)
-        if not is_known_without_port and is_machine(host):
+        # Query DNS before the registry, so that ordinary hosts never depend on the registry. Skip
+        # DNS if the name is a known service that lacks the port, which rules the service out.
+        known_route = self.routes.get(host)
+        needs_dns = known_route is None or _has_port(known_route, port)
+        if needs_dns and resolves_in_dns(host):
             self._remember_ordinary(key, until_s=inf)
             return None
 
@@ -239,36 +285,16 @@ class ServiceNames(ABC):
         self._remember_ordinary(key, until_s=monotonic() + LOOKUP_LASTS_S)
         return None
 
-    def _remember_ordinary(self, key: str, until_s: float) -> None:
-        """Record that a "host:port" is not a service."""
-        if len(self._ordinary_until_s) >= _ORDINARY_MAX:
-            self._ordinary_until_s.clear()
-        self._ordinary_until_s[key] = until_s
-
-    def _may_name_site(self, host: str) -> bool:
-        """Return True if a host's last label is a linked site, or that cannot be ruled out yet."""
-        match = _MAY_NAME_SITE.fullmatch(host) if self._services is None else None
-        if match is None:
-            return False
-
-        client = self._client()
-        site = match[1]
-        known_sites = client.site_names
-        if known_sites is None or site in known_sites:
-            return True
-        # A client that has never reached the registry may still have the service in its disk cache.
-        return client.is_only_cached(host)
-
     def _look_up_at_site(self, host: str) -> Route | None:
         """Return the route for a host such as ``orders.west``, whose last label is a site name.
 
-        Return None if the site is unknown, or if DNS resolves the host to a real machine.
+        Return None if the site is unknown, or if DNS knows the host.
         """
         client = self._client()
         if client.site_names is None and not client.is_only_cached(host):
             client_loop_of(client).wait(client.learn_site_names(_SITE_NAMES_WAIT_S))
         # Check the host again, because the names of the sites may have arrived in the meantime.
-        if not self._may_name_site(host) or is_machine(host):
+        if not self._may_name_site(host) or resolves_in_dns(host):
             return None
 
         route = self.route_to(host)
@@ -276,15 +302,23 @@ class ServiceNames(ABC):
             route.load()
         return self._route_if_service(host, route)
 
+    # Deciding and caching the result
+
     def _route_if_service(self, key: str, route: Route) -> Route | None:
-        """Return a loaded route, or None if ``key`` ("host" or "host:port") is a real machine."""
+        """Return a loaded route, or None if ``key`` ("host" or "host:port") is an ordinary host."""
         if _is_proven_service(route):
             self._remember_service(key, route)
             return route
 
         # Without instances, the name is still taken for a service unless DNS knows it.
-        is_real_machine = route.is_host and not self._is_explicit(key)
-        return None if is_real_machine else route
+        is_ordinary = route.is_in_dns and not self._is_explicit(key)
+        return None if is_ordinary else route
+
+    def _remember_ordinary(self, key: str, until_s: float) -> None:
+        """Record that a "host:port" is not a service."""
+        if len(self._ordinary_until_s) >= _ORDINARY_MAX:
+            self._ordinary_until_s.clear()
+        self._ordinary_until_s[key] = until_s
 
     def _remember_service(self, key: str, route: Route) -> None:
         route.has_had_instances = True
@@ -298,6 +332,7 @@ class ServiceNames(ABC):
 
 
 def _is_proven_service(route: Route) -> bool:
+    """Return True if a name has or has had instances, which proves that it is a service."""
     return bool(route.service.records) or route.has_had_instances
 
 

@@ -180,12 +180,12 @@ class BlockingService(_Recreated[LiveService]):
     @property
     def as_of(self) -> float:
         """The Unix time at which the data was last known to be current, in seconds."""
-        return self._wrapped().live_view.as_of_s
+        return self._wrapped().live_view.age.oldest_record_at_s
 
     @property
     def age(self) -> float:
         """The time since the data was last known to be current, in seconds."""
-        return self._wrapped().live_view.age_s
+        return self._wrapped().live_view.age.seconds
 
     def _ready(self) -> LiveService:
         return self._wrapped().ready_blocking()
@@ -279,7 +279,7 @@ class BlockingWatch(_Recreated[ChangeQueue]):
     @property
     def age(self) -> float:
         """The time since the data was last known to be current, in seconds."""
-        return self._wrapped().live_view.age_s
+        return self._wrapped().live_view.age.seconds
 
     def close(self) -> None:
         """Stop watching, and end the iteration even if another thread is blocked in it.

@@ -1039,7 +1039,7 @@ class Registry:
             view = live_view.view
             source: Source = "disk" if view.source == "disk" else "cache"
             records = select(view.records.values(), query, live_view.rule)
-            return ResolveResult(tuple(records), view.revision, live_view.age_s, source)
+            return ResolveResult(tuple(records), view.revision, live_view.age.seconds, source)
 
         recalled = self._cache.recall(service)
         if recalled is None:

@@ -419,7 +419,7 @@ class Attempt:
         if self._had_slow_caller:
             body.close()  # The caller has caused delays, so only the wait for the head is timed.
         else:
-            body.arrive()  # The whole duration counts as the instance's latency.
+            body.complete()  # The whole duration counts as the instance's latency.
 
     def regulate_download(self) -> None:
         """Read the response only as fast as the caller does."""

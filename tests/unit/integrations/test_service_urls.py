@@ -26,7 +26,7 @@ async def test_urls_with_ports_reach_the_service(name: str) -> None:
 async def test_redirect_with_the_port_of_an_instance_is_followed(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service_names, "is_machine", lambda _: False)
+    monkeypatch.setattr(service_names, "resolves_in_dns", lambda _: False)
     async with replicas() as servers, caller(name, servers.balancer()) as call:
         servers.faults.append(f"http://orders:{servers.ports[0]}/next/")
 
@@ -54,7 +54,7 @@ def test_ports_do_not_hijack_real_hosts(
     is_service: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(service_names, "is_machine", lambda host: host == "db")
+    monkeypatch.setattr(service_names, "resolves_in_dns", lambda host: host == "db")
     balancer = waypost.Balancer("static:search=127.0.0.1:9200,db=127.0.0.1:8080", services=services)
 
     for _ in range(2):  # The second result is cached.

@@ -26,8 +26,8 @@ STALE_MS: Final = 2_000
 UNKNOWN_TIME_MS: Final = 1
 """An ``as_of_ms`` up to this value means that the node did not know the age of its data.
 
-Such a node reports a huge age. The resulting negative time is raised to 0 in a cache entry, and to
-1 in ``NodeProgress``.
+Such a node reports a huge age, which makes the time negative. The client raises that time to 0 or
+to this value.
 """
 _CLOCK_TOLERANCE_MS: Final = 1
 """How far an entry's time may be ahead of the clock. Times are rounded to whole milliseconds."""

@@ -237,7 +237,8 @@ class ConsumerCore:
         await asyncio.shield(self._start_closing(leave))
 
     def _start_closing(self, leave: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
-        # This task is not restarted, because its exception belongs to the caller of ``close``.
+        # Use a plain task rather than ``start_task``, which would run it again after an exception.
+        # The exception belongs to the caller of ``close``.
         self._closing = self._closing or asyncio.create_task(self._close_components(leave))
         return self._closing
 
@@ -274,6 +275,7 @@ class ConsumerCore:
             source.request_now()
 
     def _restore(self, connection: NodeConnection) -> None:
+        """Resume the watches. A subclass extends this method to restore its own state."""
         self.views.connected(connection)
 
     def _learn_namespace(self, connection: NodeConnection) -> None:
@@ -288,6 +290,7 @@ class ConsumerCore:
                 self.traffic.discard()
 
     def _qualify_again(self) -> None:
+        """Apply the final namespace to all names. A subclass extends this for its own names."""
         self._load_static()
         self.views.qualify_again()
 

@@ -6,24 +6,33 @@ the ``apply_*`` methods. If the registry is unreachable at first, the view loads
 The view passes each change on to its subscribers, and saves its state to the cache. The queues of
 ``Watch`` objects receive a change at once. The instance pools of ``Service`` objects are filled
 again from the whole view a moment later, which is called a *refresh*.
+
+A *suspect* instance is one whose provider the registry has stopped hearing from. Pools keep calling
+it until a connection to it fails, and it is then *dropped*. ``Suspects`` keeps track of that.
+
+If the registry loses its data or is restored from a backup, running instances are missing from it:
+
+1. The view *holds* them, which means that it keeps them while their providers register again.
+2. When ``HoldTimer`` expires, ``_end_hold`` removes those that have not returned from the view.
+3. They are then *lost* instances (``suspects.lost``), which the pools still call as suspects.
 """
 
 import asyncio
-import time
 from collections.abc import Callable, Iterable
 from itertools import chain
-from typing import Final
 
 from msgspec.structs import replace
 
 from waypost._balance.explanation import Choice
-from waypost._client.consumer.cached_service import CachedService, as_of_ms_of, outranks_backup
+from waypost._client.consumer.cached_service import CachedService, outranks_backup
 from waypost._client.consumer.hold_timer import HoldTimer
 from waypost._client.consumer.refresh_scheduler import RefreshScheduler
 from waypost._client.consumer.staged_routing import StagedRouting
 from waypost._client.consumer.suspects import Suspects
-from waypost._client.consumer.view import View
+from waypost._client.consumer.view import FROM_WATCH, View
+from waypost._client.consumer.view_age import ViewAge
 from waypost._client.consumer.view_context import ViewContext
+from waypost._client.consumer.view_saver import ViewSaver
 from waypost._client.consumer.view_subscribers import ViewSubscribers
 from waypost._client.link.cached_lookups import connect_promptly, unless_silent
 from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS
@@ -33,15 +42,17 @@ from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import Change, Record, Revision, ServiceName, is_resolvable
 
-RESAVE_S: Final = 60.0
-"""How often an unchanged view is rewritten to the disk cache.
-
-Rewriting updates the entry's timestamp, so that current data does not appear stale.
-"""
-
 
 class LiveView:
-    """The instances and the routing of one service, or of all services if the name is empty."""
+    """The instances and the routing of one service, or of all services if the name is empty.
+
+    A view is in one of three states:
+
+    - Not loaded: It has no data yet. ``ready`` waits for the end of this state.
+    - Live: A watch delivers the data. The view is also *current* if the node has a quorum.
+    - Loaded, but not live: The data comes from the cache or from a watch that has been lost. The
+      next event of a watch makes the view live again. A static view stays in this state.
+    """
 
     def __init__(self, service: ServiceName, context: ViewContext) -> None:
         self.service = service
@@ -57,10 +68,8 @@ class LiveView:
         """The rule of each service, in a view of all services."""
         self.is_static = False
         """Whether the instances come from the client's configuration, and so need no watch."""
-        self.as_of_ms = 0
-        """The Unix time at which the data was last current, as recorded at the latest connect,
-        disconnect or load from the cache. ``current_at_ms`` returns the up-to-date value.
-        """
+        self.cached_revision: Revision = 0
+        """The revision of the cache entry that the view was loaded from, or 0 after a snapshot."""
 
         # The components
         self.subscribers = ViewSubscribers(
@@ -71,14 +80,9 @@ class LiveView:
         self.scheduler = RefreshScheduler(self._refresh, self._after_refresh)
         self.suspects = Suspects(self.view, self._suspects_changed)
         self._hold_timer = HoldTimer(self.view, self._end_hold)
+        self.age = ViewAge(self.view, context)
+        self.saver = ViewSaver(self.view, context, self._cache_entry)
         self.is_stopped = False
-
-        # The cache
-        self.cached_revision: Revision = 0
-        """The revision of the cache entry that the view was loaded from, or 0 after a snapshot."""
-        self._has_unsaved_changes = True
-        self._saved_at = 0.0
-        """The event loop time of the last save."""
 
         # The state of the watch, which ``ViewWatch`` maintains
         self.watch_id = 0
@@ -111,7 +115,7 @@ class LiveView:
         self.is_stopped = True
         self.suspects.stop()
 
-    # The origin and the age of the data
+    # The state of the view
 
     @property
     def is_loaded(self) -> bool:
@@ -121,7 +125,7 @@ class LiveView:
     @property
     def is_live(self) -> bool:
         """Whether a watch delivers the data, as opposed to the cache or an earlier connection."""
-        return self.view.source == "follower"
+        return self.view.source == FROM_WATCH
 
     @property
     def _is_current(self) -> bool:
@@ -130,8 +134,11 @@ class LiveView:
 
     @property
     def is_replaceable(self) -> bool:
-        """Whether the view may be dropped. During an outage, it could not be loaded again."""
-        return self.view.source in (None, "follower") or self.error is not None
+        """Whether an unused view may be removed, because no data would be lost.
+
+        During an outage, a loaded view must stay, because it could not be loaded again.
+        """
+        return self.view.source in (None, FROM_WATCH) or self.error is not None
 
     @property
     def awaits_site(self) -> bool:
@@ -150,39 +157,6 @@ class LiveView:
     def may_be_outdated(self) -> bool:
         """Return True if the view may be out of date because the registry is down."""
         return self.is_loaded and not (self._is_current or self.is_static or self._is_rejected)
-
-    @property
-    def age_s(self) -> float:
-        """The time since the data was last known to be current, in seconds."""
-        return max(0.0, time.time() - self.as_of_s)
-
-    @property
-    def as_of_s(self) -> float:
-        """The most recent Unix time at which all records were known to be up to date.
-
-        Records from remote sites may be older than local records, and are taken into account.
-        """
-        records = list(self.view.records.values())
-        at_ms = self.current_at_ms()
-        return min((as_of_ms_of(record, at_ms) for record in records), default=at_ms) / 1000
-
-    def current_at_ms(self) -> int:
-        """Return the Unix time at which the view was last current, in milliseconds."""
-        last_contact_at_ms = self._context.last_contact_at_ms()
-        is_connected = last_contact_at_ms != 0
-        if not (self.is_live and is_connected):
-            return self.as_of_ms
-
-        node = self._context.node
-        if node is not None and node.is_stale:
-            # For a node without a quorum, ``last_contact_at_ms`` is the time at which the node was
-            # last current. The view may have been current later than that, through another node.
-            return max(self.as_of_ms, last_contact_at_ms)
-        return last_contact_at_ms
-
-    def note_time(self) -> None:
-        """Record when the view was last current, because the connection is about to change."""
-        self.as_of_ms = self.current_at_ms()
 
     # Loading
 
@@ -258,7 +232,7 @@ class LiveView:
             if not records:
                 return
 
-        self.as_of_ms = entry.as_of_ms
+        self.age.checkpoint_ms = entry.as_of_ms
         self.cached_revision = entry.revision
         self.rule, self.calls = cache.routing_of(entry)
         self._notify(self.view.load(entry.cluster, records, source))
@@ -348,7 +322,7 @@ class LiveView:
         if is_rerouted:
             self.rule = routing.rule
             self.calls = routing.calls
-            self._has_unsaved_changes = True
+            self.saver.has_unsaved_changes = True
 
         # The event shows that the watch works.
         self.error = None
@@ -369,14 +343,14 @@ class LiveView:
         self._notify(changes)
 
         removed = [change.record for change in changes if change.kind == "down"]
-        self.suspects.lost.add(removed, heard_ms=self.as_of_ms)
+        self.suspects.lost.add(removed, heard_ms=self.age.checkpoint_ms)
 
     # Informing the subscribers
 
     def _notify(self, changes: list[Change], rerouted: Iterable[ServiceName] = ()) -> None:
         """Schedule an urgent refresh of the pools, and pass the changes to the queues."""
         if changes:
-            self._has_unsaved_changes = True
+            self.saver.has_unsaved_changes = True
             self.suspects.lost.forget_registered(changes)
 
         # Schedule the refresh before waking the readers of the queues, so that application code
@@ -385,8 +359,12 @@ class LiveView:
         self.subscribers.deliver(changes, rerouted)
 
     def _try_to_postpone(self, changes: list[Change]) -> bool:
-        """Delay the refresh and return True, if all pools can absorb the changes without one."""
-        # Queues and lost instances learn of changes only through ``_notify``.
+        """Delay the refresh and return True, if the changes are minor for all pools.
+
+        A refresh of a large service is slow. Each pool therefore registers a callback in
+        ``postponers``, which applies a single change if it can do so without a refresh.
+        """
+        # The queues of watches and the lost instances depend on the full ``_notify``.
         needs_notify = self.subscribers.queues or self.suspects.lost.records
         if needs_notify or self.scheduler.is_urgent:
             return False
@@ -396,13 +374,13 @@ class LiveView:
             return False
 
         self.scheduler.schedule_postponed()
-        self._has_unsaved_changes = True
-        self.subscribers.deliver(changes)
+        self.saver.has_unsaved_changes = True
+        self.subscribers.deliver(changes)  # There are no queues, so this only wakes waiting tasks.
         return True
 
     def _suspects_changed(self) -> None:
         if not self.is_stopped:
-            self._has_unsaved_changes = True
+            self.saver.has_unsaved_changes = True
             self._notify([])
             self.scheduler.flush()
 
@@ -411,7 +389,7 @@ class LiveView:
         self.test_suspects()
 
     def _after_refresh(self, now: float) -> None:
-        self._save_if_due(now)
+        self.saver.save_if_due(self.service, now)
         self.on_refreshed()
 
     def refresh_rollout(self) -> None:
@@ -439,35 +417,12 @@ class LiveView:
         """Wait until a view that has just been loaded and refreshed is in the disk cache."""
         await self._context.cache.flush_once(self.service)
 
-    def save_before_removal(self) -> None:
-        """Cache the instances of a view that is being removed, for use during a later outage."""
-        cache = self._context.cache
-        # Don't let the names of services that are gone push useful entries out of the cache.
-        is_useful = self.view.records or cache.remembers(self.service)
-        if is_useful and self._is_cacheable:
-            cache.remember(self._cache_entry())
-
-    def _save_if_due(self, now: float) -> None:
-        if not self._is_cacheable:
-            return
-        if self._has_unsaved_changes or now - self._saved_at > RESAVE_S:
-            self._has_unsaved_changes = False
-            self._saved_at = now
-            self._context.cache.write_later(self.service, self._cache_entry)
-
-    @property
-    def _is_cacheable(self) -> bool:
-        # After a restore from a backup, the view keeps its earlier instances until their providers
-        # reconnect. Other processes need those instances too, so the old entry must stay.
-        is_holding = bool(self.view.held) and self.view.awaits_providers
-        return bool(self.service) and self.is_live and not is_holding
-
     def _cache_entry(self) -> CachedService:
         """Build a cache entry from the current state of the view."""
         records = list(self.view.records.values())
         revision = self.view.revision or self.cached_revision
         entry = self._context.cache.new_entry(
-            self.service, self.view.cluster, self.current_at_ms(), records, revision
+            self.service, self.view.cluster, self.age.view_current_at_ms(), records, revision
         )
         dropped = list(self.suspects.dropped.items())
         return replace(entry, rule=self.rule, calls=self.calls, is_rule_known=True, dropped=dropped)

@@ -5,7 +5,9 @@ All subscribers of a service share one ``LiveView``, and so one watch on the reg
 
 import asyncio
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+import msgspec
 
 from waypost._client.consumer.live_view import LiveView
 from waypost._client.consumer.node_progress import POLL, NodeProgress
@@ -20,6 +22,22 @@ from waypost.model import Revision, ServiceName
 
 log = SafeLogger("waypost.client")
 
+_POLL_AFTER_LEAVE_REQUEST_S: Final = POLL.cap_ms / 1000 / 2
+"""The delay before asking for the status of a node that has told its clients to leave.
+
+It is half of the longest interval between two status requests.
+"""
+
+
+class _Entry(msgspec.Struct, eq=False):
+    """One view of the client, with its watch and the key under which it is stored."""
+
+    key: str
+    live_view: LiveView
+    watch: ViewWatch
+    short_name: str
+    """The name as the program wrote it if the full name may still change, or else ""."""
+
 
 class _SeenRevision(NamedTuple):
     """The highest revision that the client had seen when it connected to a node."""
@@ -32,11 +50,11 @@ class _SeenRevision(NamedTuple):
 class LiveViews:
     """All live views of one client.
 
-    A view is stored under a key, which is normally the full name of its service. Two views can have
-    the same full name, because the first connection can change the default namespace. Suppose that
-    the client assumes the namespace "prod", and the program follows "orders" and "prod/orders".
-    The first name may yet turn out to mean "staging/orders", so each name needs its own view. The
-    earlier view gets the key "prod/orders", and the later one a key from ``_duplicate_key``.
+    A view is stored under a key, which is normally the full name of its service, such as
+    "prod/orders". Until the first connection, however, the client can only assume its default
+    namespace. If it assumes "prod", the short name "orders" has the same full name as
+    "prod/orders", but may yet turn out to mean "staging/orders". Each of the two names therefore
+    needs its own view, and the later one gets its key from ``_duplicate_key``.
     """
 
     def __init__(self, channel: Channel, cache: ServiceCache, namespace: DefaultNamespace) -> None:
@@ -45,13 +63,14 @@ class LiveViews:
         self.connections_to_drained: Callable[[LiveView], dict[str, int]] = lambda _: {}
         """Counts the open streams and tunnels to each draining instance of a view."""
 
-        self._watches: dict[str, ViewWatch] = {}
-        """The watch of each view, by the view's key."""
-        self._keys: dict[LiveView, str] = {}
+        self._entries: dict[str, _Entry] = {}
+        """All views, by their keys."""
         self._active: dict[int, ViewWatch] = {}
-        """The active watches by their id on the current connection."""
-        self._short_names: dict[LiveView, str] = {}
-        """The name as the program wrote it, for each view whose full name may still change."""
+        """The active watches by their id on the current connection.
+
+        Each ``ViewWatch`` adds and removes itself. This class uses the ids to dispatch frames, and
+        clears them when the connection changes.
+        """
 
         self._loop = asyncio.get_running_loop()
         self._seen_before: _SeenRevision | None = None
@@ -60,14 +79,14 @@ class LiveViews:
     @property
     def is_watching(self) -> bool:
         """Whether the client has any view."""
-        return bool(self._watches)
+        return bool(self._entries)
 
     def _views(self) -> list[LiveView]:
-        return [watch.live_view for watch in self._watches.values()]
+        return [entry.live_view for entry in self._entries.values()]
 
     def _get(self, key: str) -> LiveView | None:
-        watch = self._watches.get(key)
-        return None if watch is None else watch.live_view
+        entry = self._entries.get(key)
+        return None if entry is None else entry.live_view
 
     def find(self, service: ServiceName) -> LiveView | None:
         """Return the view of a service, or None if there is no loaded view."""
@@ -104,61 +123,64 @@ class LiveViews:
         short_name = name.lower() if may_be_renamed else ""
 
         key = service
-        existing = self._get(key)
-        if existing is not None and self._short_names.get(existing, "") != short_name:
+        entry = self._entries.get(key)
+        is_taken_by_other_name = entry is not None and entry.short_name != short_name
+        if is_taken_by_other_name:
             key = _duplicate_key(service, short_name)
-            existing = self._get(key)
-        if existing is not None:
-            return existing
+            entry = self._entries.get(key)
 
+        if entry is None:
+            entry = self._add(service, key, short_name)
+        return entry.live_view
+
+    def _add(self, service: ServiceName, key: str, short_name: str) -> _Entry:
+        """Create a view, and start watching its service."""
         live_view = LiveView(service, self.context)
-        if short_name:
-            self._short_names[live_view] = short_name
-        self._start_watching(live_view, key)
-        return live_view
-
-    def _start_watching(self, live_view: LiveView, key: str) -> None:
         watch = ViewWatch(
             live_view,
             self.context,
             active=self._active,
             connections_to_drained=self.connections_to_drained,
-            on_unused=lambda: self._forget(live_view),
+            on_unused=lambda: self._forget(entry),
         )
-        self._store(watch, key)
+        entry: _Entry = _Entry(key, live_view, watch, short_name)
+        self._entries[key] = entry
+
         watch.begin()
         self._poll_if_stale()
-
-    def _store(self, watch: ViewWatch, key: str) -> None:
-        self._keys[watch.live_view] = key
-        self._watches[key] = watch
+        return entry
 
     def qualify_again(self) -> None:
-        """Correct the names of the views, now that the default namespace is final."""
-        watches = self._watches.values()
-        self._watches = {}
+        """Correct the names and keys of the views, now that the default namespace is final."""
+        entries = self._entries.values()
+        self._entries = {}
 
-        for number, watch in enumerate(watches):
-            live_view = watch.live_view
-            short_name = self._short_names.pop(live_view, "")
-            service = self.namespace.full_name(short_name) if short_name else live_view.service
+        for number, entry in enumerate(entries):
+            live_view = entry.live_view
+            service = live_view.service
+            if entry.short_name:
+                service = self.namespace.full_name(entry.short_name)
+                entry.short_name = ""
 
-            is_duplicate = service in self._watches
-            self._store(watch, _duplicate_key(service, str(number)) if is_duplicate else service)
+            # Two names may now mean the same service. Both views stay for their subscribers,
+            # but ``follow`` returns only the first, so any unique key will do for the second.
+            is_duplicate = service in self._entries
+            entry.key = _duplicate_key(service, str(number)) if is_duplicate else service
+            self._entries[entry.key] = entry
+
             if service != live_view.service:
                 live_view.service = service
                 live_view.unload()
 
     def forget_unused(self) -> None:
-        """Remove all views that have no subscribers, including those of rejected watches."""
-        for live_view in self._views():
-            if live_view.is_replaceable and live_view.subscribers.is_empty:
-                self._forget(live_view)
+        """Remove the views without subscribers, except those that an outage makes irreplaceable."""
+        for entry in list(self._entries.values()):
+            if entry.live_view.is_replaceable and entry.live_view.subscribers.is_empty:
+                self._forget(entry)
 
-    def _forget(self, live_view: LiveView) -> None:
-        key = self._keys.pop(live_view)
-        self._short_names.pop(live_view, None)
-        self._watches.pop(key).end()
+    def _forget(self, entry: _Entry) -> None:
+        del self._entries[entry.key]
+        entry.watch.end()
 
     def close(self) -> None:
         """Close all watches, and wake any readers that are waiting for a change."""
@@ -169,16 +191,24 @@ class LiveViews:
             for queue in list(live_view.subscribers.queues):
                 queue.close()
 
-        self._watches.clear()
-        self._keys.clear()
-        self._short_names.clear()
+        self._entries.clear()
 
     # Events of the connection
 
     def connected(self, connection: NodeConnection) -> None:
         """Resume all watches on a new connection."""
+        self._checkpoint_ages()
+        self._switch_to(connection)
+
+        # The ids of watches are valid only on one connection, so no watch is active now.
+        self._active.clear()
+        for live_view in self._views():
+            live_view.watch_id = 0
+        self._begin_all()
+
+    def _switch_to(self, connection: NodeConnection) -> None:
+        """Stop listening to the previous connection and its node, and listen to the new ones."""
         context = self.context
-        self._note_time()
         if context.connection is not None:
             context.connection.on_event = _ignore
         if context.node is not None:
@@ -190,14 +220,9 @@ class LiveViews:
         connection.on_event = self._take
         _poll_when_told_to_leave(connection, context.node)
 
-        self._active.clear()
-        for live_view in self._views():
-            live_view.watch_id = 0
-        self._begin_all()
-
     def disconnected(self) -> None:
         """Mark all views as disconnected. They keep their instances."""
-        self._note_time()
+        self._checkpoint_ages()
         if self.context.node is not None:
             self.context.node.close()
         self.context.connection = None
@@ -213,31 +238,35 @@ class LiveViews:
         if watch is not None and connection is not None:  # Ignore watches that have ended.
             watch.take(connection.welcome.cluster, kind, body)
 
-    def _note_time(self) -> None:
+    def _checkpoint_ages(self) -> None:
+        """Let each view record when it was last current, while the old connection still tells."""
         for live_view in self._views():
-            live_view.note_time()
+            live_view.age.checkpoint()
 
     def _begin_all(self) -> None:
         """Start the watches that can start, after a connection or a status response of the node."""
         self._check_for_lost_writes()
-        for watch in list(self._watches.values()):
-            watch.begin()
+        for entry in list(self._entries.values()):
+            entry.watch.begin()
         self._poll_if_stale()
         self._update_can_report()
 
     def _check_for_lost_writes(self) -> None:
-        """Lower ``Channel.seen`` if the registry has lost that revision.
+        """Accept a lower revision if the registry has lost writes that the client has seen.
 
-        Reads require at least that revision, so none of them could succeed. A node with a lower
-        revision may only be lagging. The writes are lost if the node has also been current since
-        the client connected.
+        ``Channel.seen`` is the highest revision that the client has seen. Reads require at least
+        that revision, so none could succeed after such a loss. A node with a lower revision may
+        only be lagging, though. The loss is certain once the node reports that it had every
+        committed write at a time after the client connected.
         """
         node = self.context.node
         seen = self._seen_before
         if node is None or seen is None or node.revision >= seen.revision:
             return
-        if node.current_at < seen.connected_at:
-            node.poll()
+
+        may_be_lagging = node.current_at < seen.connected_at
+        if may_be_lagging:
+            node.poll()  # The node's status response leads to another call of this method.
             return
 
         log.warning("The registry went back from revision %d to %d.", seen.revision, node.revision)
@@ -246,6 +275,11 @@ class LiveViews:
         self.context.cache.forget_revisions()
 
     def _update_can_report(self) -> None:
+        """Record whether the client's traffic reports reach a node that can act on them.
+
+        The registry ends a failing rollout of a new version on the basis of these reports, so the
+        instance pools of a service with a rollout must learn of a change.
+        """
         context = self.context
         connection = context.connection
         accepts_reports = connection is not None and connection.welcome.traffic_ms > 0
@@ -258,7 +292,7 @@ class LiveViews:
 
     def _poll_if_stale(self) -> None:
         node = self.context.node
-        if node is not None and node.is_stale and self._watches:
+        if node is not None and node.is_stale and self._entries:
             node.poll()
 
 
@@ -277,7 +311,7 @@ def _poll_when_told_to_leave(connection: NodeConnection, node: NodeProgress) -> 
 
     def on_going() -> None:
         leave()
-        node.poll(POLL.cap_ms / 1000 / 2)
+        node.poll(_POLL_AFTER_LEAVE_REQUEST_S)
 
     connection.on_going = on_going
 

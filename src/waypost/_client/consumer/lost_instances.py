@@ -27,11 +27,15 @@ class LostInstances:
         """The event loop time at which all records expire."""
 
     def add(self, records: Iterable[Record], heard_ms: int) -> None:
-        """Keep instances as suspects. ``heard_ms`` is the time at which they were last known."""
+        """Keep instances as suspects, and restart the expiry period, which all records share.
+
+        ``heard_ms`` is the time at which the instances were last known.
+        """
         for record in records:
             if record.site:  # Only the instances of the local site are kept.
                 continue
 
+            # Keep the record's own silence only if it already says that the process may be gone.
             silence = record.silence
             if silence is None or not may_be_gone(record):
                 # Describe the instance as if its provider's session had gone silent, so that it is

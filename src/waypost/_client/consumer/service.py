@@ -4,13 +4,12 @@ The client loop updates the pool while other threads use it, so updates to the p
 An uncontended lock costs about 0.1 microseconds.
 """
 
-import asyncio
 import os
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from time import monotonic, time
+from time import monotonic
 from typing import TYPE_CHECKING, Final, Self
 from weakref import WeakSet
 
@@ -23,8 +22,9 @@ from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
 from waypost._balance.policy_names import validate_keyed
 from waypost._balance.pool import ServicePool
+from waypost._client.consumer.freshness import Freshness
 from waypost._client.consumer.live_view import LiveView
-from waypost._client.consumer.pauses import QUIET_S, PauseDetector
+from waypost._client.consumer.pauses import PauseDetector
 from waypost._client.consumer.service_tls import Reachable, ServiceTls
 from waypost._client.consumer.service_traffic import ServiceTraffic
 from waypost._client.consumer.traffic import TrafficReporter
@@ -67,6 +67,11 @@ class LiveService:
     The integrations use this class directly, because they need control over instance selection and
     retries.
 
+    The object subscribes to the service's ``LiveView``, and fills its pool again after each change,
+    which is called a *refresh*. The client ends the subscription if the service stays unused. Three
+    components do the rest: ``freshness`` brings the pool up to date after the process was frozen,
+    ``tls`` provides the client certificate, and ``traffic`` counts attempts for the registry.
+
     A *call* consists of one or more *attempts*, each at one instance. ``begin`` starts tracking an
     attempt, and one of three methods must finish it:
 
@@ -104,7 +109,7 @@ class LiveService:
         self._client_loop = client_loop
         self._clock_ns = clock_ns
         self._timeout_s = timeout_s
-        self._pauses = pauses
+        self.freshness = Freshness(live_view, pauses, client_loop, lambda: self.is_ready)
         self.tls = ServiceTls(certificate_source, on_change=self.refresh)
         self.traffic = ServiceTraffic(live_view, traffic)
 
@@ -129,8 +134,6 @@ class LiveService:
         # The life cycle
         self.is_ready = False
         """Whether the pool has been filled from a loaded view."""
-        self._has_caught_up_once = False
-        """Whether ``catch_up`` has run since the pool was first filled."""
         self.is_closed = False
         """Whether the client has been closed. If so, the view no longer receives updates."""
 
@@ -171,6 +174,8 @@ class LiveService:
 
         Return True if the service was released.
         """
+        # With the affinity key of the caller, the process sticks to one instance, which only this
+        # pool remembers (``callers_instance``).
         is_used = self.holders or self.in_flight or self.pool.callers_instance
         self.idle_s = 0.0 if is_used else self.idle_s + elapsed_s
 
@@ -194,45 +199,51 @@ class LiveService:
     def refresh(self) -> None:
         """Fill ``records`` and the pool again from the view."""
         live_view = self.live_view
-        registered = live_view.view.records.values()
+        all_records = live_view.view.records.values()
         # A static instance has no tags or version, and stands in for all instances.
-        records = tuple(registered if live_view.is_static else select(registered, self.query))
+        matches = tuple(all_records if live_view.is_static else select(all_records, self.query))
         self.traffic.set_enabled(not live_view.is_static)
 
         rule = live_view.rule
-        candidates = self._candidates(records)
-        is_local = not any(record.site for record in records)  # Other sites get no reports.
+        reachable = self._select_for_pool(matches)
+        is_local = not any(record.site for record in matches)  # Other sites get no reports.
         can_report = is_local and self.traffic.reporter is not None and live_view.can_report
 
         with self._lock:
             self.pool.service = self.name
             self.pool.set_policy(self._own_policy or live_view.calls.policy or self._default_policy)
             self.pool.replace(
-                candidates.records,
-                excluded=len(registered) - len(records),
+                reachable.records,
+                excluded=len(all_records) - len(matches),
                 rule=rule,
                 can_report=can_report,
-                why_fewer=candidates.why_fewer,
+                why_fewer=reachable.why_fewer,
             )
-            # Other threads take ``records`` or ``is_ready`` as a sign that the pool is filled. Both
-            # are therefore set last, and only once the first request for a certificate has ended.
-            awaits_first_certificate = not self.is_ready and self.tls.is_pending
-            if awaits_first_certificate:
-                self.records = ()
-            else:
-                self.records = records
-                self.is_ready = live_view.is_loaded
+            self._publish_records(matches)
 
         live_view.subscribers.suspects_by_pool[self] = self._suspects_in_pool()
 
-    def _candidates(self, records: tuple[Record, ...]) -> Reachable:
-        """Return the records for the pool, given those in the view that match the query."""
+    def _publish_records(self, matches: tuple[Record, ...]) -> None:
+        """Set ``records`` and ``is_ready``, which tell other threads that the pool is filled.
+
+        A service with mutual TLS is not ready until the first request for a certificate has ended,
+        because the pool omits the instances that need the certificate until then.
+        """
+        awaits_first_certificate = not self.is_ready and self.tls.is_pending
+        if awaits_first_certificate:
+            self.records = ()
+        else:
+            self.records = matches
+            self.is_ready = self.live_view.is_loaded
+
+    def _select_for_pool(self, matches: tuple[Record, ...]) -> Reachable:
+        """Add the lost instances to the query's matches, and omit those that TLS rules out."""
         suspects = self.live_view.suspects
         suspects.update()
 
         # If the registry has lost its data, the instances that it used to list may still work.
         lost = select(suspects.lost.records.values(), self.query)
-        marked = suspects.mark_avoided((*records, *lost))
+        marked = suspects.mark_avoided((*matches, *lost))
         is_enforced = bool(self.live_view.calls.mtls)
         return self.tls.select_reachable(self.name, marked, is_enforced=is_enforced)
 
@@ -257,8 +268,9 @@ class LiveService:
             self.pool.weigh(weights)
 
     def _log_ejection(self, endpoint: TrackedEndpoint) -> None:
-        outcome = endpoint.why or f"ejected because {endpoint.ejection.why}"
-        log.warning("Instance %s/%s was %s.", self.name, endpoint.id, outcome)
+        # ``endpoint.why`` is the pool's complete phrase for the instance's state, if it has one.
+        state = endpoint.why or f"ejected because {endpoint.ejection.why}"
+        log.warning("Instance %s/%s was %s.", self.name, endpoint.id, state)
 
     # Waiting for current data
 
@@ -266,8 +278,8 @@ class LiveService:
         """Wait until the pool has been filled from the registry or the cache, and is current."""
         if not self.is_ready:
             await self._load()
-        elif self.must_catch_up():
-            await self.catch_up()
+        elif self.freshness.must_catch_up():
+            await self.freshness.catch_up()
 
     def ready_blocking(self) -> Self:
         """Return this service, after blocking until ``ready`` has returned."""
@@ -277,59 +289,19 @@ class LiveService:
 
     @on_client_loop
     async def _load(self) -> None:
+        """Fill the pool for the first time."""
         await self.live_view.ready(self._timeout_s)
         self.refresh()
         if self.tls.is_pending:
             await self.tls.wait_for_first_request()
             self.refresh()
-        await self.catch_up()
-
-    def must_catch_up(self) -> bool:
-        """Return True if ``catch_up`` must precede the next pick. Otherwise, record the use.
-
-        A client that was used within ``QUIET_S`` cannot have been paused for long. Every pick runs
-        this method, so the check and the recording share one reading of the clock.
-        """
-        now = time()
-        # The difference can be negative, because the system clock can be set back.
-        if self._has_caught_up_once and -QUIET_S < now - self._pauses.used_at < QUIET_S:
-            self._pauses.used_at = now
-            return False
-        return self.is_ready  # A pool that was never filled has nothing to bring up to date.
+        await self.freshness.catch_up()
 
     def current(self) -> Self:
-        """Return this service, after blocking until it has caught up if that is necessary."""
-        if self.must_catch_up():
-            self.catch_up_blocking()
+        """Return this service, after blocking for an update if the process was frozen."""
+        if self.freshness.must_catch_up():
+            self.freshness.catch_up_blocking()
         return self
-
-    async def catch_up(self, time_left_s: float = 0.0) -> None:
-        """Wait until the pool reflects the changes that a pause of the process has delayed.
-
-        The first time, also wait until the view is in the disk cache. ``time_left_s`` is 0, except
-        for a call that would fail with the old instances. See ``PauseDetector.catch_up``.
-        """
-        with suppress(Unavailable, TimeoutError):  # A closed or stuck client keeps its last view.
-            async with asyncio.timeout(self._pauses.caller_timeout_s(time_left_s)):
-                await self._client_loop.run(self._catch_up(time_left_s))
-        self._note_caught_up()
-
-    def catch_up_blocking(self, time_left_s: float = 0.0) -> None:
-        """Block until ``catch_up`` has ended, unless this is the thread that would run it."""
-        if not self._client_loop.is_here:
-            with suppress(Unavailable):
-                work = self._client_loop.submit(self._catch_up(time_left_s))
-                work.wait(self._pauses.caller_timeout_s(time_left_s))
-            self._note_caught_up()
-
-    async def _catch_up(self, time_left_s: float) -> None:
-        await self._pauses.catch_up(time_left_s)
-        self.live_view.scheduler.flush()
-        await self.live_view.wait_until_cached()
-
-    def _note_caught_up(self) -> None:
-        self._has_caught_up_once = self.is_ready
-        self._pauses.used_at = time()
 
     # Listing and picking instances
 
@@ -351,7 +323,7 @@ class LiveService:
         if scheduler.is_postponed:
             with suppress(Unavailable):  # The client may be closed.
                 self._client_loop.soon(scheduler.flush)
-            self.catch_up_blocking()
+            self.freshness.catch_up_blocking()
 
     def key_for(self, key: AffinityKey | None) -> AffinityKey | None:
         """Validate the caller's affinity key, or use this process's if the service asks for it."""

@@ -19,6 +19,7 @@ held instances.
 """
 
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 import msgspec
 
@@ -26,6 +27,8 @@ from waypost._protocol.routing.unconfirmed import is_awaited
 from waypost.model import Change, ChangeKind, InstanceId, Record, Revision, ServiceName, Source
 
 Key = tuple[ServiceName, InstanceId]
+FROM_WATCH: Final[Source] = "follower"
+"""The source of a view whose watch is connected. Such a view is a replica of the registry."""
 
 
 class View:
@@ -41,11 +44,7 @@ class View:
         self.cluster = ""
         self.revision: Revision = 0
         self.source: Source | None = None
-        """The origin of the records, or None before the view is loaded.
-
-        While the watch is connected, the value is "follower", because the view is a replica of the
-        registry's state.
-        """
+        """The origin of the records, or None before the view is loaded."""
         self.held: set[Key] = set()
         """The instances that the view keeps temporarily after the registry has lost its data."""
         self._awaited_of_held: dict[Key, Record] = {}
@@ -90,7 +89,7 @@ class View:
         changes = self._become(records, revision)
         self.cluster = cluster
         self.revision = revision
-        self.source = "follower"
+        self.source = FROM_WATCH
         return changes
 
     def apply(self, revision: Revision, changes: Iterable[Change]) -> list[Change]:
@@ -125,12 +124,12 @@ class View:
                 reported.append(msgspec.structs.replace(change, kind=kind))
 
         self.revision = max(self.revision, revision)
-        self.source = "follower"
+        self.source = FROM_WATCH
         return reported
 
     def lost(self) -> None:
         """Set the view's source to "cache" after the watch has been disconnected."""
-        if self.source == "follower":
+        if self.source == FROM_WATCH:
             self.source = "cache"
 
     def roll_back(self) -> None:

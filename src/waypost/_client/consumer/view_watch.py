@@ -180,7 +180,7 @@ class ViewWatch:
         since_age_ms = 0
         if since:
             # The age is at least 1, because 0 means that it is unknown.
-            since_age_ms = max(1, time.time_ns() // 1_000_000 - live_view.as_of_ms)
+            since_age_ms = max(1, time.time_ns() // 1_000_000 - live_view.age.checkpoint_ms)
 
         # The node must learn of the client's instances from remote sites if it has such sites, or
         # if the watch resumes, because ``since`` covers only the local site.
@@ -214,7 +214,7 @@ class ViewWatch:
     def end(self) -> None:
         """Stop the watch permanently, and cache the instances for use during a later outage."""
         self.live_view.stop()
-        self.live_view.save_before_removal()
+        self.live_view.saver.save_before_removal(self.live_view.service)
         self._unwatch()
 
     def _unwatch(self) -> None:

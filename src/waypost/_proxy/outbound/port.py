@@ -86,7 +86,7 @@ class LocalPort:
     def known_route(self) -> Route | None:
         """Return the route if it is ready for use, or None if the caller must await ``route``."""
         route = self.router.routes.get(self.upstream.host)
-        return None if route is None or route.service.must_catch_up() else route
+        return None if route is None or route.service.freshness.must_catch_up() else route
 
     async def route(self, router: CallRouter) -> Route:
         """Return the route from ``router`` or ``tcp_router``, or raise ``ProxyError``."""

@@ -82,7 +82,7 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
             route = await router.find_async(host, port, url.scheme)
             if route is None:  # The host is not a service.
                 return await handler(request)
-        elif route.service.must_catch_up():
+        elif route.service.freshness.must_catch_up():
             # The cached instances may be outdated, so wait for the registry. Leave half of the
             # session's timeout for the call. A middleware cannot see the request's own timeout.
             total_s = request.session.timeout.total
@@ -280,7 +280,7 @@ def _end_attempt(content: aiohttp.StreamReader, body: OpenBody) -> None:
     """End an attempt whose response has released its connection."""
     error = content.exception()
     if content.is_eof():
-        body.arrive()  # The whole duration counts as the response time.
+        body.complete()  # The whole duration counts as the response time.
         return
 
     # aiohttp sets a plain ClientConnectionError when the caller closes the response. Any other
@@ -296,7 +296,7 @@ def _end_attempt(content: aiohttp.StreamReader, body: OpenBody) -> None:
     elif isinstance(cause, TimeoutError) or not content.total_bytes:
         body.fail(asyncio.CancelledError())  # It has given up waiting.
     else:
-        body.arrive()  # It may merely have stopped a stream that was still flowing.
+        body.complete()  # It may merely have stopped a stream that was still flowing.
 
 
 def _set_location(response: Any, location: str) -> None:

@@ -71,7 +71,7 @@ async def run_rpc(
     timeout_s = None if deadline_s is None else max(0, deadline_s - monotonic())
     # The list of instances may be out of date. Wait for the registry only after computing the
     # timeout, so that this wait does not shorten it.
-    if route.service.must_catch_up():
+    if route.service.freshness.must_catch_up():
         await route.catch_up()
 
     call = AioGrpcCall(method, route, request, timeout_s, options)

@@ -19,7 +19,7 @@ from tests.support.callers import caller
 from tests.support.nodes import running_server
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
-from waypost._client.consumer import pauses, service
+from waypost._client.consumer import freshness, pauses
 from waypost._client.registry import core_of
 from waypost._os.client_thread import client_loop_of
 from waypost._protocol.access.addresses import Address
@@ -68,7 +68,7 @@ class Laptop:
 async def laptop(monkeypatch: pytest.MonkeyPatch, port: int = 1) -> AsyncIterator[Laptop]:
     async with running_server(http_port=None) as registry:
         machine = Laptop(registry.native_address)
-        for module in (pauses, service):
+        for module in (pauses, freshness):
             monkeypatch.setattr(module, "time", lambda: time.time() + machine.slept_s)
         machine.server = await asyncio.start_server(machine.relay, "127.0.0.1", 0)
         relayed = f"127.0.0.1:{machine.server.sockets[0].getsockname()[1]}"
@@ -88,7 +88,7 @@ async def laptop(monkeypatch: pytest.MonkeyPatch, port: int = 1) -> AsyncIterato
 @pytest.fixture
 def long_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let calls wait for as long as a busy machine needs, and forever for a silent registry."""
-    monkeypatch.setattr(pauses, "WAIT_S", 600)
+    monkeypatch.setattr(pauses, "REGISTRY_WAIT_S", 600)
 
 
 @pytest.mark.slow
@@ -137,7 +137,7 @@ async def test_first_post_after_sleep_goes_to_the_new_instance(
 async def test_call_that_reaches_no_instance_waits_for_the_refresh(
     monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    monkeypatch.setattr(pauses, "WAIT_S", 0)
+    monkeypatch.setattr(pauses, "REGISTRY_WAIT_S", 0)
     async with (
         replicas(count=1, dead=1) as servers,
         laptop(monkeypatch, servers.ports[1]) as machine,
@@ -172,7 +172,7 @@ async def test_old_view_is_used_if_the_registry_is_silent(monkeypatch: pytest.Mo
         await (orders := machine.client.service("orders")).ready()
 
         assert orders.pick().port == 1
-        assert not core_of(machine.client).pauses._round_trip.done()
+        assert not core_of(machine.client).pauses._round_trips.latest.done()
 
 
 @pytest.mark.usefixtures("long_wait")
@@ -195,27 +195,27 @@ async def test_quiet_client_sends_no_request(monkeypatch: pytest.MonkeyPatch) ->
 
         await machine.client.service("orders").ready()
 
-        assert core_of(machine.client).pauses._round_trip is None
+        assert core_of(machine.client).pauses._round_trips.latest is None
 
 
 @pytest.mark.virtual_time
 async def test_second_pause_of_an_outage_waits_less(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pauses, "WAIT_S", 0)
+    monkeypatch.setattr(pauses, "REGISTRY_WAIT_S", 0)
     async with laptop(monkeypatch) as machine:
         machine.is_offline, machine.slept_s = True, 3_600
         await (orders := machine.client.service("orders")).ready()
-        monkeypatch.setattr(pauses, "WAIT_S", 600)
+        monkeypatch.setattr(pauses, "REGISTRY_WAIT_S", 600)
         machine.slept_s *= 2
 
         await orders.ready()
 
-        assert not core_of(machine.client).pauses._round_trip.done()
+        assert not core_of(machine.client).pauses._round_trips.latest.done()
 
 
 async def test_pick_does_not_hang_while_the_client_loop_is_blocked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pauses, "WAIT_S", 0)
+    monkeypatch.setattr(pauses, "REGISTRY_WAIT_S", 0)
     monkeypatch.setattr(pauses, "_STUCK_S", 0.05)
     async with laptop(monkeypatch) as machine:
         orders, log_handlers_lock = machine.client.service("orders"), threading.Lock()

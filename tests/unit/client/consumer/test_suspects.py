@@ -58,7 +58,7 @@ class Harness:
         self.records[:] = records
         self.node.revision += 1
         body = wire.encode(wire.Snapshot(self.node.revision, self.records))
-        core_of(self.client).views._watches["orders"].take(cluster, wire.SNAPSHOT, body)
+        core_of(self.client).views._entries["orders"].watch.take(cluster, wire.SNAPSHOT, body)
         await asyncio.sleep(0.1)
 
     async def fail(self, error: type[Exception]) -> None:

@@ -288,7 +288,7 @@ async def test_host_may_name_the_only_site(
     tmp_path: Path, site: str, domain: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in "route", "service_names":
-        monkeypatch.setattr(f"waypost._calls.{module}.is_machine", lambda _: False)
+        monkeypatch.setattr(f"waypost._calls.{module}.resolves_in_dns", lambda _: False)
     async with (
         running_server(datacenter=site) as node,
         relay_to(node.native_address) as link,
