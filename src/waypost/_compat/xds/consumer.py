@@ -63,7 +63,7 @@ class XdsConsumer:
         endpoints = self._stream.endpoints
         if endpoints is None:
             return
-        if changes := endpoints.take_service_changes():
+        if changes := endpoints.index.take_changes():
             self._apply(changes)
 
     def reauthorize(self) -> None:
@@ -111,4 +111,4 @@ class XdsConsumer:
         self._show_in_graph(set())
         self._services.clear()
         if self._stream.endpoints is not None and not is_cut_off:
-            self._stream.endpoints.waive_receipts()
+            self._stream.endpoints.receipts.confirm_all()

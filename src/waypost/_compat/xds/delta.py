@@ -13,9 +13,9 @@ A stream has one ``Subscription`` for each resource type, with this state:
 
 - ``names`` has the resources that the client has requested by name.
 - ``sent`` has the version of each resource that the client is known to have.
-- ``dirty`` has the names to compare with ``sent`` for the next response. It is a dictionary that
-  serves as an ordered set. ``refresh`` and ``withholds`` remove the name that they have handled.
-- ``owes`` is true if the client expects a response, even an empty one.
+- ``dirty`` has the names to compare with ``sent`` for the next response. ``refresh`` and
+  ``withholds`` remove the name that they have handled.
+- ``must_respond`` is true if the client expects a response, even an empty one.
 
 See "Incremental xDS" in the xDS protocol specification.
 """
@@ -86,7 +86,7 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
             subscription.begin_wildcard(self._source)
             # Resend everything that the client had before.
             subscription.sent = dict.fromkeys(subscription.sent, _UNKNOWN)
-            subscription.dirty.update(dict.fromkeys(subscription.sent))
+            subscription.dirty.add_all(subscription.sent)
 
         names = [name for name in request.subscribe if name != WILDCARD]
         for name in names:
@@ -103,22 +103,22 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
             # client cannot tell whether it does, so resend the resource or report it as removed.
             if name in subscription.sent:
                 subscription.sent[name] = _UNKNOWN
-                subscription.dirty[name] = None
+                subscription.dirty.add(name)
 
     def _remember(self, subscription: _DeltaSubscription, versions: dict[str, str]) -> None:
         """Record the versions that a reconnecting client has, and mark them for a comparison."""
         # With a wildcard subscription to all services, accept every name for now. Checking
         # thousands of names is slow, so ``_compose`` does that in small steps.
-        lists_all = subscription.lists_all
-        if lists_all:
+        wants_all_clusters = subscription.wants_all_clusters
+        if wants_all_clusters:
             validate_name(max(versions, key=len, default=""))
-            subscription.count_unnamed(versions)  # Account for the memory of these names.
+            subscription.dirty.count_extra(versions)  # Account for the memory of these names.
 
         for name, version in versions.items():
-            if lists_all or name in subscription.names:
+            if wants_all_clusters or name in subscription.names:
                 is_storable = 0 < len(version) <= _VERSION_CHARS_MAX
                 subscription.sent[name] = version if is_storable else _UNKNOWN
-                subscription.dirty[name] = None
+                subscription.dirty.add(name)
 
     def _compose(self, subscription: _DeltaSubscription) -> Response | None:
         """Compare some dirty names with what the client has, and return any response to send."""
@@ -150,10 +150,10 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
                 # The client had this resource only through its wildcard subscription.
                 gone.append(name)
 
-        owes_empty_response = subscription.owes and not subscription.dirty
+        owes_empty_response = subscription.must_respond and not subscription.dirty
         if not (changed or gone or owes_empty_response):
             return None
 
-        subscription.owes = False
+        subscription.must_respond = False
         self._nonce += 1
         return Response(subscription.kind, str(self._nonce), changed, gone)

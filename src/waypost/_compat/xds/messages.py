@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from waypost._compat.xds.delta import DeltaRequest
+from waypost._compat.xds.dirty_names import NAMES_AT_ONCE
 from waypost._compat.xds.name_limits import validate_count
 from waypost._compat.xds.nodes import NAMESPACE_PREFIX
 from waypost._compat.xds.responses import Response
 from waypost._compat.xds.schema import encode, parse
 from waypost._compat.xds.sotw import SotwRequest
-from waypost._compat.xds.subscription import NAMES_AT_ONCE
 from waypost.errors import shortened
 from waypost.model import validate_namespace
 from waypost.model._limits import TEXT_CHARS_MAX

@@ -180,7 +180,7 @@ def assignments_of(
     """Encode the localities of a service, yielding wherever the caller may pause.
 
     ``calls`` only decides whether ring hash needs its own localities. The result does not include
-    these settings, because a large service's result stays in use after they have changed.
+    these settings, because it is cached and would otherwise keep them after they have changed.
     """
     usable = yield from localities_of(records, rule)
     endpoints = [endpoint for locality in usable for endpoint in locality.endpoints]

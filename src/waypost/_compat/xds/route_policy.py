@@ -1,6 +1,6 @@
 """Convert a service's call settings to the timeouts, retries and hash keys of its routes.
 
-If xDS cannot express a setting exactly, a route repeats fewer requests than the Python client.
+If xDS cannot express a setting exactly, a route errs toward fewer retries.
 
 See gRFC A31 (timeouts), A42 (hash keys) and A44 (retries), and Envoy's ``route_components.proto``.
 """
@@ -52,20 +52,23 @@ def envoy_routes(calls: CallSettings) -> list[Route]:
         timeout_ms = min(timeout_ms or calls.deadline_ms, calls.deadline_ms)
         attempts = min(attempts, calls.deadline_ms // timeout_ms)
 
-    # A request that is not idempotent is retried only if it has not reached an instance.
-    sent_once = _forwarding(calls, "reset-before-request", DEFAULT_MAX_ATTEMPTS, timeout_ms)
+    # A request that is not idempotent is retried only if it has not reached an instance. Such
+    # a retry is always safe, so the service's limit on attempts does not apply.
+    delivered_once = _forwarding(calls, "reset-before-request", DEFAULT_MAX_ATTEMPTS, timeout_ms)
     # An idempotent request is also retried after a reset, but never because of its HTTP status.
-    # Envoy's budget limits only concurrent retries, so each proxy with few open requests would
-    # triple its load on a service that responds with 503.
-    repeatable = _forwarding(calls, "reset", attempts, timeout_ms) if attempts > 1 else sent_once
+    # Envoy's budget limits only concurrent retries. If statuses were retried, each proxy with few
+    # open requests would triple its load on a service that responds with 503.
+    repeatable = (
+        _forwarding(calls, "reset", attempts, timeout_ms) if attempts > 1 else delivered_once
+    )
 
     routes = [Route(path, [_IS_GRPC], HTTP2, repeatable) for path in _grpc_matches(calls)]
-    routes.append(Route(_ANY_PATH, [_IS_GRPC], HTTP2, sent_once))
+    routes.append(Route(_ANY_PATH, [_IS_GRPC], HTTP2, delivered_once))
 
     routes.append(Route(_ANY_PATH, [_IS_IDEMPOTENT], HTTP1, repeatable))
     routes.append(Route(_ANY_PATH, [_HAS_IDEMPOTENCY_KEY], HTTP1, repeatable))
     routes += [Route(path, headers, HTTP1, repeatable) for path, headers in _http_matches(calls)]
-    routes.append(Route(_ANY_PATH, [], HTTP1, sent_once))
+    routes.append(Route(_ANY_PATH, [], HTTP1, delivered_once))
     return routes
 
 

@@ -82,6 +82,13 @@ class _Origin(NamedTuple):
     """The TLS connection that carries the stream, if the stream arrives through the ``Front``."""
 
 
+def _as_tunneled(context: Context) -> TunneledCall | None:
+    """Return the call if an agent has tunneled it, or None if it is a real gRPC call."""
+    # A ``TunneledCall`` only imitates a ``Context``, so type checkers consider the two unrelated.
+    call = cast("object", context)
+    return call if isinstance(call, TunneledCall) else None
+
+
 class XdsServer:
     """The xDS server of one node."""
 
@@ -109,7 +116,7 @@ class XdsServer:
         """The earliest time of the next dismissal. It is 0 while the node has a quorum."""
         self._is_stopping = False
 
-        node.on_tick.append(self._dismiss_if_cut_off)
+        node.on_tick.append(self._dismiss_without_quorum)
         registry.metrics.add(self.streams.metrics)
         # A draining instance waits in ``all_seen`` until the xDS clients have accepted the change.
         node.observers.watches.drains.relays.append(self.streams.all_seen)
@@ -246,7 +253,7 @@ class XdsServer:
     ) -> Generator[AdmittedClient]:
         """Authenticate a stream, and count it toward its principal's limit during the block."""
         metadata = metadata_of(context)
-        call = cast("object", context)
+        tunneled = _as_tunneled(context)
         host, is_exposed, front_client = self._origin_of(context, is_behind_front=is_behind_front)
         certificate = front_client.certificate if front_client is not None else b""
 
@@ -255,8 +262,9 @@ class XdsServer:
             tracker = self._registry.connection_tracker
             client_info = tracker.enter("xds", host, is_exposed=is_exposed)
             at_end.callback(client_info.leave)
-            if isinstance(call, TunneledCall):
-                call.client_info = client_info
+            if tunneled is not None:
+                tunneled.client_info = client_info
+            # ``sender_of`` returns "" if the headers show that a proxy has relayed the stream.
             client_info.is_relayed = not sender_of(client_info.address, metadata)
 
             token_hashes = self._certificates.token_hashes_of(certificate) if certificate else []
@@ -270,16 +278,16 @@ class XdsServer:
                 at_end.enter_context(front_client.carrying_stream())
             with share_of(identity_usage(principal), limit_name, STREAMS_MAX):
                 if self.mode == "open":
-                    principal = None
+                    principal = None  # In this mode, no grants restrict what a client sees.
                 ACCOUNT.set(client_info.account)
                 check_access = self._access_check_for(principal)
                 namespace = self._namespace_of(context, client_info)
                 yield AdmittedClient(principal, client_info, check_access, namespace)
 
     def _origin_of(self, context: Context, *, is_behind_front: bool) -> _Origin:
-        call = cast("object", context)
-        if isinstance(call, TunneledCall):
-            return _Origin(call.address, call.is_exposed)
+        tunneled = _as_tunneled(context)
+        if tunneled is not None:
+            return _Origin(tunneled.address, tunneled.is_exposed)
 
         if not is_behind_front:
             _, _, address = context.peer().partition(":")  # For example, "ipv4:10.0.0.1:5000".
@@ -294,9 +302,9 @@ class XdsServer:
 
     def _namespace_of(self, context: Context, client_info: ClientInfo) -> str:
         """Return the default namespace of an admitted stream, unless its client selects one."""
-        call = cast("object", context)
+        tunneled = _as_tunneled(context)
         token = sent_token(metadata_of(context))
-        agent = call.agent.default if isinstance(call, TunneledCall) else NO_AGENT
+        agent = NO_AGENT if tunneled is None else tunneled.agent.default
         return default_namespace(self._node.catalog.identities, client_info.principal, token, agent)
 
     # Ending the streams that must reconnect
@@ -324,12 +332,13 @@ class XdsServer:
 
         return check
 
-    def _dismiss_if_cut_off(self) -> None:
+    def _dismiss_without_quorum(self) -> None:
         """End the open streams if this node has no quorum, at most once in ``_DISMISS_NS``.
 
         Their clients would otherwise miss the changes that the other nodes commit.
         """
-        if not self._node.is_cut_off:
+        has_quorum = not self._node.is_cut_off
+        if has_quorum:
             self._next_dismissal_ns = 0
             return
 

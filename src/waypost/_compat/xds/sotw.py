@@ -11,8 +11,10 @@ changed names in the meantime.
 - A listener or cluster response contains all subscribed resources, and omitted resources are
   deleted. A route or endpoint response contains only the changed resources.
 
-A ``Subscription`` holds the state for one resource type: ``dirty`` has the names that may have
-changed, ``sent`` has what the client has received, and ``owes`` is True if a response is due.
+A ``Subscription`` holds the state for one resource type. ``dirty`` has the names that may have
+changed, ``sent`` has what the client has received, and ``must_respond`` is True if a response is
+due. The dirty names are handled in *steps*: ``due`` returns only the next few of them, and
+``refresh`` looks one up and removes it from ``dirty``.
 
 See "State of the World" in the xDS protocol specification.
 """
@@ -70,24 +72,31 @@ class SotwStream(XdsStream[_SotwSubscription]):
             subscription = _SotwSubscription(request.kind)
             self._subscriptions[request.kind] = subscription
             self._set_names(subscription, request.names)
-            subscription.inherit(request.names if request.version else ())
+            if request.version:
+                # The client has reconnected, and still has these resources from its earlier stream.
+                subscription.inherit(request.names)
             return None
 
+        # A request also acknowledges or rejects the response with its nonce.
         rejection = subscription.settle(request.nonce, request.error)
+        has_changed = self._set_names(subscription, request.names)
+
         if request.nonce:
             subscription.has_responded = True
-        has_changed = self._set_names(subscription, request.names)
-        starts_over = not request.nonce and (subscription.has_responded or not has_changed)
-        if starts_over:
-            self._begin_again(subscription)
+        else:
+            # A client has no nonce to send if it changes its names before the first response has
+            # arrived. Any other request without a nonce means that the client starts over.
+            is_early_change = has_changed and not subscription.has_responded
+            if not is_early_change:
+                self._begin_again(subscription)
         return rejection
 
     def _begin_again(self, subscription: _SotwSubscription) -> None:
         """Reset the subscription so that all of its resources are sent again."""
-        subscription.outstanding = None
+        subscription.outstanding = None  # Stop waiting for the ACK of the last response.
         subscription.sent.clear()
         subscription.touch_all(self._source)
-        subscription.owes = True
+        subscription.must_respond = True
 
     def _set_names(self, subscription: _SotwSubscription, names: tuple[str, ...]) -> bool:
         """Replace the subscribed names, and return True if that changed the subscription."""
@@ -95,62 +104,88 @@ class SotwStream(XdsStream[_SotwSubscription]):
             subscription.has_named = True
         is_implicit_wildcard = subscription.kind in FULL_STATE_KINDS and not subscription.has_named
         is_wildcard = WILDCARD in names or is_implicit_wildcard
-        was_wildcard = subscription.wildcard
+        was_wildcard = subscription.is_wildcard
 
         # Every ACK repeats the subscription, and this comparison is much faster than the rest.
         if is_wildcard == was_wildcard and names == tuple(subscription.names):
             return False
 
-        if is_wildcard and not was_wildcard:
-            subscription.begin_wildcard(self._source)
         wanted = dict.fromkeys(names)
         wanted.pop(WILDCARD, None)
         dropped = [name for name in subscription.names if name not in wanted]
         added = [name for name in wanted if name not in subscription.names]
 
+        # A wildcard begins before the names change and ends afterward. A resource that moves
+        # between the wildcard and the names is thus wanted throughout, and stays in ``sent``.
+        if is_wildcard and not was_wildcard:
+            subscription.begin_wildcard(self._source)
         subscription.drop(dropped)
-        # Recheck the dropped names, because the wildcard subscription may still include them.
         if is_wildcard:
-            subscription.dirty.update(dict.fromkeys(dropped))
+            subscription.dirty.add_all(dropped)  # Check whether the wildcard includes them.
         subscription.add(added)
         if not is_wildcard:
             subscription.end_wildcard()
+
         return bool(dropped or added) or is_wildcard != was_wildcard
 
     def _compose(self, subscription: _SotwSubscription) -> Response | None:
-        """Compare some dirty names with what the client has, and return any response to send."""
-        is_full_state = subscription.kind in FULL_STATE_KINDS
-        sent = subscription.sent
+        """Take one step, and return a response if one is complete."""
+        if subscription.kind in FULL_STATE_KINDS:
+            return self._compose_full_state(subscription)
+        return self._compose_changes(subscription)
+
+    def _compose_full_state(self, subscription: _SotwSubscription) -> Response | None:
+        """Take one step toward a response with all subscribed listeners or clusters."""
+        for name in subscription.due():
+            self._update_full_state(subscription, name)
+
+        # The client deletes the omitted resources, so wait until every name has been looked up.
+        if subscription.dirty or not subscription.must_respond:
+            return None
+        return self._respond(subscription, list(subscription.sent.values()))
+
+    def _update_full_state(self, subscription: _SotwSubscription, name: str) -> None:
+        """Look up one resource. If it has changed, update ``sent`` and require a response."""
+        resource = subscription.refresh(self._source, name)
+        previous = subscription.sent.get(name)
+        if resource is None:
+            if previous is not None:
+                del subscription.sent[name]
+                subscription.must_respond = True
+        elif _is_new_version(resource, previous):
+            if previous is not None:
+                subscription.note_replaced(name)  # Envoy needs a changed cluster's endpoints again.
+            subscription.sent[name] = resource
+            subscription.must_respond = True
+
+    def _compose_changes(self, subscription: _SotwSubscription) -> Response | None:
+        """Take one step, and return a response with the routes or endpoints that have changed."""
         changed: list[Resource] = []
         size = 0
-
         for name in subscription.due():
-            if size > RESPONSE_BYTES_MAX and not is_full_state:
+            if size > RESPONSE_BYTES_MAX:
                 break
             if subscription.withholds(self._source, name):
-                continue
+                continue  # This node lacks a remote site's endpoints, so the client keeps its own.
 
             resource = subscription.refresh(self._source, name)
-            before = sent.get(name)
-            if resource is None:
-                if before is not None and is_full_state:
-                    del sent[name]
-                    subscription.owes = True
-            elif before is None or before.version != resource.version:
-                if before is not None:
-                    subscription.note_replaced(name)
+            if resource is not None and _is_new_version(resource, subscription.sent.get(name)):
                 changed.append(resource)
                 size += len(resource.body)
-                # Only a full-state response repeats unchanged resources, so only it needs bodies.
-                sent[name] = resource if is_full_state else Resource(name, resource.version, b"")
-                subscription.owes = True
+                # Later responses do not repeat the resource, so only its version is stored.
+                subscription.sent[name] = Resource(name, resource.version, body=b"")
 
-        # A full-state response must wait for all steps, because it deletes the omitted resources.
-        needs_more_steps = bool(subscription.dirty) and (is_full_state or not changed)
-        if needs_more_steps or not subscription.owes:
-            return None
+        needs_empty_response = subscription.must_respond and not subscription.dirty
+        if changed or needs_empty_response:
+            return self._respond(subscription, changed)
+        return None
 
-        subscription.owes = False
+    def _respond(self, subscription: _SotwSubscription, resources: list[Resource]) -> Response:
+        """Return a response with a new nonce."""
+        subscription.must_respond = False
         self._nonce += 1
-        resources = list(sent.values()) if is_full_state else changed
         return Response(subscription.kind, str(self._nonce), resources)
+
+
+def _is_new_version(resource: Resource, previous: Resource | None) -> bool:
+    return previous is None or previous.version != resource.version

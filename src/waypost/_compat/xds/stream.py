@@ -6,7 +6,19 @@ variants interpret requests and build responses.
 
 A resource is *dirty* if it may have changed since it was last sent. Each call of ``take`` is one
 *step*, which looks up a limited number of dirty resources. The response that results is
-*outstanding* until the client accepts it (ACK) or rejects it (NACK).
+*outstanding* until the client accepts it (ACK) or rejects it (NACK). A subscription is *idle* if it
+has neither dirty resources nor an outstanding response.
+
+Envoy must never have a route to a cluster that it cannot use, so a change is sent in this order:
+
+1. The new and the changed clusters.
+2. Their endpoints. Envoy needs those of a changed (*replaced*) cluster again, even if they are the
+   same as before.
+3. The routes, once the client has acknowledged the new clusters.
+4. The removal of the clusters that the routes no longer use (*retired* clusters), once the client
+   has acknowledged the routes.
+
+The ``cluster_order`` of the CDS subscription records which of these actions are pending.
 """
 
 from abc import ABC, abstractmethod
@@ -78,49 +90,73 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
         If the result is None and ``due`` is not empty, call this method again.
         """
         clusters = self._subscriptions.get(CDS)
-        routes = self._subscriptions.get(RDS)
-
-        # Once the response with the changed clusters has been composed, ``owes`` is False, and
-        # their endpoints can follow.
-        if clusters and clusters.cluster_order.replaced and not clusters.owes:
+        if clusters:
             self._repeat_endpoints(clusters)
-        if clusters and clusters.is_idle:
-            clusters.cluster_order.delays_routes = False
+            self._release_routes(clusters)
 
         for kind in IN_ORDER:
             subscription = self._subscriptions.get(kind)
             if subscription is None or not self._may_send(subscription):
                 continue
 
-            if subscription.is_unsupported:
-                # An empty response would make Envoy delete its listeners without a warning.
-                subscription.owes = False
-            subscription.outstanding = self._compose(subscription)
-            subscription.check_receipts()
-            # The later types must wait until every dirty resource of this type has been looked up.
-            is_finished = subscription.end_step()
-            if not is_finished or subscription.outstanding is not None:
-                return subscription.outstanding
+            response = self._take_step(subscription)
+            is_finished = subscription.dirty.end_step()
+            if response is not None:
+                return response
+            if not is_finished:
+                return None  # The later types wait until this type has been looked up completely.
 
-        # The client has acknowledged its current routes, which use no retired cluster.
-        if clusters and (routes is None or routes.is_idle):
-            clusters.remove_retired()
+        if clusters:
+            self._remove_retired(clusters)
         return None
 
+    def _take_step(self, subscription: _SubscriptionT) -> Response | None:
+        """Look up some of a subscription's dirty resources, and return any resulting response."""
+        if subscription.is_unsupported:
+            # An empty response would make Envoy delete its listeners without a warning.
+            subscription.must_respond = False
+
+        response = self._compose(subscription)
+        subscription.outstanding = response
+        if response is None:
+            # A draining instance may be waiting to learn that the client is up to date.
+            subscription.receipts.confirm_accepted()
+        return response
+
     def _repeat_endpoints(self, clusters: _SubscriptionT) -> None:
-        """Schedule the endpoints of the changed clusters, after those clusters have been sent.
+        """Schedule the endpoints of the replaced clusters, after those clusters have been sent.
 
         Envoy holds back a changed cluster, and all later ones, until it gets the endpoints again.
         """
+        replaced = clusters.cluster_order.replaced
+        if not replaced:
+            return
+        if clusters.must_respond:
+            return  # The response with the replaced clusters has not been composed yet.
+
         endpoints = self.endpoints
         if endpoints is not None:
-            for name in clusters.cluster_order.replaced:
-                if endpoints.sent.pop(name, None) is not None:
-                    endpoints.dirty[name] = None
-        # A client that reconnects may not have subscribed to endpoints yet. It does so before it
-        # acknowledges the clusters, so keep the names until one of the two has happened.
-        if endpoints is not None or clusters.is_idle:
-            clusters.cluster_order.replaced.clear()
+            for name in replaced:
+                endpoints.resend(name)
+
+        # A client that reconnects subscribes to endpoints before it acknowledges the clusters.
+        may_subscribe_later = endpoints is None and not clusters.is_idle
+        if not may_subscribe_later:
+            replaced.clear()
+
+    def _release_routes(self, clusters: _SubscriptionT) -> None:
+        """Stop delaying the routes once the client has acknowledged all clusters."""
+        if clusters.is_idle:
+            clusters.cluster_order.delays_routes = False
+
+    def _remove_retired(self, clusters: _SubscriptionT) -> None:
+        """Schedule the removal of the retired clusters, once the routes have been acknowledged."""
+        routes = self._subscriptions.get(RDS)
+        if routes is None or routes.is_idle:
+            # The next step looks the clusters up, and removes those that no longer exist.
+            retired = clusters.cluster_order.retired
+            clusters.dirty.add_all(retired)
+            retired.clear()
 
     @abstractmethod
     def _compose(self, subscription: _SubscriptionT) -> Response | None:

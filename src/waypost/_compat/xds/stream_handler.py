@@ -2,9 +2,14 @@
 
 The protocol itself is in ``SotwStream`` (state of the world) or ``DeltaStream`` (incremental),
 which do no I/O. This module connects one of them to a gRPC call.
+
+When the call ends, the handler decides whether the client has *left* on purpose, or counts as *cut
+off*, for example by a network failure. A client that is cut off may still call the endpoints that
+it has, so a draining instance must not assume that this client has stopped using it.
 """
 
 import asyncio
+import enum
 import io
 import time
 from collections.abc import Callable
@@ -29,17 +34,30 @@ from waypost._server.runtime.scheduler import Priority
 from waypost.errors import WaypostError
 
 _UNANSWERED_S: Final = 5.0
-"""If a stream ends this long after a response without an ACK, its client is cut off.
+"""If a stream ends this long after a response without an ACK, its client counts as cut off.
 
 gRPC does not report whether the client has closed a stream, or has stopped responding to pings.
 """
 
 
-class StreamHandler:
-    """Serves one stream, with a reader and a writer that run concurrently.
+class _Ending(enum.Enum):
+    """The way in which a gRPC call has ended."""
 
-    The reader passes each request to ``stream``, and then wakes the writer. The writer sends the
-    responses that ``stream`` has ready. ``streams`` also wakes the writer when services change.
+    CLOSED_BY_CLIENT = enum.auto()
+    """The client has closed its side of the call."""
+    ENDED_BY_NODE = enum.auto()
+    """This node has ended the call with a ``WaypostError``."""
+    INTERRUPTED = enum.auto()
+    """The call was canceled, or has failed in another way."""
+
+
+class StreamHandler:
+    """Serves one gRPC call, with a reader and a writer that run concurrently.
+
+    ``context`` is the gRPC call, ``stream`` is its protocol state, and ``streams`` is the set of
+    all open streams on this node. The reader passes each request to ``stream``, and then wakes the
+    writer. The writer sends the responses that ``stream`` has ready. ``streams`` also wakes the
+    writer when services change.
     """
 
     def __init__(
@@ -58,7 +76,7 @@ class StreamHandler:
         self._view = view
         self.stream = stream
         self.consumer = consumer
-        self._streams = streams
+        self._all_streams = streams
         self._versions = versions
 
         self._written_s = 0.0
@@ -68,46 +86,54 @@ class StreamHandler:
         self._client_name = ""
         """The name that the client has given itself, or "" until a request contains one."""
         self._is_first_request = True
-        self._due = asyncio.Event()
+        self._wake_writer = asyncio.Event()
         """Set when the writer should check for pending responses."""
 
     def wake(self) -> None:
         """Wake the writer to check for pending responses."""
-        self._due.set()
+        self._wake_writer.set()
 
     def close(self) -> None:
         """Unregister the stream, and stop counting its subscriptions toward the client's limit."""
-        self._streams.end(self)
+        self._all_streams.end(self)
         if self._held_bytes:
             self._client.info.hold_more(WATCHED, -self._held_bytes)
 
     async def serve(self, is_cut_off: Callable[[], bool]) -> None:
         """Exchange messages, and then record whether the client has left or was cut off.
 
-        A client that was cut off may still call the endpoints that it has, so a draining instance
-        cannot rely on it. ``is_cut_off`` returns True if the server knows that this has happened.
+        ``is_cut_off`` returns True if the server knows that the client was cut off.
         """
-        # If a direct stream is canceled, assume that its client has left. An agent instead closes
-        # its side of the stream when the client leaves, so a tunneled stream counts as left only
-        # after ``_read`` has returned.
-        has_left = not isinstance(cast("object", self._context), TunneledCall)
+        ending = _Ending.INTERRUPTED
         try:
-            # Otherwise the first write sends the headers. If that write is canceled, grpcio sends
-            # them again and logs a traceback.
+            # Send the headers now, because the first write would otherwise send them. If that write
+            # were canceled, grpcio would send them again and log a traceback.
             await self._context.send_initial_metadata(())
             async with asyncio.TaskGroup() as group:
                 writing = group.create_task(self._write())
                 await self._read()
-                has_left = True
+                ending = _Ending.CLOSED_BY_CLIENT
                 writing.cancel()
         except* WaypostError:
-            has_left = False
+            ending = _Ending.ENDED_BY_NODE
             raise
         finally:
-            endpoints = self.stream.endpoints
-            waited_s = time.monotonic() - self._written_s
-            is_silent = bool(endpoints and endpoints.outstanding) and waited_s > _UNANSWERED_S
-            self.consumer.end(is_cut_off=not has_left or is_silent or is_cut_off())
+            self.consumer.end(is_cut_off=self._seems_cut_off(ending) or is_cut_off())
+
+    def _seems_cut_off(self, ending: _Ending) -> bool:
+        """Return True if the end of the call does not show that the client has left on purpose."""
+        if ending is _Ending.ENDED_BY_NODE:
+            return True
+
+        # A direct client may leave by canceling the call. An agent, which tunnels the calls of its
+        # clients, always closes its side of the call when a client leaves.
+        is_tunneled = isinstance(cast("object", self._context), TunneledCall)
+        if ending is _Ending.INTERRUPTED and is_tunneled:
+            return True
+
+        endpoints = self.stream.endpoints
+        awaits_ack = endpoints is not None and endpoints.outstanding is not None
+        return awaits_ack and time.monotonic() - self._written_s > _UNANSWERED_S
 
     async def _read(self) -> None:
         while True:
@@ -117,7 +143,7 @@ class StreamHandler:
             await pause(Priority.INPUT)
             await self._receive(data)
             del data  # An idle stream must not hold its last request, which can have megabytes.
-            self._due.set()
+            self._wake_writer.set()
 
     async def _receive(self, data: bytes) -> None:
         stream = self.stream
@@ -147,9 +173,9 @@ class StreamHandler:
         self.consumer.update(self._client_name)
 
         if rejection is not None:
-            self._streams.report_rejection(rejection, self._client_name)
+            self._all_streams.report_rejection(rejection, self._client_name)
         if stream.ignores(kind):
-            self._streams.warn_ignored(kind, self._client_name)
+            self._all_streams.warn_ignored(kind, self._client_name)
 
     def _select_namespace(self, namespace: str) -> None:
         """Apply the namespace that a request selects, but only if it is the stream's first.
@@ -173,17 +199,17 @@ class StreamHandler:
                 self.stream.touch_all()
                 self.consumer.reauthorize()
 
-            self._due.clear()
+            self._wake_writer.clear()
             while True:
                 response = await self._next_response()
                 if response is None:
                     break
                 await self._send(response)
-            await self._due.wait()
+            await self._wake_writer.wait()
 
     async def _send(self, response: Response) -> None:
         encode = encode_sotw if isinstance(self.stream, SotwStream) else encode_delta
-        self._streams.responses += 1
+        self._all_streams.responses += 1
         self._written_s = time.monotonic()
         size = sum(len(resource.body) for resource in response.resources)
         async with room_for(size, self._client.info):
@@ -194,33 +220,43 @@ class StreamHandler:
             await self._context.write(message.getvalue())
 
     async def _next_response(self) -> Response | None:
-        """Encode the pending resources in time slices, and return the next response."""
+        """Advance the stream by one step, and return the response if one is complete.
+
+        A step looks up only a few of the resources that may have changed, which ``stream.due``
+        lists. If more work remains, this method wakes the writer again.
+        """
         namespace = self._view.namespace
         await self._encode_due_resources(namespace)
         self._client.check_access()
 
-        # A large service may have changed while it was being encoded. Send the prepared state
-        # anyway, and mark the service as dirty again afterwards.
-        outdated: list[str] = []
-        for kind, name in self.stream.due():
-            full_name = full_resource(name, namespace)
-            if self._streams.cache.is_outdated(kind, full_name):
-                outdated.append(service_of(full_name))
-
+        outdated = self._outdated_services(namespace)
         response = self.stream.take()
+        # The step may have parsed newly subscribed names, which reveals their services.
         self.consumer.update(self._client_name)
-        if self.stream.touch(outdated) or self.stream.due():
-            self._due.set()
+
+        # The step has used the old state of the outdated services, so they need another one.
+        must_repeat = self.stream.touch(outdated)
+        if must_repeat or self.stream.due():
+            self._wake_writer.set()
         return response
 
     async def _encode_due_resources(self, namespace: str) -> None:
-        """Put the resources that are due into the cache, so that ``stream.take`` is quick."""
+        """Put the resources for the next step into the cache, so that ``stream.take`` is quick."""
         prepared: set[Kind] = set()
         # An ACK that arrives meanwhile can make the resources of another kind due.
         while True:
-            pending = [(kind, name) for kind, name in self.stream.due() if kind not in prepared]
-            if not pending:
+            unprepared = [(kind, name) for kind, name in self.stream.due() if kind not in prepared]
+            if not unprepared:
                 return
-            async for kind, name in cooperatively(pending):
+            async for kind, name in cooperatively(unprepared):
                 prepared.add(kind)
-                await self._streams.cache.prepare(kind, name, namespace)
+                await self._all_streams.cache.prepare(kind, name, namespace)
+
+    def _outdated_services(self, namespace: str) -> list[str]:
+        """Return the large services of the next step that changed while they were being encoded."""
+        outdated: list[str] = []
+        for kind, name in self.stream.due():
+            full_name = full_resource(name, namespace)
+            if self._all_streams.cache.is_outdated(kind, full_name):
+                outdated.append(service_of(full_name))
+        return outdated

@@ -198,9 +198,8 @@ class XdsStreams:
 
     def _claim_log_entry(self, kind: Kind, why: str) -> bool:
         """Return True if a problem is new and should be logged, and remember it in that case."""
-        if (kind, why) in self._logged_problems or len(
-            self._logged_problems
-        ) >= _LOGGED_PROBLEMS_MAX:
+        is_full = len(self._logged_problems) >= _LOGGED_PROBLEMS_MAX
+        if is_full or (kind, why) in self._logged_problems:
             return False
         self._logged_problems.add((kind, why))
         return True

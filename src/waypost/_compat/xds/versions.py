@@ -30,10 +30,10 @@ class Versions:
         """Wait until this node has reached the version that the client last received."""
         cluster, _, revision = version.rpartition(".")
         is_revision = revision.isdecimal() and len(revision) <= _REVISION_DIGITS_MAX
-        # Only wait in a multi-node cluster. A single node cannot lag behind a leader. If its
-        # revision is lower than the client's revision, the node has lost its data and would never
-        # catch up.
-        if cluster == self._node.cluster and is_revision and self._node.native_addresses:
+        # A single node cannot lag behind a leader. If its revision is lower than the client's
+        # revision, the node has lost its data and would never catch up.
+        is_multi_node = bool(self._node.native_addresses)
+        if cluster == self._node.cluster and is_revision and is_multi_node:
             await self._reads.make_fresh(Resolve("", min_revision=int(revision)))
 
     async def wait_for_latest(self) -> None:

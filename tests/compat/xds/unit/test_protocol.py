@@ -6,11 +6,11 @@ from hypothesis import strategies as st
 
 from tests.compat.xds.unit.fakes import KINDS, Client, FakeResources
 from waypost._compat.xds.delta import DeltaStream
+from waypost._compat.xds.dirty_names import NAMES_AT_ONCE
 from waypost._compat.xds.name_limits import NAMES_MAX
 from waypost._compat.xds.resources import CDS, EDS, LDS, RDS
 from waypost._compat.xds.responses import RESPONSE_BYTES_MAX
 from waypost._compat.xds.sotw import SotwStream
-from waypost._compat.xds.subscription import NAMES_AT_ONCE
 from waypost.errors import Overloaded
 
 pytestmark = pytest.mark.slow
@@ -284,7 +284,7 @@ def test_client_converges_under_any_interleaving(
     protocol: Protocol, names_per_step: int, wildcard: bool, steps: list[tuple[str, ...]]
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("waypost._compat.xds.subscription.NAMES_AT_ONCE", names_per_step)
+        patch.setattr("waypost._compat.xds.dirty_names.NAMES_AT_ONCE", names_per_step)
         check_convergence(client_of(protocol, "a"), wildcard, steps)
 
 

@@ -15,6 +15,7 @@ from google.rpc import status_pb2
 
 from tests.compat.xds.unit.records import record
 from waypost._compat.xds.delta import DeltaRequest
+from waypost._compat.xds.dirty_names import NAMES_AT_ONCE
 from waypost._compat.xds.messages import decode_delta, decode_sotw, encode_delta, encode_sotw
 from waypost._compat.xds.resources import (
     CDS,
@@ -27,7 +28,6 @@ from waypost._compat.xds.resources import (
 )
 from waypost._compat.xds.responses import Response
 from waypost._compat.xds.sotw import SotwRequest
-from waypost._compat.xds.subscription import NAMES_AT_ONCE
 from waypost._server.runtime.chunking import at_once
 from waypost.errors import Invalid
 
