@@ -36,7 +36,7 @@ from simulator.trace import Trace
 from simulator.violation import Violation
 from simulator.watchers import WATCHED, WATCHERS_EVERY, SimulatedWatcher
 from waypost._consensus.core.contract import FOREVER, KIND_BATCH, KIND_SEAL, Index, Nid, Ns
-from waypost._consensus.core.election_timeout import LONGEST
+from waypost._consensus.core.election_timeout import TIMEOUT_FACTOR_MAX
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.core.settings import Settings
 from waypost._consensus.epochs.member import MemberStatus
@@ -50,8 +50,8 @@ ELECTION: Ns = 150 * MS
 """The minimum election timeout. The other simulated delays are chosen relative to it."""
 # Deadlines for electing a leader and for converging after the faults stop. Election timeouts may
 # have grown during the faults, and a candidate waits up to twice its timeout.
-LEADER_WITHIN: Ns = 4 * LONGEST * ELECTION
-CONVERGED_WITHIN: Ns = 6 * LONGEST * ELECTION
+LEADER_WITHIN: Ns = 4 * TIMEOUT_FACTOR_MAX * ELECTION
+CONVERGED_WITHIN: Ns = 6 * TIMEOUT_FACTOR_MAX * ELECTION
 SLOW_SYNCS = 20
 """How many syncs of a slow disk are added to those deadlines.
 

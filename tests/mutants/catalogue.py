@@ -37,18 +37,18 @@ MUTANTS: tuple[Mutant, ...] = (
         "2",
         "stale-append-truncates-the-log",
         _C + "merge",
-        "    if first > end:\n        return end\n",
-        "    if first > end:\n        if end < log.last and end > state.commit:\n"
-        "            log.truncate(end + 1)\n            state.journal.rewrite(end + 1)\n"
-        "        return end\n",
+        "    if first_new > last:\n        return last\n",
+        "    if first_new > last:\n        if last < log.last and last > state.commit:\n"
+        "            log.truncate(last + 1)\n            state.journal.rewrite(last + 1)\n"
+        "        return last\n",
         ("walk",),
     ),
     Mutant(
         "3",
         "merge-reads-a-compacted-entry",
         _C + "merge",
-        "range(max(first, last_skipped + 1), end)",
-        "range(first, end)",
+        "range(max(first, last_skipped + 1), after_last)",
+        "range(first, after_last)",
         ("walk",),
     ),
     Mutant(
@@ -134,8 +134,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "12",
         "snapshot-keeps-a-conflicting-log",
         _C + "member_state",
-        "        if is_same:\n            if snap.index",
-        "        if is_same or snap.index <= log.last:\n            if snap.index",
+        "        if has_last_entry:\n            if snap.index",
+        "        if has_last_entry or snap.index <= log.last:\n            if snap.index",
     ),
     Mutant(
         "13",
@@ -239,8 +239,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "27",
         "promise-to-another-ballot-counts",
         _C + "campaign",
-        "if promise.ballot != self.ballot or promise.pre != self.is_pre or not promise.ok:",
-        "if not promise.ok:",
+        "return promise.ok and promise.ballot == self.ballot and promise.pre == self.is_pre",
+        "return promise.ok",
     ),
     Mutant(
         "28",
@@ -267,7 +267,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "29",
         "paxos-synchronises-before-the-base",
         _C + "paxos",
-        "if not follower.is_synchronised and follower.verified >= message.base:",
+        "if not follower.is_synchronised and follower.verified >= inherited_last:",
         "if not follower.is_synchronised:",
     ),
     Mutant(
@@ -303,14 +303,14 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "30",
         "leader-with-a-stalled-disk-stays",
-        _C + "leader",
+        _C + "transfer",
         "if stalled > 2 * election:",
         "if stalled > 2000 * election:",
     ),
     Mutant(
         "30",
         "slow-leader-resigns-although-no-disk-is-faster",
-        _C + "leader",
+        _C + "transfer",
         "if stalled > 2 * election:",
         "if stalled > 5 * election // 2:\n            return False\n        if False:",
         ("tests/system/simulator/test_slow_disks.py", "simulate"),
@@ -399,7 +399,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "        else:\n"
         "            self._rounds.read(requester, request_id, state.commit)\n"
         "\n"
-        "    def serve(self) -> None:\n"
+        "    def serve_reads(self) -> None:\n"
         '        """Respond to the reads that a quorum has confirmed."""\n'
         "        if self._state.sealed:\n"
         "            self.fail_reads()\n"
@@ -409,7 +409,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "        else:\n"
         "            self._rounds.read(requester, request_id, state.commit)\n"
         "\n"
-        "    def serve(self) -> None:\n"
+        "    def serve_reads(self) -> None:\n"
         '        """Respond to the reads that a quorum has confirmed."""\n',
     ),
     # Disks
@@ -454,8 +454,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "G1",
         "ack-before-its-promise-is-durable",
         _C + "follower",
-        "is_promising = not journal.hard_state_is_durable",
-        "is_promising = False",
+        "is_promise_pending = not journal.hard_state_is_durable",
+        "is_promise_pending = False",
     ),
     Mutant(
         "47",
@@ -475,15 +475,15 @@ MUTANTS: tuple[Mutant, ...] = (
         "50",
         "log-shorter-than-its-commit-is-trusted",
         _C + "member_state",
-        "            self.journal.distrust()\n",
+        "            self.journal.mark_suspect()\n",
         "            pass\n",
     ),
     Mutant(
         "52",
         "corrupt-entry-is-acknowledged",
         _C + "member_state",
-        "durable = min(self.journal.durable, self.log.first_fault - 1)",
-        "durable = self.journal.durable",
+        "min(self.journal.durable, self.log.first_fault - 1, ",
+        "min(self.journal.durable, ",
     ),
     # Clients
     Mutant(
@@ -754,8 +754,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "50",
         "restored-follower-does-not-notice-its-loss",
         _C + "roles",
-        "<= message.acked and not self._is_damaged:",
-        "< 0:",
+        "if has_lost_entries and not self._is_damaged:",
+        "if False:",
         ("scripts",),
     ),
     Mutant(
@@ -770,7 +770,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "L2",
         "providers-of-a-lost-node-are-evicted-together",
         "waypost._server.registry.sessions.lost_nodes",
-        "self._report(session, attachment, silent_ms)",
+        "self._build_report(session, attachment, silent_ms)",
         "Expire(session, attachment)",
         ("simulate",),
     ),

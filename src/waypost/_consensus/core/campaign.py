@@ -30,9 +30,9 @@ class Campaign:
         self.overdue: Campaign | None = None
         """The election that timed out before this pre-vote. Late promises can still win it."""
 
-    def take(self, src: Nid, promise: Promise) -> bool:
-        """Record a vote. Return False if the vote was denied or belongs to a different election."""
-        if promise.ballot != self.ballot or promise.pre != self.is_pre or not promise.ok:
-            return False
+    def is_granted_by(self, promise: Promise) -> bool:
+        """Return True if the response grants a vote, and belongs to this election."""
+        return promise.ok and promise.ballot == self.ballot and promise.pre == self.is_pre
+
+    def add_vote(self, src: Nid, promise: Promise) -> None:
         self.promises.setdefault(src, promise)
-        return True

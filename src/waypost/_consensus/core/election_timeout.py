@@ -3,8 +3,8 @@
 A fixed timeout T causes needless elections if processes regularly wait longer than T for the CPU or
 the network, and each election costs the availability that a short timeout was meant to provide.
 Each member therefore tracks the longest recent pause and waits ``PAUSE_FACTOR`` times as long,
-clamped to between T and ``LONGEST`` * T. Compare the φ accrual detector (Hayashibara et al., SRDS
-2004), which treats a silence as suspicious if it is longer than previous silences.
+clamped to between T and ``TIMEOUT_FACTOR_MAX`` * T. Compare the φ accrual detector (Hayashibara et
+al., SRDS 2004), which treats a silence as suspicious if it is longer than previous silences.
 
 If the leader's process has exited, it is replaced without waiting for the timeout. See
 ``Roles.peer_ended``.
@@ -19,12 +19,12 @@ PAUSE_FACTOR: Final = 3
 
 The factor leaves a safety margin, so that a somewhat longer pause does not trigger an election.
 """
-LONGEST: Final = 5
+TIMEOUT_FACTOR_MAX: Final = 5
 """The maximum election timeout, as a multiple of the configured timeout.
 
 Without this cap, a series of long pauses could delay failover indefinitely.
 """
-SAMPLES_MAX: Final = 64
+PAUSE_MEMORY_TIMEOUTS: Final = 64
 """How long a pause is remembered, as a multiple of the configured election timeout.
 
 The period is long so that the election timeout does not shrink again between occasional pauses.
@@ -44,7 +44,7 @@ class ElectionTimeout:
         """
         self._election = election
         self._planned = planned
-        # The longest pauses of the current and the previous period of SAMPLES_MAX timeouts.
+        # The longest pauses of the current and the previous period (see PAUSE_MEMORY_TIMEOUTS).
         self._worst: Ns = 0
         self._previous_worst: Ns = 0
         self._period_end: Ns = 0
@@ -53,17 +53,19 @@ class ElectionTimeout:
 
     def note_pause(self, silence: Ns, now: Ns) -> None:
         """Record that a message arrived after a gap of ``silence`` nanoseconds."""
-        if silence > LONGEST * self._election:
+        if silence > TIMEOUT_FACTOR_MAX * self._election:
             return  # Ignore the gap, because it indicates an outage rather than a pause.
 
         silence -= self._planned
         if now >= self._period_end:
             self._previous_worst = self._worst
             self._worst = 0
-            self._period_end = now + SAMPLES_MAX * self._election
+            self._period_end = now + PAUSE_MEMORY_TIMEOUTS * self._election
         elif silence <= self._worst:
             return
 
         self._worst = max(self._worst, silence)
         worst = max(self._worst, self._previous_worst)
-        self.limit = min(max(self._election, PAUSE_FACTOR * worst), LONGEST * self._election)
+        self.limit = min(
+            max(self._election, PAUSE_FACTOR * worst), TIMEOUT_FACTOR_MAX * self._election
+        )

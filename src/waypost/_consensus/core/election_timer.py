@@ -75,7 +75,9 @@ class ElectionTimer:
         """True while an election must wait for this member's disk, or probably for a peer's."""
         state = self._state
         return (
-            self.is_disk_stalled or state.is_promising_slowly or state.now < self._peers_write_until
+            self.is_disk_stalled
+            or state.is_promise_write_slow
+            or state.now < self._peers_write_until
         )
 
     def wait_for_peer_disks(self) -> None:

@@ -201,9 +201,11 @@ class ExternalCore:
                 self._ballot, ok=True, match=self._durable, held=self._log.last, round=0, sent=now
             )
             self._send += [(nid, ack) for nid in self._others]
-            if self._log.last < self._first and not self._requests.opening_number:
-                # The epoch's first entry is still missing. Report the status again, which prompts
-                # the caller to propose that entry again.
+            is_epoch_empty = self._log.last < self._first
+            is_first_entry_requested = bool(self._requests.opening_number)
+            if is_epoch_empty and not is_first_entry_requested:
+                # Report the status again, which prompts ``epochs.handover`` to propose the epoch's
+                # first entry again.
                 self._status_is_due = True
 
         self._requests.refuse_expired(now)
@@ -291,7 +293,7 @@ class ExternalCore:
 
         if log.last > log.base:
             self._truncate_from = min(self._truncate_from or FOREVER, log.base + 1)
-        log.restart(snap)
+        log.reset_to(snap)
         self._unwritten.clear()
         self._snap = snap
         self._unwritten_snap = snap

@@ -8,10 +8,13 @@ An ack is sent only when it carries new information, which for most appends is a
 durable. If an ack is lost, the next heartbeat triggers another. The methods only mark an ack
 as *due*, and ``flush`` sends it. A due ack waits until the verified entries are on disk, unless it
 is also *urgent*, as is the response to a heartbeat or the rejection of an append.
+
+An ack normally counts toward the leader's quorum, and thereby promises not to follow an older
+leader. That promise must first be on disk, as part of the journal's *hard state*.
 """
 
 from waypost._consensus.core.contract import RequestId
-from waypost._consensus.core.election_timeout import LONGEST
+from waypost._consensus.core.election_timeout import TIMEOUT_FACTOR_MAX
 from waypost._consensus.core.entry import NO_BALLOT, Ballot, Index, Nid, Ns
 from waypost._consensus.core.member_state import MemberState
 from waypost._consensus.core.messages import Ack, Append, Read, ReadAt
@@ -23,17 +26,17 @@ class Follower:
 
     __slots__ = (
         "_acked",
+        "_has_rejected",
         "_hint",
         "_is_ack_due",
         "_is_ack_urgent",
-        "_is_probed",
         "_round",
         "_state",
         "ballot",
         "is_synchronised",
         "last_contact",
         "leader",
-        "leader_is_connected",
+        "leader_can_commit",
         "pending_reads",
         "verified",
     )
@@ -44,8 +47,8 @@ class Follower:
         self.leader = leader
         self.last_contact: Ns = state.now
         """The time at which the last ``Append`` message from the leader arrived."""
-        self.leader_is_connected = True
-        """False if the leader has reported that it lacks a quorum, or has probably exited."""
+        self.leader_can_commit = True
+        """True until the leader reports that it lacks a quorum, or has probably exited."""
         self.is_synchronised = False
         """True if this follower may acknowledge entries.
 
@@ -62,7 +65,7 @@ class Follower:
         self._acked: Index = 0  # The match index in the last ack.
         self._is_ack_due = False
         self._is_ack_urgent = False  # If True, the ack does not wait for disk writes.
-        self._is_probed = False  # True while the leader is searching for a common entry.
+        self._has_rejected = False  # True from a rejected append until the next matching one.
         self._hint: Index | None = None
         """The index from which the leader should retry, or None if no rejection is pending."""
 
@@ -80,35 +83,43 @@ class Follower:
                 self._round = message.round
                 self._is_ack_due = True
                 self._is_ack_urgent = True
-            self.leader_is_connected = message.connected
+            self.leader_can_commit = message.connected
 
         if message.frames:
             self._is_ack_due = True
 
-        # The leader sent this message after it had received the ack whose send time is ``echo``. A
-        # quorum had confirmed the leader ``age`` before it sent the message. ``confirmed_at`` is
-        # thus a lower bound for that confirmation, on this node's clock.
+        # Work out how fresh the leader's commit index is, although the two nodes share no clock:
+        # 1. This node sent an ack with its own time, which the leader returns as ``echo``.
+        # 2. The leader sent this message later. By then, ``age`` had passed since the start of the
+        #    last heartbeat round that a quorum confirmed.
+        # On this node's clock, that round therefore began no earlier than ``echo - age``.
         if message.echo:
             confirmed_at = state.time_of_echo(message.echo) - message.age
             if confirmed_at > 0:
                 state.freshness.offer(confirmed_at, message.commit)
 
-    def accept(self, end: Index) -> None:
+    def note_match(self, end: Index) -> None:
         """Record that the log matches the leader's log up to ``end``."""
         self._hint = None
-        if end > self.verified or self._is_probed:
+        # After a rejection, the leader sends only probes until an ack reports a match. That ack is
+        # therefore needed even if no further entries have been verified.
+        if end > self.verified or self._has_rejected:
             self._is_ack_due = True
-        self._is_probed = False
+        self._has_rejected = False
         self.verified = max(self.verified, end)
 
-    def reject(self, prev: Index, ballot: Ballot) -> None:
-        """Reject an ``Append`` message because the local log does not match at index ``prev``.
+    def reject(self, prev: Index, prev_ballot: Ballot) -> None:
+        """Reject an append, because the log lacks the leader's entry at ``prev``.
 
-        The rejection includes an earlier index from which the leader can retry.
+        ``prev_ballot`` is the ballot of that entry. The rejection includes an earlier index from
+        which the leader can retry.
         """
         state = self._state
-        self._hint = max(state.log.hint(prev, ballot), min(state.commit, prev))
-        self._is_probed = True
+        possible_match = state.log.hint(prev, prev_ballot)
+        # Committed entries always match, so the leader never has to go back beyond them.
+        certain_match = min(state.commit, prev)
+        self._hint = max(possible_match, certain_match)
+        self._has_rejected = True
         self._is_ack_due = True
         self._is_ack_urgent = True
 
@@ -155,14 +166,16 @@ class Follower:
             return
 
         state = self._state
-        # By sending an ack, this node promises not to follow an older leader. The promise must
-        # survive a crash, so send the ack only after the hard state has been written to disk. If
-        # the disk is slow, send acks that promise nothing, so that the leader keeps waiting.
         if self._is_ack_due:
             journal = state.journal
-            may_ack = journal.hard_state_is_durable or (
-                state.is_promising_slowly and not journal.suspect
-            )
+            if journal.hard_state_is_durable:
+                may_ack = True
+            else:
+                # The promise is not on disk yet. If the disk is slow, send an ack that only shows
+                # that this node is reachable, so that the leader does not step down. A node whose
+                # disk may have lost data (``suspect``) must not support the leader even that much.
+                may_ack = state.is_promise_write_slow and not journal.suspect
+
             if may_ack and (self._is_ack_urgent or state.durable >= self.verified):
                 self._is_ack_due = False
                 self._is_ack_urgent = False
@@ -170,7 +183,7 @@ class Follower:
 
         # Request a read index if one is needed (``number`` is 0 otherwise). The deadline is long,
         # because the response takes two round trips, which can exceed an election timeout.
-        number = self.pending_reads.next(state.now + LONGEST * state.settings.election)
+        number = self.pending_reads.next(state.now + TIMEOUT_FACTOR_MAX * state.settings.election)
         if number:
             state.send(self.leader, Read(self.ballot, number))
 
@@ -183,8 +196,8 @@ class Follower:
         # A node must not count toward a quorum if its disk may have lost data (``suspect``) or its
         # promise is not on disk yet. It then reports zero for its match index and heartbeat round.
         journal = state.journal
-        is_promising = not journal.hard_state_is_durable
-        is_voter = not journal.suspect and not is_promising
+        is_promise_pending = not journal.hard_state_is_durable
+        is_voter = not journal.suspect and not is_promise_pending
         self._acked = self.match if is_voter else 0
 
         return Ack(
@@ -197,7 +210,7 @@ class Follower:
             hint_ballot=self._ballot_at(hint) if hint else NO_BALLOT,
             sent=state.echo_of(state.now),
             disk=journal.latency(state.now),
-            promising=is_promising,
+            promising=is_promise_pending,
         )
 
     def _ballot_at(self, hint: Index) -> Ballot:

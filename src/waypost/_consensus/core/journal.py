@@ -44,10 +44,10 @@ class Journal:
     __slots__ = (
         "_hard_state_is_due",
         "_held",
-        "_is_restarted",
         "_log",
         "_pending",
         "_snap",
+        "_snap_replaces_log",
         "_truncate",
         "_written",
         "accepted",
@@ -83,7 +83,7 @@ class Journal:
         # The changes for the next write. It also includes the log's entries after ``_written``.
         self._truncate: Index | None = None
         self._snap: SnapshotMeta | None = None
-        self._is_restarted = False  # True if _snap replaces the whole log.
+        self._snap_replaces_log = False
         self._hard_state_is_due = False
 
         self._pending: deque[_PendingWrite] = deque()
@@ -130,12 +130,12 @@ class Journal:
         self.accepted = ballot
         self.note_hard_state()
 
-    def trust(self) -> None:
+    def clear_suspect(self) -> None:
         """Mark the disk as reliable again, after any lost data has been recovered from peers."""
         self.suspect = False
         self.note_hard_state()
 
-    def distrust(self) -> None:
+    def mark_suspect(self) -> None:
         """Mark the disk as suspect, because it may have lost data that other members rely on."""
         self.suspect = True
         self.note_hard_state()
@@ -150,9 +150,9 @@ class Journal:
         if index <= self._written:
             self._truncate = min(index, self._truncate or index)
             self._written = index - 1
-        self.doubt(index)
+        self.mark_not_durable(index)
 
-    def doubt(self, index: Index) -> None:
+    def mark_not_durable(self, index: Index) -> None:
         """Stop treating the entries from ``index`` onward as durable.
 
         The entries become durable again only through a write that starts after this call.
@@ -163,17 +163,20 @@ class Journal:
             for write in self._pending
         )
 
-    def mark(self, snap: SnapshotMeta) -> None:
+    def record_snapshot(self, snap: SnapshotMeta) -> None:
         """Record a durable snapshot in the next write."""
         assert snap.index <= self._written, "A snapshot must not cover unwritten entries."
         self._snap = snap
 
-    def restart(self, snap: SnapshotMeta, after: Index) -> None:
-        """Replace the log with ``snap``, and truncate the on-disk log after index ``after``."""
-        self.rewrite(after + 1)
+    def replace_log(self, snap: SnapshotMeta, *, commit: Index) -> None:
+        """Replace the whole log with ``snap``.
+
+        The entries on disk after ``commit`` may conflict with the snapshot, so they are truncated.
+        """
+        self.rewrite(commit + 1)
         self._written = snap.index
         self._snap = snap
-        self._is_restarted = True
+        self._snap_replaces_log = True
 
     def hold(self, dst: Nid, message: Message) -> None:
         """Delay sending ``message`` until all changes recorded so far have been written to disk."""
@@ -197,7 +200,7 @@ class Journal:
         log = self._log
         # Within one write, the entries are stored before the snapshot. A snapshot that replaces the
         # whole log would discard those entries, so defer them to the next write.
-        last = self._written if self._is_restarted else log.last
+        last = self._written if self._snap_replaces_log else log.last
         entries = tuple(log.between(self._written + 1, last)) if last > self._written else ()
 
         hard = None
@@ -209,7 +212,7 @@ class Journal:
         self._pending.append(_PendingWrite(self.seq, last, now))
         self._truncate = None
         self._snap = None
-        self._is_restarted = False
+        self._snap_replaces_log = False
         self._hard_state_is_due = False
         return write
 

@@ -8,6 +8,11 @@ Heartbeats are numbered in *rounds*, and a round is *confirmed* once a quorum ha
 That proves that this node was still the leader, so it may serve the reads that arrived before the
 round began. A *probe* is an append that searches for the last entry that two logs share.
 
+A confirmed round also shows that the leader's data was up to date when the round began. The leader
+records that time in ``state.freshness``, and passes it on in each append, so that every member can
+tell how stale its data may be. The members share no clock, so an append states the ``age`` of the
+round, and returns the timestamp of the follower's latest ack (``echo``) as a point of reference.
+
 Raft and Multi-Paxos share this code. A new ``Leader`` is created for each ballot (term), so no
 state carries over from an earlier leadership.
 """
@@ -15,10 +20,11 @@ state carries over from an earlier leadership.
 from waypost._consensus.core.contract import RequestId
 from waypost._consensus.core.entry import Ballot, Index, Nid, Ns
 from waypost._consensus.core.member_state import MemberState
-from waypost._consensus.core.messages import Ack, Append, Handoff, LogHello, LogHelloAck, ReadAt
+from waypost._consensus.core.messages import Ack, Append, LogHello, LogHelloAck, ReadAt
 from waypost._consensus.core.progress import Progress
 from waypost._consensus.core.quorum import reached
 from waypost._consensus.core.reads import ReadRounds
+from waypost._consensus.core.transfer import LeadershipTransfer
 
 _PROBE_BYTES_MAX = 16 << 10
 """The maximum total size of the entries in a probe.
@@ -33,71 +39,57 @@ _SNAPSHOT_TIMEOUT = 4
 The peer needs time to install the snapshot, and resending a snapshot is expensive, so the wait is
 long.
 """
-_FULL_DISK_RETRY = 20
-"""How often a leader with a full disk tries to hand over, as a multiple of the election timeout.
-
-Proposals are rejected during each attempt, so attempts are rare.
-"""
-_FASTER_DISK = 4
-"""How many times faster a peer's disk must be before it takes over from a slow leader.
-
-On equal disks, one write can take three times as long as another, because it may wait for the
-previous sync and start a new log segment.
-"""
 
 
 class Leader:
     """The state of a leader during one ballot."""
 
     __slots__ = (
-        "_base",
         "_confirmed_when",
         "_counts_from",
-        "_has_sent_handoff",
+        "_inherited_last",
         "_peers",
         "_rounds",
         "_state",
         "_was_connected",
         "ballot",
-        "barrier",
         "next_heartbeat",
-        "retry_space",
-        "target",
-        "target_until",
+        "read_barrier",
+        "transfer",
     )
 
     def __init__(
-        self, state: MemberState, ballot: Ballot, *, barrier: Index, base: Index, counts_from: Index
+        self,
+        state: MemberState,
+        ballot: Ballot,
+        *,
+        inherited_last: Index,
+        read_barrier: Index,
+        counts_from: Index,
     ) -> None:
-        """Start leading in ``ballot``.
-
-        ``base`` is the last index of the log that the leader took over. ``counts_from`` is the
-        lowest index that may be committed by counting acks. Raft (section 5.4.2) allows this only
-        for entries of the leader's own term.
-        """
         now = state.now
         self._state = state
-        self._confirmed_when = now  # The time at which the last round was confirmed.
         self.ballot = ballot
-        self.barrier = barrier
-        """The lowest log index at which this leader may serve a read.
+
+        self._inherited_last = inherited_last
+        """The last index of the log at the time when this node became the leader."""
+        self.read_barrier = read_barrier
+        """The index that must be committed before this leader may serve a read.
 
         Every entry that an earlier leader may have committed is at or below this index.
         """
-        self._base = base
         self._counts_from = counts_from
-        self._peers = {nid: Progress(nid, base + 1, now) for nid in state.peers}
+        """The lowest index that may be committed by counting acks.
+
+        Raft (section 5.4.2) allows this only for entries of the leader's own term.
+        """
+
+        self._peers = {nid: Progress(nid, inherited_last + 1, now) for nid in state.peers}
+        self.transfer = LeadershipTransfer(state, ballot, self._peers)
         self._rounds = ReadRounds()
+        self._confirmed_when = now  # The time at which the last round was confirmed.
         self.next_heartbeat: Ns = now + state.settings.heartbeat
         self._was_connected = True  # The value of is_connected at the last flush.
-
-        self.target: Nid = 0
-        """The target of the current leadership transfer, or 0 if no transfer is in progress."""
-        self.target_until: Ns = 0
-        """The time at which the leader abandons the transfer."""
-        self._has_sent_handoff = False  # True if a Handoff was sent since the last heartbeat.
-        self.retry_space: Ns = 0
-        """The earliest time at which a leader with a full disk retries the leadership transfer."""
 
         self._begin_round()
 
@@ -132,14 +124,18 @@ class Leader:
         return index if index >= self._counts_from else 0
 
     def on_ack(self, src: Nid, ack: Ack) -> bool:
-        """Handle an ack for the current ballot. Return True if the peer's match index advanced."""
+        """Handle an ack for the current ballot. Return True if the peer's match index advanced.
+
+        The peer's log matches the leader's log up to ``ack.held`` in memory, and up to
+        ``ack.match`` on disk.
+        """
         peer = self._peers[src]
         previous_match = peer.match
-        peer.echo = ack.sent
-        peer.disk = ack.disk
+        peer.echo = ack.sent  # The peer's timestamp, which the next append returns.
+        peer.disk_latency = ack.disk
 
-        # An ack without a round shows no contact that counts, unless the peer is only waiting for
-        # its promise to reach the disk.
+        # An ack counts as contact if it acknowledges a round, or if the peer is still writing its
+        # promise to disk. A peer that is recovering lost data reports neither.
         if ack.round or ack.promising:
             peer.last_contact = self._state.now
             if ack.round > peer.acked_round:
@@ -147,7 +143,7 @@ class Leader:
                 if ack.round > self._rounds.confirmed:
                     self._confirm()
 
-        if peer.snapshot:
+        if peer.snapshot_index:
             # Keep waiting for the snapshot while the peer still needs compacted entries.
             if max(ack.match, ack.held) < self._state.log.base:
                 return False
@@ -174,8 +170,8 @@ class Leader:
         # instead of retrying in a tight loop.
         peer.is_paused = peer.next >= refused_next
 
-    def forget(self, src: Nid, hello: LogHello) -> None:
-        """Reset the replication progress of a peer that may have lost data.
+    def on_hello(self, src: Nid, hello: LogHello) -> None:
+        """Reply to a peer that may have lost data, and reset its replication progress.
 
         The reply contains the leader's last log index. The peer must catch up to that index before
         it may vote again.
@@ -189,7 +185,7 @@ class Leader:
         peer = self._peers[src]
         index = min(index, self._state.log.last + 1)
         peer.match = min(peer.match, index - 1)
-        if not peer.snapshot:
+        if not peer.snapshot_index:
             peer.probe(index)
 
     # Timers
@@ -204,9 +200,8 @@ class Leader:
         self.next_heartbeat = now + state.settings.heartbeat
         for peer in self._peers.values():
             peer.is_paused = False
-            # Give up on a snapshot that was not acknowledged in time. ``resume`` is 0 while the
-            # snapshot is still being sent.
-            if peer.snapshot and 0 < peer.resume <= now:
+            # Give up on a snapshot that was not acknowledged in time.
+            if peer.snapshot_index and now >= peer.snapshot_deadline:
                 peer.probe(peer.next)
         self._begin_round()
 
@@ -214,38 +209,10 @@ class Leader:
         if now - self.last_contact > state.election_timeout.limit * 3 // 2:
             return False
 
-        self._has_sent_handoff = False  # Resend the Handoff message, which may have been lost.
-        if now >= self.target_until:
-            self.target = 0
-        return self._check_disk()
+        self.transfer.on_heartbeat()
+        return self.transfer.check_disk()
 
-    def _check_disk(self) -> bool:
-        """Transfer leadership if the disk is stalled or full. Return False to step down instead.
-
-        A leader whose disk is stalled can still send heartbeats, so the followers would never
-        replace it (see hashicorp/raft#503). It tries to transfer leadership first, and steps down
-        if the stall continues. If no peer has a faster disk, a new leader would not help.
-        """
-        state = self._state
-        election = state.settings.election
-        stalled = state.journal.waited(state.now)
-        successor = None
-        if stalled > 2 * election:
-            successor = self._peer_with_faster_disk(stalled)
-
-        if successor is not None:
-            # This is the length of the stall at which the transfer was first attempted.
-            transfer_began = max(2 * election, _FASTER_DISK * successor.disk)
-            if stalled > transfer_began + election // 2:
-                return False
-            if not self.target:
-                self.transfer(successor.nid)
-        elif not state.has_space and state.now >= self.retry_space:
-            self.retry_space = state.now + _FULL_DISK_RETRY * election
-            self._hand_over_to_anyone()
-        return True
-
-    def resume(self) -> None:
+    def resume_after_pause(self) -> None:
         """Extend the deadline for reaching a quorum after this process was paused.
 
         The peers get half an election timeout to respond before the leader steps down.
@@ -257,56 +224,28 @@ class Leader:
             peer.last_contact = max(peer.last_contact, assumed_contact)
         self.next_heartbeat = state.now
 
-    # Leadership transfer
-
-    def transfer(self, to: Nid) -> None:
-        """Start transferring leadership to node ``to`` (Raft thesis, section 3.10).
-
-        The transfer takes place once that node has caught up with the log.
-        """
-        state = self._state
-        self.target = to
-        self._has_sent_handoff = False
-        self.target_until = state.now + state.settings.election
-        self._peers[to].is_due = True
-
-    def _peer_with_faster_disk(self, stalled: Ns) -> Progress | None:
-        """Return the best reachable peer whose disk is much faster than the local disk, if any."""
-        state = self._state
-        # A peer's latency may be out of date until the peer has stored the same entries.
-        needed = min(state.log.last, state.journal.durable + 1)
-        faster: list[Progress] = []
-        for peer in self._peers.values():
-            is_faster = _FASTER_DISK * peer.disk < stalled
-            is_reachable = state.now - peer.last_contact < state.election_timeout.limit
-            if peer.match >= needed and is_faster and is_reachable:
-                faster.append(peer)
-        return max(faster, key=lambda peer: (peer.match, -peer.disk, peer.nid), default=None)
-
-    def _hand_over_to_anyone(self) -> None:
-        """Transfer leadership to the peer with the most entries, unless a transfer is running."""
-        if self._peers and not self.target:
-            best = max(
-                self._peers.values(), key=lambda peer: (peer.match, peer.last_contact, peer.nid)
-            )
-            self.transfer(best.nid)
-
     # Reads
 
     def read(self, requester: Nid, request_id: RequestId) -> None:
-        """Queue a read for the next heartbeat round. ``requester`` is 0 for a local read."""
+        """Queue a read for the next heartbeat round. ``requester`` is 0 for a local read.
+
+        The read fails if too many are waiting, or if the epoch has ended (``state.sealed``), after
+        which another core continues the log.
+        """
         state = self._state
         if state.sealed or len(self._rounds) >= state.settings.reads_max:
             self._respond(requester, request_id, ok=False)
         else:
             self._rounds.read(requester, request_id, state.commit)
 
-    def serve(self) -> None:
+    def serve_reads(self) -> None:
         """Respond to the reads that a quorum has confirmed."""
         if self._state.sealed:
             self.fail_reads()
             return
-        for requester, request_id, index in self._rounds.take(self.barrier, self._state.commit):
+        for requester, request_id, index in self._rounds.take(
+            self.read_barrier, self._state.commit
+        ):
             self._respond(requester, request_id, ok=True, index=index)
 
     def fail_reads(self) -> None:
@@ -345,8 +284,8 @@ class Leader:
             rounds.confirm(round_)
             state.election_timeout.note_pause(state.now - self._confirmed_when, state.now)
             self._confirmed_when = state.now
-            if state.commit >= self.barrier:
-                commit = max(rounds.confirmed_commit, self.barrier)
+            if state.commit >= self.read_barrier:
+                commit = max(rounds.confirmed_commit, self.read_barrier)
                 state.freshness.offer(rounds.confirmed_at, commit)
 
     # Replication
@@ -356,13 +295,14 @@ class Leader:
         # Waiting reads need a new round, which starts early unless a round is still in flight.
         if self._rounds.is_wanted and self._rounds.is_idle:
             self._begin_round()
-            self.serve()
+            self.serve_reads()
 
         state = self._state
         last = state.log.last
+        transfer = self.transfer
         self._was_connected = self.is_connected
         for peer in self._peers.values():
-            if not peer.snapshot and peer.next <= last and not peer.is_paused:
+            if not peer.snapshot_index and peer.next <= last and not peer.is_paused:
                 self._stream(peer, last)
 
             # Send the new commit index immediately to peers with no appends in flight.
@@ -370,10 +310,8 @@ class Leader:
             if peer.is_due or (is_idle and peer.sent_commit < state.commit):
                 self._append(peer, ())
 
-            # The target of a transfer is asked to start its election once it has the whole log.
-            if peer.nid == self.target and not self._has_sent_handoff and peer.match >= last:
-                self._has_sent_handoff = True
-                state.send(peer.nid, Handoff(self.ballot))
+            if peer.nid == transfer.target:
+                transfer.hand_off_if_ready(peer)
 
     def _stream(self, peer: Progress, last: Index) -> None:
         """Send a peer the entries that it lacks, as far as its window allows, or a snapshot."""
@@ -405,10 +343,10 @@ class Leader:
         state = self._state
         rounds = self._rounds
         log = state.log
-        prev = max(peer.next - 1, log.base)
+        prev = max(peer.next - 1, log.base)  # The entries up to ``log.base`` are compacted.
         # The leader can state the age of its commit index only after a quorum has confirmed a round
         # and the entries of earlier leaders are committed.
-        knows_time = rounds.confirmed > 0 and state.commit >= self.barrier
+        knows_age = rounds.confirmed > 0 and state.commit >= self.read_barrier
 
         peer.is_due = False
         peer.sent_commit = state.commit
@@ -420,10 +358,10 @@ class Leader:
             frames=frames,
             commit=state.commit,
             round=rounds.newest,
-            base=self._base,
+            base=self._inherited_last,
             connected=self._was_connected,
-            age=state.now - rounds.confirmed_at if knows_time else 0,
-            echo=peer.echo if knows_time else 0,
+            age=state.now - rounds.confirmed_at if knows_age else 0,
+            echo=peer.echo if knows_age else 0,
             acked=peer.match,
         )
         state.outbox.append((peer.nid, message))
@@ -432,6 +370,6 @@ class Leader:
         """Schedule a retry in case the peer never acknowledges the snapshot."""
         state = self._state
         peer = self._peers.get(to)
-        if peer is not None and peer.snapshot == index:
+        if peer is not None and peer.snapshot_index == index:
             elections = _SNAPSHOT_TIMEOUT if ok else 1
-            peer.resume = state.now + elections * state.settings.election
+            peer.snapshot_deadline = state.now + elections * state.settings.election

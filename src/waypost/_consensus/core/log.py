@@ -59,7 +59,7 @@ class Log:
         self.last: Index
         """The index of the last entry, or ``base`` if the log is empty."""
 
-        self.restart(snap)  # Sets the four attributes above.
+        self.reset_to(snap)  # Sets the four attributes above.
         self._entries += entries
         self.last += len(entries)
         self.faulty += sorted(faulty)
@@ -139,7 +139,7 @@ class Log:
         first = entries[0].index
         previous_position = first - self.base - 2  # The position of entry ``first - 1``.
         previous = self._entries[previous_position] if previous_position >= 0 else None
-        # An unreadable entry has the chain 0, and its successor's ``prev`` cannot be checked.
+        # The chain is 0 if it is unknown (see ``is_unknown``). ``prev`` is then not checked.
         chain = previous.chain if previous else self._chain
         ballot = previous.ballot if previous else self.base_ballot
 
@@ -182,7 +182,7 @@ class Log:
         self._chain = entry.chain
         del self.faulty[: bisect_right(self.faulty, upto)]
 
-    def rebase(self, snap: SnapshotMeta) -> None:
+    def drop_covered_by(self, snap: SnapshotMeta) -> None:
         """Drop the entries that ``snap`` covers, even if they are damaged."""
         del self._entries[: snap.index - self.base]
         self.base = snap.index
@@ -193,16 +193,16 @@ class Log:
         if snap.kind == KIND_SEAL and snap.ballot.epoch == self._epoch:
             self.seal = snap.index
 
-    def restart(self, snap: SnapshotMeta) -> None:
+    def reset_to(self, snap: SnapshotMeta) -> None:
         """Discard all entries, so that the log continues directly after ``snap``."""
         self._entries.clear()
         self.faulty.clear()
         self.base = snap.index
         self.last = snap.index
         self.seal = 0
-        self.rebase(snap)
+        self.drop_covered_by(snap)
 
-    def bytes_behind(self, upto: Index, bytes_max: int) -> Index:
+    def first_index_within(self, upto: Index, bytes_max: int) -> Index:
         """Return the lowest index from which the entries up to ``upto`` fit in ``bytes_max``."""
         size = 0
         for entry in reversed(self._entries[: upto - self.base]):
@@ -224,7 +224,7 @@ class Log:
         not_later_count = bisect_right(self._entries, ballot, hi=upto - self.base, key=_ballot_of)
         return self.base + not_later_count
 
-    def may_be(self, index: Index, chain: int) -> bool:
+    def could_have_checksum(self, index: Index, chain: int) -> bool:
         """Return True if the damaged entry at ``index`` could have the header checksum ``chain``.
 
         The checksum is compared with the entry's own header or, if that is unreadable, with the
@@ -249,11 +249,11 @@ class Log:
 
         ours = self.at(index)
         # Compare with the damaged entry's own header or, without one, with the next ``prev``.
-        if ours.frame:
+        if not is_unknown(ours):
             is_verified = ours.chain == entry.chain
         else:
             after = self.at(index + 1) if index < self.last else None
-            is_verified = after is not None and bool(after.frame) and after.prev == entry.chain
+            is_verified = after is not None and not is_unknown(after) and after.prev == entry.chain
 
         if is_verified:
             self.replace(entry)
@@ -276,5 +276,8 @@ class Log:
 
 
 def is_unknown(entry: Entry) -> bool:
-    """Return True if the entry is so damaged that even its header is unreadable."""
+    """Return True if the entry is so damaged that even its header is unreadable.
+
+    Such an entry is a placeholder without a ballot. Its ``frame`` is empty, so its ``chain`` is 0.
+    """
     return entry.ballot == NO_BALLOT

@@ -1,8 +1,16 @@
 """State shared by all roles of a member, including its log, journal and pending output.
 
 The member belongs to one *epoch*, a part of the log with fixed members that a Seal entry ends. The
-journal schedules the member's disk writes. An entry that is damaged on disk is first repaired in
-memory, with a copy from a peer, and then written again.
+journal schedules the disk writes of the log and of the *hard state*, which includes the highest
+ballot that the member has voted for (``promised``) and the latest one that it has ``accepted``.
+
+An entry that is damaged on disk goes through these stages:
+
+1. It is listed in ``log.faulty``, and the lowest such index is ``log.first_fault``.
+2. A copy from a peer repairs it in memory. The lowest such index is ``first_unwritten_repair``.
+3. Once no entry is faulty, ``write_repairs`` has the journal write the repaired entries again.
+
+Both of these indexes are ``FOREVER``, which is above every real index, if there is no such entry.
 
 ``snap.index <= applied <= visible <= commit <= log.last`` always holds.
 """
@@ -38,6 +46,7 @@ class MemberState:
         "commit",
         "election_timeout",
         "epoch",
+        "first_unwritten_repair",
         "freshness",
         "has_reserve",
         "has_space",
@@ -52,7 +61,6 @@ class MemberState:
         "random",
         "reads",
         "reads_failed",
-        "repaired_from",
         "restore",
         "seen",
         "send_snapshot",
@@ -76,6 +84,7 @@ class MemberState:
         self.peers = tuple(sorted(nid for nid in epoch.members if nid != me))
         self.quorum = majority(len(epoch.members))
         self.settings = settings
+        # The gap between two heartbeats is expected, so only ``stagger`` of it counts as a pause.
         self.election_timeout = ElectionTimeout(
             settings.election, planned=settings.heartbeat - settings.stagger
         )
@@ -86,9 +95,8 @@ class MemberState:
 
         self.log = Log(epoch.number, boot.snap, boot.entries, boot.faulty)
         self.journal = Journal(self.log, _in_epoch(boot.hard, epoch))
-        self.repaired_from: Index = 0
-        """The lowest index that has been repaired in memory but not yet on disk, or 0 if none.
-        """
+        self.first_unwritten_repair: Index = FOREVER
+        """The lowest index that has been repaired in memory but not yet on disk."""
         self.snap = boot.snap
         self.applied: Index = boot.snap.index
 
@@ -100,7 +108,7 @@ class MemberState:
         if committed > self.log.last:
             # The log ends before an index that this node recorded as committed, so the disk must
             # have lost entries. See etcd issue 10166.
-            self.journal.distrust()
+            self.journal.mark_suspect()
         self.commit: Index = min(committed, self.log.last)
         """The highest log index that a quorum is known to have stored.
 
@@ -140,12 +148,19 @@ class MemberState:
 
     @property
     def durable(self) -> Index:
-        """The index up to which the local log is durable and undamaged."""
-        durable = min(self.journal.durable, self.log.first_fault - 1)
-        return min(durable, self.repaired_from - 1) if self.repaired_from else durable
+        """The index up to which the local log is on disk and undamaged.
+
+        Unlike ``journal.durable``, it stops before the first entry whose copy on disk is damaged.
+        """
+        return min(self.journal.durable, self.log.first_fault - 1, self.first_unwritten_repair - 1)
 
     @property
-    def is_promising_slowly(self) -> bool:
+    def has_unwritten_repairs(self) -> bool:
+        """True if an entry has been repaired in memory, but is not being written to disk yet."""
+        return self.first_unwritten_repair != FOREVER
+
+    @property
+    def is_promise_write_slow(self) -> bool:
         """True if the hard state is not on disk yet, and a write is taking unusually long."""
         journal = self.journal
         return (
@@ -176,18 +191,23 @@ class MemberState:
         """Remember the highest ballot seen, so that the next election can use a higher one."""
         self.seen = max(self.seen, ballot)
 
-    def repaired(self, index: Index) -> None:
+    def note_repaired(self, index: Index) -> None:
         """Record that the entry at ``index`` has been repaired in memory."""
-        self.repaired_from = min(index, self.repaired_from or index)
+        self.first_unwritten_repair = min(index, self.first_unwritten_repair)
 
     def write_repairs(self) -> None:
         """Write the repaired entries to disk, unless other entries are still damaged."""
-        if self.repaired_from and not self.log.faulty:
-            if self.repaired_from > self.log.base:
-                self.journal.rewrite(min(self.repaired_from, self.log.last + 1))
-            self.repaired_from = 0
+        log = self.log
+        if not self.has_unwritten_repairs or log.faulty:
+            return
 
-    def identity(self, index: Index) -> SnapshotMeta:
+        # Only entries that are still in memory can be written. Since the repair, the log may have
+        # been compacted up to ``log.base``, or truncated after ``log.last``.
+        if self.first_unwritten_repair > log.base:
+            self.journal.rewrite(min(self.first_unwritten_repair, log.last + 1))
+        self.first_unwritten_repair = FOREVER
+
+    def snapshot_meta_at(self, index: Index) -> SnapshotMeta:
         """Return the metadata for a snapshot taken right after ``index`` was applied."""
         if index == self.snap.index:
             return self.snap
@@ -202,42 +222,40 @@ class MemberState:
         The most recent entries stay in memory, so that a slow follower can catch up without a
         snapshot.
         """
-        assert snap == self.identity(snap.index), f"{snap} does not belong to this log."
+        assert snap == self.snapshot_meta_at(snap.index), f"{snap} does not belong to this log."
         if snap.index <= self.snap.index:
             return
 
         self.snap = snap
-        self.journal.mark(snap)
+        self.journal.record_snapshot(snap)
         settings = self.settings
         log = self.log
         log.drop(snap.index - settings.trailing_entries)
-        first_kept = log.bytes_behind(snap.index, settings.trailing_bytes)
+        first_kept = log.first_index_within(snap.index, settings.trailing_bytes)
         log.drop(first_kept - 1)
 
     def install(self, snap: SnapshotMeta) -> bool:
-        """Install a peer's snapshot. Return False if the snapshot is ignored.
+        """Install a peer's snapshot. Return True if it is accepted, or False if it is ignored.
 
-        "If existing log entry has same index and term as snapshot's last included entry, retain log
-        entries following it"; otherwise "discard the entire log" (Raft, figure 13, steps 6, 7).
+        If the log contains the snapshot's last entry, the entries after it are kept. Otherwise, the
+        whole log is discarded (Raft, figure 13, steps 6 and 7). The snapshot is not loaded if:
+
+        - It is outdated. It is ignored.
+        - The log has intact copies of all its entries. It is accepted, as they are committed.
+        - The log has its last entry only in memory so far. It is ignored.
         """
         log = self.log
         if snap.index <= self.visible:
             return False
 
-        # Check whether the local log has the same entry as the snapshot's last entry.
-        is_same = (
-            snap.index <= self.commit
-            or log.holds(snap.index, snap.ballot)
-            or (snap.index in log.faulty and log.may_be(snap.index, snap.chain))
-        )
-        if is_same and log.first_fault > snap.index:
-            # The snapshot does not need to be loaded, because the log already contains intact
-            # copies of all entries that the snapshot covers.
+        has_last_entry = self._has_last_entry_of(snap)
+        if has_last_entry and log.first_fault > snap.index:
             return True
 
-        first_damaged = min(log.first_fault, self.repaired_from or FOREVER)
-        if is_same:
+        first_damaged = min(log.first_fault, self.first_unwritten_repair)
+        if has_last_entry:
             if snap.index > self.journal.durable:
+                # The log on disk is kept, so it must reach the snapshot that is recorded in it.
                 return False
             self._replace_start_of_log(snap, first_damaged)
         else:
@@ -248,26 +266,34 @@ class MemberState:
         self.applied = snap.index
         return True
 
+    def _has_last_entry_of(self, snap: SnapshotMeta) -> bool:
+        """Return True if the log has the snapshot's last entry, even if that copy is damaged."""
+        log = self.log
+        if snap.index <= self.commit:
+            return True  # Committed entries are the same on all members.
+        if log.holds(snap.index, snap.ballot):
+            return True
+        return snap.index in log.faulty and log.could_have_checksum(snap.index, snap.chain)
+
     def _replace_start_of_log(self, snap: SnapshotMeta, first_damaged: Index) -> None:
         """Replace the entries that a snapshot covers, and keep the later entries."""
-        self.journal.mark(snap)
+        self.journal.record_snapshot(snap)
         # Damaged entries must not count as durable until the snapshot is recorded on disk.
-        self.journal.doubt(first_damaged)
-        self.log.rebase(snap)
+        self.journal.mark_not_durable(first_damaged)
+        self.log.drop_covered_by(snap)
 
         # The repaired entries that the snapshot covers no longer need to be written.
-        if self.repaired_from:
-            self.repaired_from = max(self.repaired_from, snap.index + 1)
+        self.first_unwritten_repair = max(self.first_unwritten_repair, snap.index + 1)
         self.write_repairs()
 
     def _replace_whole_log(self, snap: SnapshotMeta, first_damaged: Index) -> None:
         """Discard all entries, so that the log continues after a snapshot."""
-        self.journal.restart(snap, self.commit)
-        self.journal.doubt(first_damaged)
-        self.log.restart(snap)
-        self.repaired_from = 0
+        self.journal.replace_log(snap, commit=self.commit)
+        self.journal.mark_not_durable(first_damaged)
+        self.log.reset_to(snap)
+        self.first_unwritten_repair = FOREVER
 
-    def drained(self) -> None:
+    def clear_output(self) -> None:
         """Clear the pending output after the core has passed it to the driver."""
         for output in (
             self.outbox,

@@ -17,22 +17,22 @@ def merge(state: MemberState, prev: Index, frames: tuple[bytes, ...]) -> Index:
     ``CorruptData`` or ``ProtocolViolation`` and leaves the log unchanged.
     """
     log = state.log
-    end = prev + len(frames)
-    first = prev + 1  # The first index to store. The frames that the log already has are skipped.
+    last = prev + len(frames)
+    first_new = prev + 1  # The frames that the log already has are skipped.
     if prev < log.last:
-        first = _first_difference(state, first, frames)
-    if first > end:
-        return end
+        first_new = _first_difference(state, prev + 1, frames)
+    if first_new > last:
+        return last
 
-    entries = [parse(frame) for frame in frames[first - prev - 1 :]]
-    assert first > state.commit, f"Committed entry {first} must not be replaced."
-    replaced = first <= log.last
+    entries = [parse(frame) for frame in frames[first_new - prev - 1 :]]
+    assert first_new > state.commit, f"Committed entry {first_new} must not be replaced."
+    replaced = first_new <= log.last
     log.put(entries)
 
     if replaced:
-        state.journal.rewrite(first)
+        state.journal.rewrite(first_new)
         state.write_repairs()
-    return end
+    return last
 
 
 def _first_difference(state: MemberState, first: Index, frames: tuple[bytes, ...]) -> Index:
@@ -45,9 +45,9 @@ def _first_difference(state: MemberState, first: Index, frames: tuple[bytes, ...
     log = state.log
     # Skip committed entries, up to the first damaged one. They always match, and compaction may
     # already have removed them from the local log. See openraft issue 511.
-    end = first + len(frames)
+    after_last = first + len(frames)
     last_skipped = min(state.commit, log.first_fault - 1)
-    for index in range(max(first, last_skipped + 1), end):
+    for index in range(max(first, last_skipped + 1), after_last):
         if index > log.last:
             return index
 
@@ -59,9 +59,9 @@ def _first_difference(state: MemberState, first: Index, frames: tuple[bytes, ...
 
         # The local entry is damaged. Repair it, unless the frame cannot be a copy of that entry.
         entry = parse(frame)
-        if entry.index != index or not log.may_be(index, entry.chain):
+        if entry.index != index or not log.could_have_checksum(index, entry.chain):
             return index
         log.replace(entry)
-        state.repaired(index)
+        state.note_repaired(index)
         state.write_repairs()
-    return end
+    return after_last

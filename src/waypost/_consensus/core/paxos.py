@@ -9,10 +9,13 @@ paper's prepare (1a) is ``Prepare``, promise (1b) is ``Promise``, accept (2a) an
 ``Append``, and accepted (2b) is ``Ack``. A promise includes the acceptor's log suffix if that log
 is more recent than the candidate's.
 
-An acceptor acknowledges entries only after its log is synchronized in the current ballot, which
-means that it matches the proposer's log up to ``base`` (the last index that the proposer took
-over). At that point, all unverified entries are trimmed. Otherwise, stale entries would count as
-accepted in the new ballot, and the next proposer would prefer that longer log.
+A real prepare is preceded by a *pre-vote*, which is a ``Prepare`` with the flag ``pre``. It only
+asks whether the acceptors would promise, and changes nothing on their side.
+
+An acceptor acknowledges entries only after its log is *synchronized* in the current ballot, which
+means that it has all entries that the proposer took over when it was elected. At that point, all
+unverified entries are trimmed. Otherwise, stale entries would count as accepted in the new ballot,
+and the next proposer would prefer that longer log.
 """
 
 from msgspec.structs import replace
@@ -41,30 +44,42 @@ class PaxosCore(ReplicatedCore):
         responds with a promise not to accept any more proposals numbered less than n and with the
         highest-numbered proposal (if any) that it has accepted.".
         """
-        state = self._state
-        ballot = message.ballot
         # Refuse an outdated ballot. Also refuse to replace a leader that is still alive, unless the
         # election is part of a leadership transfer (``force``).
         keeps_leader = not message.force and self._has_healthy_leader_besides(src)
-        if not self._admits(ballot) or keeps_leader:
-            accepted, last = self._credentials()
-            refusal = Promise(
-                state.journal.promised, message.pre, ok=False, accepted=accepted, last=last
-            )
-            state.send(src, refusal)
-            return
+        if not self._admits(message.ballot) or keeps_leader:
+            self._refuse_prepare(src, message)
+        elif message.pre:
+            self._answer_pre_vote(src, message)
+        else:
+            self._grant_promise(src, message)
 
+    def _refuse_prepare(self, src: Nid, message: Prepare) -> None:
+        """Send a refusal, which tells the candidate the ballot that this node has promised."""
+        state = self._state
+        accepted, last = self._credentials()
+        refusal = Promise(
+            state.journal.promised, message.pre, ok=False, accepted=accepted, last=last
+        )
+        state.send(src, refusal)
+
+    def _answer_pre_vote(self, src: Nid, message: Prepare) -> None:
+        """Agree to a pre-vote, unless this node has newer entries that it cannot send.
+
+        In that case, this node can win the election instead.
+        """
         promise = self._promise(message)
-        if message.pre:
-            # Reject the pre-vote if this node has newer entries that it cannot send to the
-            # candidate. This node can then win the election instead.
-            is_useful = not promise.withheld
-            pre_vote = Promise(
-                ballot, pre=True, ok=is_useful, accepted=promise.accepted, last=promise.last
-            )
-            state.send(src, pre_vote)
-            return
+        is_useful = not promise.withheld
+        pre_vote = Promise(
+            message.ballot, pre=True, ok=is_useful, accepted=promise.accepted, last=promise.last
+        )
+        self._state.send(src, pre_vote)
 
+    def _grant_promise(self, src: Nid, message: Prepare) -> None:
+        """Promise the candidate's ballot, and respond once that promise is on disk."""
+        state = self._state
+        ballot = message.ballot
+        promise = self._promise(message)
         if ballot > state.journal.promised:
             self._defer_to(ballot)
             # Postpone this node's own election only if the promise is usable. The candidate ignores
@@ -72,7 +87,7 @@ class PaxosCore(ReplicatedCore):
             if not promise.withheld:
                 self._election_timer.reset()
         state.journal.promise(ballot)
-        state.journal.hold(src, promise)
+        state.journal.hold(src, promise)  # The journal sends it after the write.
 
     def _promise(self, message: Prepare) -> Promise:
         """Build the promise (1b), including the log suffix if the local log is more recent.
@@ -88,7 +103,7 @@ class PaxosCore(ReplicatedCore):
         if (accepted, last) <= (message.accepted, message.last) or last < first:
             return promise
 
-        is_compacted = first <= log.base
+        is_compacted = first <= log.base  # Memory holds only the entries after ``log.base``.
         is_damaged = bool(log.faulty) and log.faulty[-1] >= first
         if not is_compacted and not is_damaged:
             frames, _ = log.frames(first, self._state.settings.suffix_bytes_max)
@@ -103,11 +118,12 @@ class PaxosCore(ReplicatedCore):
 
     # Phase 1, proposer
 
-    def _elected(self, campaign: Campaign) -> None:
-        """Adopt the most recent log among the promises, then become the leader.
+    def _try_to_lead(self, campaign: Campaign) -> None:
+        """Adopt the most recent log among the promises, and lead if enough of them are usable.
 
         The longest log with the highest accepted ballot corresponds to "the value v of the
-        highest-numbered proposal among the responses" in Paxos Made Simple.
+        highest-numbered proposal among the responses" in Paxos Made Simple. If too few promises are
+        usable, the campaign stays open for further promises.
         """
         state = self._state
         promises = campaign.promises.values()
@@ -118,8 +134,8 @@ class PaxosCore(ReplicatedCore):
                 best = (promise.accepted, promise.last)
                 best_promise = promise
 
-        # Ignore voters that have newer entries but did not send them. If their promises were
-        # counted, the new leader could be missing committed entries.
+        # Only a ``withheld`` promise can be more recent than ``best``. Its voter has newer entries
+        # but did not send them. If it were counted, the new leader could lack committed entries.
         counted = [promise for promise in promises if (promise.accepted, promise.last) <= best]
         if len(counted) + 1 < state.quorum:  # The candidate counts as one vote.
             return
@@ -127,8 +143,16 @@ class PaxosCore(ReplicatedCore):
         if best_promise is not None:
             self._adopt(campaign.commit, best_promise)
         state.journal.accept(campaign.ballot)
-        base = state.log.last
-        self._lead(campaign.ballot, barrier=base, base=base, counts_from=0)
+        self._lead_with_current_log(campaign.ballot)
+
+    def _lead_with_current_log(self, ballot: Ballot) -> None:
+        """Become the leader, and propose the whole local log in ``ballot``.
+
+        Followers accept that whole log in the new ballot, so their acks can commit any index. An
+        earlier leader may have committed any of its entries, so reads wait for the last one.
+        """
+        last = self._state.log.last
+        self._lead(ballot, inherited_last=last, read_barrier=last, counts_from=0)
 
     def _adopt(self, commit: Index, promise: Promise) -> None:
         """Replace the uncommitted part of the log with the suffix from ``promise``."""
@@ -140,8 +164,7 @@ class PaxosCore(ReplicatedCore):
         """Become the epoch's first leader, which needs no election."""
         state = self._state
         state.journal.accept(state.journal.promised)
-        last = state.log.last
-        self._lead(state.journal.promised, barrier=last, base=last, counts_from=0)
+        self._lead_with_current_log(state.journal.promised)
 
     # Phase 2, acceptor
 
@@ -162,12 +185,16 @@ class PaxosCore(ReplicatedCore):
         follower.is_synchronised = state.journal.accepted == message.ballot
         self._note_leader_contact(follower, message)
 
+        # The log must have the entry that precedes the new ones. Committed entries always match,
+        # even if they have been compacted.
         if message.prev > state.commit and not state.log.holds(message.prev, message.prev_ballot):
             self._reject(follower, message)
             return
 
-        follower.accept(merge(state, message.prev, message.frames))
-        if not follower.is_synchronised and follower.verified >= message.base:
+        last_merged = merge(state, message.prev, message.frames)
+        follower.note_match(last_merged)  # This advances ``follower.verified``.
+        inherited_last = message.base  # The end of the log that the leader took over.
+        if not follower.is_synchronised and follower.verified >= inherited_last:
             self._synchronise(follower)
 
         # Entries up to follower.verified are known to match the leader's log, so they can be marked
@@ -196,5 +223,9 @@ class PaxosCore(ReplicatedCore):
             state.write_repairs()
 
     def _renewed_promise(self, forgotten: Ballot) -> Ballot:
-        """Return ``forgotten`` unchanged, because a Paxos node may safely repeat a promise."""
+        """Return the ballot to promise after the disk may have lost earlier promises.
+
+        ``forgotten`` is the highest ballot that this node may have promised before the loss. A
+        Paxos node may safely repeat that promise.
+        """
         return forgotten

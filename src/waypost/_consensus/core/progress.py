@@ -5,14 +5,15 @@ sends one append at a time until it finds the last common entry. While *streamin
 appends up to the window size. In the *snapshot* state, it waits for an out-of-band snapshot
 transfer.
 
-The peer is in the snapshot state while ``snapshot`` is nonzero. Otherwise, ``is_probing`` selects
-between the other two states.
+The peer is in the snapshot state while ``snapshot_index`` is nonzero. Otherwise, ``is_probing``
+selects between the other two states.
 
 ``match < next`` always holds. ``match`` never decreases unless the peer reports data loss.
 """
 
 from collections import deque
 
+from waypost._consensus.core.contract import FOREVER
 from waypost._consensus.core.entry import Index, Nid, Ns
 
 
@@ -21,7 +22,7 @@ class Progress:
 
     __slots__ = (
         "acked_round",
-        "disk",
+        "disk_latency",
         "echo",
         "is_due",
         "is_paused",
@@ -30,9 +31,9 @@ class Progress:
         "match",
         "next",
         "nid",
-        "resume",
         "sent_commit",
-        "snapshot",
+        "snapshot_deadline",
+        "snapshot_index",
         "window",
         "window_bytes",
     )
@@ -51,10 +52,12 @@ class Progress:
         """
         self.is_due = True
         """True if an append must be sent even when there are no new entries."""
-        self.snapshot: Index = 0
+        self.snapshot_index: Index = 0
         """The index of the snapshot being sent, or 0 if no transfer is in progress."""
-        self.resume: Ns = 0
+        self.snapshot_deadline: Ns = FOREVER
         """The time at which to resume replication if the peer never acknowledges the snapshot.
+
+        It is ``FOREVER`` while the snapshot is still being sent.
         """
         # Each item describes an unacknowledged append as (last index, size in bytes).
         self.window: deque[tuple[Index, int]] = deque()
@@ -67,7 +70,7 @@ class Progress:
         """The time at which the peer's last ack arrived."""
         self.echo: Ns = 0
         """The peer's timestamp in its latest ack, which the next append sends back to it."""
-        self.disk: Ns = 0
+        self.disk_latency: Ns = 0
         """How long a write takes on the peer's disk, according to its latest ack."""
 
     def probe(self, next_: Index) -> None:
@@ -75,13 +78,13 @@ class Progress:
         self.next = max(next_, self.match + 1)
         self.is_probing = True
         self.is_paused = False
-        self.snapshot = 0
+        self.snapshot_index = 0
         self._empty_window()
 
     def await_snapshot(self, index: Index) -> None:
         """Pause replication to the peer until it has installed the snapshot at ``index``."""
-        self.snapshot = index
-        self.resume = 0
+        self.snapshot_index = index
+        self.snapshot_deadline = FOREVER
         self._empty_window()
 
     def _empty_window(self) -> None:

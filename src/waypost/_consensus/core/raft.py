@@ -5,7 +5,8 @@ Algorithm (Extended Version)", 2014. The code shared with Multi-Paxos is in ``ro
 and ``follower``.
 
 The paper's term is ``ballot.round``, and (currentTerm, votedFor) is ``promised``, where node 0
-means no vote. RequestVote is ``Prepare``, and AppendEntries is ``Append``.
+means no vote. RequestVote is ``Prepare``, and AppendEntries is ``Append``. The thesis adds two
+flags to a ``Prepare``: ``pre`` marks a PreVote, and ``force`` an election in a leadership transfer.
 
 A member votes at most once per term. A leader commits entries from earlier terms only by committing
 a later entry from its own term.
@@ -58,7 +59,7 @@ class RaftCore(ReplicatedCore):
             self._state.send(src, self._vote(ballot, pre=False, grants=False))
             return
 
-        journal.promise(ballot)
+        journal.promise(ballot)  # This has no effect if the vote was recorded with the new term.
         self._election_timer.reset()
         # The journal sends the vote only once the promise is on disk.
         journal.hold(src, self._vote(ballot, pre=False, grants=True))
@@ -108,7 +109,7 @@ class RaftCore(ReplicatedCore):
 
         # 3. If an existing entry conflicts with a new one, delete the existing entry and all that
         #    follow it.  4. Append any new entries not already in the log.
-        follower.accept(merge(state, message.prev, message.frames))
+        follower.note_match(merge(state, message.prev, message.frames))
 
         # 5. If leaderCommit > commitIndex, set commitIndex = min(leaderCommit, index of last new
         #    entry).
@@ -116,20 +117,29 @@ class RaftCore(ReplicatedCore):
 
     # Rules for Servers: Candidates, Leaders
 
-    def _elected(self, campaign: Campaign) -> None:
+    def _try_to_lead(self, campaign: Campaign) -> None:
         """Become the leader and append a no-op entry (section 8 of the Raft paper).
 
         A leader may only commit entries of its own term by counting replicas (section 5.4.2).
         Committing the no-op also commits all earlier entries.
         """
-        first = self._state.log.last + 1
-        self._lead(campaign.ballot, barrier=first, base=first - 1, counts_from=first)
+        last = self._state.log.last
+        noop_index = last + 1
+        # Reads wait for the no-op, which is also the first entry that acks can commit.
+        self._lead(
+            campaign.ballot, inherited_last=last, read_barrier=noop_index, counts_from=noop_index
+        )
         self._append_entry(KIND_NOOP)
 
     def _lead_first(self) -> None:
         """Lead without an election. All entries so far were committed by earlier epochs."""
         last = self._state.log.last
-        self._lead(self._state.journal.promised, barrier=last, base=last, counts_from=last + 1)
+        self._lead(
+            self._state.journal.promised,
+            inherited_last=last,
+            read_barrier=last,
+            counts_from=last + 1,
+        )
 
     def _renewed_promise(self, forgotten: Ballot) -> Ballot:
         """Return the ballot to promise when the disk may have lost the record of a vote.

@@ -90,7 +90,7 @@ class DiskRepair:
         leader_ack = self._leader_ack
         if leader_ack is None or self.highest_promise is None:
             return False  # No leader has responded yet, or some peer has not.
-        if state.log.faulty or state.repaired_from:
+        if state.log.faulty or state.has_unwritten_repairs:
             return False  # Some entries are still damaged, or are repaired only in memory.
 
         return (
@@ -124,7 +124,7 @@ class DiskRepair:
         # Go from last to first, because an entry may need the checksum in the next one.
         for entry in reversed(entries):
             if state.log.repair(entry):
-                state.repaired(entry.index)
+                state.note_repaired(entry.index)
                 is_healed = True
 
         if is_healed:

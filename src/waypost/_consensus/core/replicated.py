@@ -86,7 +86,7 @@ class ReplicatedCore(Roles):
 
         match message:
             case Append():
-                # Ignore an older leader's append while this candidate is storing its own vote.
+                # An outdated append is normally rejected, but must sometimes be ignored instead.
                 if self._admits(message.ballot) or not self._is_storing_own_vote:
                     self._on_append(src, message)
             case Ack():
@@ -111,6 +111,16 @@ class ReplicatedCore(Roles):
             case Repaired():
                 self._repair.on_repaired(message)
 
+    @property
+    def _is_storing_own_vote(self) -> bool:
+        """True while this candidate's requests for votes are waiting for its disk.
+
+        During that time, the candidate ignores the old leader's appends. A rejection would make
+        that leader step down and start an election of its own. It could win before this candidate's
+        requests are sent, which would undo a leadership transfer.
+        """
+        return self._role == "candidate" and not self._state.journal.hard_state_is_durable
+
     def _screen_prepare(self, src: Nid, message: Prepare) -> None:
         """Pass a request for a vote to the protocol, unless this member must not answer it."""
         state = self._state
@@ -131,7 +141,7 @@ class ReplicatedCore(Roles):
         if message.ballot == leader.ballot:
             if leader.on_ack(src, message):
                 self._learn_commit(leader.committed)
-            leader.serve()
+            leader.serve_reads()
         elif not message.ok and message.ballot > leader.ballot:
             # The peer has promised a higher ballot, so it will reject all messages from this
             # leader. Step down and start an election with an even higher ballot, which the peer can
@@ -144,7 +154,7 @@ class ReplicatedCore(Roles):
         leader = self._leader
         assert leader is not None
         self._learn_commit(leader.committed)
-        leader.serve()
+        leader.serve_reads()
 
     def _on_read(self, src: Nid, message: Read) -> None:
         """Handle a follower's request for a read index, which only its leader can answer."""
@@ -159,7 +169,7 @@ class ReplicatedCore(Roles):
         leader = self._leader
         state = self._state
         if leader is not None:
-            leader.forget(src, message)
+            leader.on_hello(src, message)
         else:
             promised = state.journal.promised
             state.send(src, LogHelloAck(promised, message.nonce, leads=False, last=0))
@@ -200,8 +210,8 @@ class ReplicatedCore(Roles):
         # Each refusal names the node on which the caller should retry.
         if leader is None:
             proposals.refuse(request_id, self._follower.leader)
-        elif leader.target:  # Leadership is being transferred to the target.
-            proposals.refuse(request_id, leader.target)
+        elif leader.transfer.target:  # Leadership is being transferred to the target.
+            proposals.refuse(request_id, leader.transfer.target)
         elif state.log.seal or is_disk_full or is_backlog_full:
             proposals.refuse(request_id, state.me)
         else:
@@ -238,13 +248,13 @@ class ReplicatedCore(Roles):
             )
 
         if self._leader is not None and to != state.me:
-            self._leader.transfer(to)
+            self._leader.transfer.start(to)
 
     def persisted(self, now: Ns, seq: Seq) -> None:
         """Record that all writes up to ``seq`` are durable, and resume the work waiting on them."""
         self._set_time(now)
         state = self._state
-        if state.is_promising_slowly:
+        if state.is_promise_write_slow:
             self._election_timer.wait_for_peer_disks()
         state.journal.persisted(now, seq)
 
@@ -271,7 +281,7 @@ class ReplicatedCore(Roles):
 
     def snap(self, index: Index) -> SnapshotMeta:
         """Return the metadata for a snapshot taken right after ``index`` was applied."""
-        return self._state.identity(index)
+        return self._state.snapshot_meta_at(index)
 
     def compact(self, snap: SnapshotMeta) -> None:
         """Record a durable snapshot, and drop the entries that are no longer needed."""
@@ -287,7 +297,7 @@ class ReplicatedCore(Roles):
         if self._leader is None and self._state.install(snap):
             self._campaign = None  # Abandon any election, because the log has changed.
             self._status_is_due = True
-            self._follower.accept(snap.index)
+            self._follower.note_match(snap.index)
             self._follower.persisted()
             self._learn_commit(snap.index)
 
@@ -305,7 +315,7 @@ class ReplicatedCore(Roles):
         space that is already allocated.
         """
         if self._leader is not None and ok != self._state.has_space:
-            self._leader.retry_space = 0  # The next transfer attempt need not wait.
+            self._leader.transfer.reset_full_disk_retry()
         self._state.has_space = ok
         self._state.has_reserve = has_reserve
 
@@ -329,7 +339,7 @@ class ReplicatedCore(Roles):
             state.journal.promise(promise)
 
         if self._admits(follower.ballot) and repair.has_caught_up(follower):
-            state.journal.trust()
+            state.journal.clear_suspect()
             self._status_is_due = True
 
     # Output
@@ -374,7 +384,7 @@ class ReplicatedCore(Roles):
             status=self.status if self._status_is_due else None,
         )
 
-        state.drained()
+        state.clear_output()
         self._reported_commit = visible
         self._status_is_due = False
         return ready

@@ -9,7 +9,8 @@ An *epoch* is a part of the log with fixed members. The roles change as follows:
    section 9.6).
 2. If a quorum agrees, the member becomes a candidate. It stores its own promise on disk, and then
    requests the promises of its peers.
-3. If a quorum promises, the candidate becomes the leader.
+3. If a quorum promises, the candidate becomes the leader. If its timer expires first, it starts
+   another pre-vote, but remembers the election as *overdue*. Late promises can still win it.
 4. A leader steps down when it meets a higher ballot, or after 1.5 election timeouts without a
    quorum (CheckQuorum, thesis, section 6.2). Until then, its appends report the lost quorum, so
    that a better connected member can take over early (as in OmniPaxos, EuroSys 2023).
@@ -46,8 +47,9 @@ class Roles(ABC):
     They are never both set. With neither, the member is a follower. ``_follower`` exists in every
     role, and its ``leader`` is 0 while the member follows no one.
 
-    All roles share ``_state``. Its ``journal`` stores the promises on disk, and ``journal.suspect``
-    is True if the disk may have lost data, which ``_repair`` then restores from the peers.
+    All roles share ``_state``. Its ``journal`` stores the highest promised ballot on disk. A member
+    does not campaign while its disk is stalled, or while it is *damaged*, which means that it has
+    lost data that ``_repair`` must first restore from the peers.
     """
 
     def __init__(
@@ -99,7 +101,7 @@ class Roles(ABC):
         """Handle entries or a heartbeat from a leader."""
 
     @abstractmethod
-    def _elected(self, campaign: Campaign) -> None:
+    def _try_to_lead(self, campaign: Campaign) -> None:
         """Become the leader after a quorum has promised, if the protocol's conditions are met."""
 
     @abstractmethod
@@ -145,18 +147,21 @@ class Roles(ABC):
     def _set_time(self, now: Ns) -> None:
         """Advance the clock, and postpone the timeouts if the process was paused."""
         state = self._state
+        assert now >= state.now, f"Time went backward from {state.now} to {now}."
+
+        # A long gap between two inputs is normal for an idle member. It shows a pause only if a
+        # timer should also have expired long ago.
         half_timeout = state.settings.election // 2
-        was_paused = now - state.now > half_timeout and now - self.deadline > half_timeout
+        is_long_gap = now - state.now > half_timeout
+        was_paused = is_long_gap and now - self.deadline > half_timeout
+        state.now = now
+
         if was_paused:
             # Messages from the peers may still be waiting to be read.
-            state.now = now
             if self._leader is not None:
-                self._leader.resume()
+                self._leader.resume_after_pause()
             else:
                 self._election_timer.postpone_after_pause()
-
-        assert now >= state.now, f"Time went backward from {state.now} to {now}."
-        state.now = now
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:
         """Handle the exit of node ``nid``. If it was the leader, schedule an early election."""
@@ -165,7 +170,7 @@ class Roles(ABC):
         if self._leader is not None or follower.leader != nid:
             return
 
-        follower.leader_is_connected = False
+        follower.leader_can_commit = False
         self._election_timer.expire_in_turn(ended_leader=nid)
 
     # Campaigning
@@ -174,20 +179,11 @@ class Roles(ABC):
     def _is_damaged(self) -> bool:
         """True if the disk may have lost data, or if a damaged entry is not fully repaired."""
         state = self._state
-        return state.journal.suspect or bool(state.log.faulty) or state.repaired_from > 0
+        return state.journal.suspect or bool(state.log.faulty) or state.has_unwritten_repairs
 
     @property
     def _may_campaign(self) -> bool:
         return not self._is_damaged and not self._election_timer.is_disk_stalled
-
-    @property
-    def _is_storing_own_vote(self) -> bool:
-        """True while this candidate's requests for votes are waiting for its disk.
-
-        The candidate must not reject the old leader's appends yet. That leader would step down and
-        win the next election before the requests arrive, which would undo a leadership transfer.
-        """
-        return self._role == "candidate" and not self._state.journal.hard_state_is_durable
 
     def _has_healthy_leader_besides(self, src: Nid) -> bool:
         """Return True if a node other than ``src`` is the leader and appears to be healthy."""
@@ -198,7 +194,7 @@ class Roles(ABC):
         return (
             follower.leader not in (0, src)
             and state.now - follower.last_contact < state.election_timeout.limit
-            and follower.leader_is_connected
+            and follower.leader_can_commit
         )
 
     def _try_election(self) -> None:
@@ -253,20 +249,34 @@ class Roles(ABC):
         if campaign is None:
             return
 
-        overdue = campaign.overdue
-        if overdue is not None and overdue.ballot != self._state.journal.promised:
-            overdue = None  # This member has promised a later ballot since that election.
-        peer_has_higher_round = not message.ok and message.ballot.round > campaign.ballot.round
-
-        if campaign.take(src, message):
+        if campaign.is_granted_by(message):
+            campaign.add_vote(src, message)
             self._count_promises()
-        elif overdue is not None and overdue.take(src, message):
+            return
+
+        overdue = self._overdue_election(campaign)
+        if overdue is not None and overdue.is_granted_by(message):
+            # The earlier election is still getting votes, so resume it instead of the pre-vote.
             self._campaign = overdue
             self._status_is_due = True
+            overdue.add_vote(src, message)
             self._count_promises()
-        elif peer_has_higher_round and not campaign.is_pre:
+            return
+
+        peer_has_higher_round = not message.ok and message.ballot.round > campaign.ballot.round
+        if peer_has_higher_round and not campaign.is_pre:
             self._campaign = None
             self._status_is_due = True
+
+    def _overdue_election(self, campaign: Campaign) -> Campaign | None:
+        """Return the election that timed out before ``campaign``, if it can still be won.
+
+        It cannot be won once this member has promised a later ballot.
+        """
+        overdue = campaign.overdue
+        if overdue is not None and overdue.ballot == self._state.journal.promised:
+            return overdue
+        return None
 
     def _count_promises(self) -> None:
         """If a quorum has promised, go from pre-vote to election, or from election to leading."""
@@ -287,7 +297,7 @@ class Roles(ABC):
         else:
             # On slow links, the first acks will take about as long as the promises did.
             state.election_timeout.note_pause(state.now - campaign.began, state.now)
-            self._elected(campaign)
+            self._try_to_lead(campaign)
 
     def _on_handoff(self, src: Nid, message: Handoff) -> None:
         """Start an election immediately, because leadership is being transferred to this node."""
@@ -299,12 +309,25 @@ class Roles(ABC):
 
     # Leading
 
-    def _lead(self, ballot: Ballot, *, barrier: Index, base: Index, counts_from: Index) -> None:
-        """Become the leader in ``ballot``. The ``leader`` module explains the three indexes."""
+    def _lead(
+        self, ballot: Ballot, *, inherited_last: Index, read_barrier: Index, counts_from: Index
+    ) -> None:
+        """Become the leader in ``ballot``.
+
+        Args:
+            ballot: The ballot to lead in.
+            inherited_last: The last index of the log that the new leader takes over.
+            read_barrier: The index that must be committed before the leader serves reads.
+            counts_from: The lowest index that the leader may commit by counting acks.
+        """
         self._campaign = None
         self._follower.lose_leader()
         self._leader = Leader(
-            self._state, ballot, barrier=barrier, base=base, counts_from=counts_from
+            self._state,
+            ballot,
+            inherited_last=inherited_last,
+            read_barrier=read_barrier,
+            counts_from=counts_from,
         )
         self._status_is_due = True
 
@@ -368,7 +391,7 @@ class Roles(ABC):
     def _note_leader_contact(self, follower: Follower, message: Append) -> None:
         """Process a heartbeat, and schedule an early election if the leader has lost its quorum."""
         follower.on_append(message)
-        if not follower.leader_is_connected:
+        if not follower.leader_can_commit:
             self._election_timer.expire_soon()
 
     def _reject(self, follower: Follower, message: Append) -> None:
@@ -379,9 +402,12 @@ class Roles(ABC):
         have lost promises, so fetching the entries again is not enough.
         """
         state = self._state
+        # The log either ends before ``message.prev`` or has a different entry there. In both cases,
+        # one of the leader's entries is missing. This member has acknowledged up to ``acked``.
         missing_index = min(message.prev, state.log.last + 1)
-        if missing_index <= message.acked and not self._is_damaged:
-            state.journal.distrust()
+        has_lost_entries = missing_index <= message.acked
+        if has_lost_entries and not self._is_damaged:
+            state.journal.mark_suspect()
             self._repair = DiskRepair(state)
             self._status_is_due = True
         follower.reject(message.prev, message.prev_ballot)

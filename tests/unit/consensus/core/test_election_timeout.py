@@ -5,9 +5,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost._consensus.core.election_timeout import (
-    LONGEST,
     PAUSE_FACTOR,
-    SAMPLES_MAX,
+    PAUSE_MEMORY_TIMEOUTS,
+    TIMEOUT_FACTOR_MAX,
     ElectionTimeout,
 )
 
@@ -33,7 +33,7 @@ def test_pause_extends_the_timeout_to_a_multiple_of_its_length() -> None:
 def test_outage_does_not_extend_the_timeout() -> None:
     timeout = ElectionTimeout(T)
 
-    timeout.note_pause(LONGEST * T + 1, 1_000)
+    timeout.note_pause(TIMEOUT_FACTOR_MAX * T + 1, 1_000)
 
     assert timeout.limit == T
 
@@ -42,7 +42,7 @@ def test_old_pauses_stop_extending_the_timeout() -> None:
     timeout = ElectionTimeout(T)
     timeout.note_pause(100, 1_000)
 
-    for timestamp in range(1_000, 1_000 + 3 * SAMPLES_MAX * T, 30):
+    for timestamp in range(1_000, 1_000 + 3 * PAUSE_MEMORY_TIMEOUTS * T, 30):
         timeout.note_pause(30, timestamp)
 
     assert timeout.limit == T
@@ -58,6 +58,6 @@ def test_timeout_stays_within_its_bounds(
         now += delay
         timeout.note_pause(pause, now)
 
-        assert T <= timeout.limit <= LONGEST * T
-        if pause <= LONGEST * T:
-            assert timeout.limit >= min(PAUSE_FACTOR * pause, LONGEST * T)
+        assert T <= timeout.limit <= TIMEOUT_FACTOR_MAX * T
+        if pause <= TIMEOUT_FACTOR_MAX * T:
+            assert timeout.limit >= min(PAUSE_FACTOR * pause, TIMEOUT_FACTOR_MAX * T)

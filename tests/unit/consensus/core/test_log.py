@@ -88,7 +88,7 @@ def test_last_entry_without_a_header_cannot_be_repaired() -> None:
     log = Log(1, NO_SNAPSHOT, [entries[0], unreadable(entries[1])], (2,))
 
     assert not log.repair(entries[1])
-    assert log.may_be(2, entries[1].chain)
+    assert log.could_have_checksum(2, entries[1].chain)
 
 
 def test_frames_respects_the_size_limit_but_returns_at_least_one() -> None:
