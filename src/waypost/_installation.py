@@ -68,13 +68,16 @@ class Installation:
     def _has_changed(self, module: str) -> bool:
         if self._stamp is None:  # A frozen or zipped program has no files to compare.
             return False
-        if self._commit and self._read_commit() != self._commit:
+
+        is_commit_known = bool(self._commit)
+        if is_commit_known and self._read_commit() != self._commit:
             return True
-        if self._stamp_of("__init__.py") != self._stamp:
-            # An installer has replaced every file, which is harmless if it installed the same
-            # commit. If the commit is known, the test above has shown that it is the same.
-            is_same_commit = bool(self._commit)
-            return not is_same_commit
+
+        # An installer replaces every file. That is harmless only if the commit is known, because
+        # the test above has then shown that it is still the same.
+        was_reinstalled = self._stamp_of("__init__.py") != self._stamp
+        if was_reinstalled:
+            return not is_commit_known
 
         # Git and rsync replace only the files that differ, so check the module's own file too.
         installed_at, _ = self._stamp

@@ -31,18 +31,26 @@ class UnitState(NamedTuple):
 
     @property
     def is_activating(self) -> bool:
-        """Whether the start has begun. For a job, that means that its process runs."""
+        """Whether the start has begun. A program that runs to its end is then running."""
         return self.properties["ActiveState"] == "activating"
 
     @property
+    def _has_queued_operation(self) -> bool:
+        """Whether a start or a stop is queued. systemd's name for such an operation is "Job"."""
+        return bool(self.properties.get("Job"))
+
+    @property
     def is_starting(self) -> bool:
-        """Whether the unit starts, or waits for its turn. A job starts until it has exited."""
-        return self.is_activating or bool(self.properties.get("Job"))
+        """Whether the unit starts, or waits for its turn.
+
+        The unit of a program that runs to its end counts as starting until the process has exited.
+        """
+        return self.is_activating or self._has_queued_operation
 
     @property
     def is_stopping(self) -> bool:
         """Whether a unit that was told to stop still drains, or waits for its turn."""
-        return self.properties["ActiveState"] == "deactivating" or bool(self.properties.get("Job"))
+        return self.properties["ActiveState"] == "deactivating" or self._has_queued_operation
 
     @property
     def has_ended(self) -> bool:

@@ -205,8 +205,9 @@ def journal_lines(unit: str, count: int) -> list[str]:
     run("journalctl", "--sync", check=False)
 
     # An invocation is one start of a unit. Filtering by its id would not work, because the lines of
-    # a short-lived process have none, and systemd forgets the id of an unloaded unit. This also
-    # reads the messages of systemd (process 1) about the unit, and stops at the second id.
+    # a short-lived process have none, and systemd forgets the id of an unloaded unit. Instead,
+    # read the unit's lines and the messages of systemd (process 1) about it, newest first, and stop
+    # at the second id.
     options = "--quiet", "--all", "--reverse", "--output=json", f"--lines={count + _NOTICES_MAX}"
     matches = f"_SYSTEMD_UNIT={name}", "+", "_PID=1", f"UNIT={name}"  # "+" means "or".
     newest_first = _journalctl(*options, *matches)

@@ -51,7 +51,9 @@ class TrialWatcher:
 
     def forget_attempt(self, step: Step, version: str) -> Waiting[None]:
         """Keep the calls of an earlier attempt from counting against a version's new start."""
-        if not self._fleet.lead.forget_attempt(step.name, version, step.is_canary):
+        lead = self._fleet.lead  # The machine that sends the deploy's requests to the registry.
+        needs_new_canary = lead.forget_attempt(step.name, version, step.is_canary)
+        if not needs_new_canary:
             return
 
         text = "Waiting for the last reports on its earlier canary."

@@ -15,8 +15,9 @@ def fault(files: UnitFiles, name: str) -> str:
         if not state.is_active:
             return state.ending
 
-        # A service is normally checked through its health in the registry, which does not show
-        # repeated crashes. After a restart, it must therefore stay up as long as a worker.
+        # A worker is a program that the registry does not check, so it counts as healthy once it
+        # has run for ``STEADY_S``. A service that has restarted must pass the same test, because
+        # its health in the registry does not show repeated crashes.
         must_stay_up = accepted.kind == "worker" or state.restarts > 0
         if must_stay_up and state.uptime_s < STEADY_S:
             return "keeps restarting" if state.restarts else "is starting"

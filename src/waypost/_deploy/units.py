@@ -1,8 +1,8 @@
 """The names and the texts of a program's systemd units. This module performs no I/O.
 
 Each replica of each version has its own unit. One target for each program lists the units that
-start at boot, and has the ``AcceptedVersion``. Replacing that file is the only step that accepts a
-version, so the record and the boot cannot disagree. See systemd.unit(5) and systemd.exec(5).
+start at boot, and stores the ``AcceptedVersion``. Replacing that file is the only step that accepts
+a version, so a boot always starts the accepted one. See systemd.unit(5) and systemd.exec(5).
 
 No unit runs anything as root, and none contains the value of a variable.
 """
@@ -18,7 +18,7 @@ from waypost._application.programs import ProgramKind
 from waypost._deploy.messages import AcceptedVersion
 
 VOLUMES_NAME: Final = "waypost-volumes"
-"""The name of the directory in /var/lib that has all volumes, and that only root can enter."""
+"""The name of the directory in /var/lib that contains all volumes. Only root can enter it."""
 _MARK: Final = "X-Waypost="
 """Begins the line that tells whose file this is. systemd ignores keys that begin with X-."""
 _HEADER: Final = "# Written by 'waypost deploy', which replaces and deletes this file."
@@ -50,7 +50,7 @@ class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
     accepted: AcceptedVersion | None = None
     """The accepted version if the unit is a target, and otherwise None."""
     job_key: str = ""
-    """The key under which the record has a one-time job's success, or ""."""
+    """For a one-time job, the key under which a deploy records its success. Otherwise, ""."""
     namespace: str = ""
     """The namespace of the application, or "" for the default one."""
 
@@ -60,7 +60,7 @@ class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class UnitSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of one process. No text in them has a character that systemd interprets."""
+    """The settings of one process. They contain no character that systemd interprets."""
 
     mark: Mark
     kind: ProgramKind

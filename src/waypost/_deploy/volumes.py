@@ -3,14 +3,16 @@
 A program's table can name two kinds of such paths. A *volume* outlives releases, and programs can
 share it. A *temporary* path belongs to one replica.
 
-Programs that share a volume run as one user, because no group can read a file with mode 600. That
-user belongs to the volume instead of a program, so no file changes its owner when a program joins
-or leaves, or in a rollback. If a program names several volumes, they all need the same user, and
-are called *linked*.
+Programs that share a volume run as one user. A common group would not be enough, because programs
+create files with mode 600, which only their user can read. That user belongs to the volume instead
+of a program, so no file changes its owner when a program joins or leaves, or in a rollback. If a
+program names several volumes, they all need the same user, and are called *linked*.
 
-A program controls everything inside these folders, so root never opens a path inside one. Each
-folder is directly below one that only root can enter, and is filled before any unit mounts it.
-``cp``, ``chmod``, ``chown`` and ``rm`` follow no link with the options that this module passes.
+A program controls everything inside these folders, and could plant a symbolic link to a file of the
+system. This module runs as root, so it never reads or writes a file inside them. It only tests
+whether a name exists, and runs ``cp``, ``chmod``, ``chown`` and ``rm`` with options that follow no
+link. Each folder is directly below one that only root can enter, and is filled before any unit
+mounts it.
 """
 
 import hashlib
@@ -38,7 +40,11 @@ _UNFINISHED: Final = "@unfinished"
 
 
 class Volumes:
-    """The volumes and the temporary paths of one release, on a machine below ``root``."""
+    """The volumes and the temporary paths of one release, on a machine below ``root``.
+
+    A volume's user is *stored* in a file outside the volume. That user normally also owns the
+    volume's folder, but a folder that was restored from a backup can belong to anybody.
+    """
 
     def __init__(self, release: ReleaseFolder, root: Path) -> None:
         self._release = release
@@ -68,9 +74,6 @@ class Volumes:
     def user_of(self, name: str) -> str:
         """Return the user of a program's volumes, or "" if it has none.
 
-        The first choice is a stored user that owns one of the linked volumes. The second is any
-        stored user of these volumes, and the last is a new name.
-
         Raises:
             Invalid: The release links volumes that have different users.
         """
@@ -78,26 +81,36 @@ class Volumes:
         if not program.table.volumes:
             return ""
 
-        tables = [other.table for other in self._release.configuration.programs.values()]
-        linked = linked_volumes(program.table.volumes, tables)
+        # Programs on other machines link volumes too, so look at the whole configuration.
+        all_tables = [other.table for other in self._release.configuration.programs.values()]
+        linked = linked_volumes(program.table.volumes, all_tables)
 
-        paths = [path for path in self._local_volumes() if path in linked]
-        known_users = {self._stored_user_of(path) for path in paths}
-        known_users.discard("")  # A new volume has no stored user.
+        paths = [path for path in self._volumes_on_this_machine() if path in linked]
+        stored_users = {self._stored_user_of(path) for path in paths}
+        stored_users.discard("")  # A new volume has no stored user.
 
-        owner = self._common_owner(program, paths, known_users)
+        # Normally, a stored user already owns the folders.
+        owner = self._stored_user_with_folders(program, paths, stored_users)
         if owner:
             return owner
-        if known_users:
-            return min(known_users)
+        # The folders are missing, or were restored with another owner. Any stored user will do.
+        if stored_users:
+            return min(stored_users)
+        # All of the volumes are new on this machine.
         return self._new_user(linked[0])
 
-    def _common_owner(self, program: FileProgram, paths: list[str], known_users: set[str]) -> str:
-        """Return the known user that owns some volumes, or "". Raise ``Invalid`` if several do."""
+    def _stored_user_with_folders(
+        self, program: FileProgram, paths: list[str], stored_users: set[str]
+    ) -> str:
+        """Return the stored user that owns a folder of these volumes, or "" if none does.
+
+        Raises:
+            Invalid: Several stored users own such a folder.
+        """
         paths_by_owner = dict[str, str]()
         for path in paths:
             owner = host.owner_of(self._folder_of(path))
-            if owner in known_users:  # After a restore, a folder can belong to anybody.
+            if owner in stored_users:
                 paths_by_owner[owner] = path
 
         if len(paths_by_owner) > 1:
@@ -113,21 +126,25 @@ class Volumes:
             )
         return next(iter(paths_by_owner), "")
 
-    def mounts_of(self, name: str, unit: str, release: Path) -> dict[str, str]:
-        """Return the folder that a replica sees in place of each writable path."""
+    def mounts_of(self, name: str, unit: str, runs_from: Path) -> dict[str, str]:
+        """Return the folder that a replica sees in place of each writable path.
+
+        ``runs_from`` is the release folder in which the replica runs. That is an earlier release
+        than this object's if the deploy only scales or restarts the program.
+        """
         table = self._release.programs[name].table
 
         mounts = dict[str, str]()
         for path in table.volumes:
-            mounts[str(release / path)] = str(self._folder_of(path))
+            mounts[str(runs_from / path)] = str(self._folder_of(path))
         for path in table.temporary:
-            mounts[str(release / path)] = str(self._temporary_folder_of(unit, path))
+            mounts[str(runs_from / path)] = str(self._temporary_folder_of(unit, path))
         return mounts
 
     def hidden_files(self) -> list[str]:
         """Return the release's files and folders below a volume's path that the volume lacks."""
         hidden = list[str]()
-        for path in self._local_volumes():
+        for path in self._volumes_on_this_machine():
             shipped = self._release.path / path
             for entry in sorted(shipped.glob("[!.]*")):  # A file such as .keep does not matter.
                 if not os.path.lexists(self._folder_of(path) / entry.name):
@@ -143,19 +160,22 @@ class Volumes:
             for path in program.table.volumes:
                 self._provide(path, user)
 
-    def prepare_replica(self, name: str, unit: str, release: Path) -> None:
-        """Create the mount points and the temporary folders of a replica, unless they exist."""
+    def prepare_replica(self, name: str, unit: str, runs_from: Path) -> None:
+        """Create the mount points and the temporary folders of a replica, unless they exist.
+
+        ``runs_from`` is the release folder in which the replica runs, as in ``mounts_of``.
+        """
         table = self._release.programs[name].table
         user = self.user_of(name) or units.account_of(self._release.source, name)
 
         for path in table.volumes:
-            _create_mount_point(release, path)
+            _create_mount_point(runs_from, path)
 
         for path in table.temporary:
             folder = self._temporary_folder_of(unit, path)
             if not folder.is_dir():
                 folder.parent.mkdir(0o700, parents=True, exist_ok=True)
-                _create_copy(release, path, folder, user)
+                _create_copy(runs_from, path, folder, user)
 
     def keep_temporary_of(self, unit_names: Collection[str]) -> None:
         """Delete the temporary folders of all other units."""
@@ -182,7 +202,7 @@ class Volumes:
 
     def _check_nesting(self, program: FileProgram) -> None:
         for path in program.table.volumes:
-            for other in self._local_volumes():
+            for other in self._volumes_on_this_machine():
                 if path != other and overlap(path, other):
                     raise program.invalid(
                         "volumes",
@@ -190,7 +210,8 @@ class Volumes:
                         "would not share any file. Name the same path in both.",
                     )
 
-    def _local_volumes(self) -> list[str]:
+    def _volumes_on_this_machine(self) -> list[str]:
+        """Return the volumes of the programs that the release places on this machine."""
         paths = set[str]()
         for program in self._release.programs.values():
             paths.update(program.table.volumes)
@@ -228,12 +249,16 @@ def _check_mount_point(program: FileProgram, key: str, release: Path, path: str)
 
 
 def _refuse_env_files(program: FileProgram, key: str, release: Path, path: str) -> None:
-    """Raise ``Invalid`` if the program's copy of a path would have the secrets of all programs."""
-    links = env_files.stored_below(release, path)
-    if links:
+    """Raise ``Invalid`` if the release keeps the contents of a ``.env`` file in a writable path.
+
+    For example, ``.env`` may be a symbolic link to ``storage/secrets``. The volume ``storage``
+    would begin with a copy of that file, which contains the secrets of all programs.
+    """
+    env_links = env_files.stored_below(release, path)
+    if env_links:
         raise program.invalid(
             key,
-            f"{links[0]} is a link into {path}, so the program would get all its secrets. Move "
+            f"{env_links[0]} is a link into {path}, so the program would get all its secrets. Move "
             "the file to the place of the link.",
         )
 

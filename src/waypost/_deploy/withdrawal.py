@@ -51,6 +51,7 @@ class Withdrawal:
         machines = self._fleet.machines.values()
         done = self._releaser.done
 
+        # A step without batches changes no machine, so it has no version to judge.
         unjudged = [step for step in self._schedule.ongoing if step.batches and step not in done]
         for step in unjudged:
             if step is not failed:
@@ -124,11 +125,13 @@ class Withdrawal:
 
     def _resume(self, step: Step) -> None:
         """Run a program with data on its old machines again, unless it has left them."""
-        if step.name in self._releaser.removed:
+        has_removal_begun = step.name in self._releaser.removed
+        if has_removal_begun:
             return
 
-        for machine in step.leaving:
-            if step.old[machine].has_data and machine not in step.superseded:
+        for machine in step.leaving:  # The machines from which the step would remove the program.
+            was_stopped_by_earlier_deploy = machine in step.superseded
+            if step.old[machine].has_data and not was_stopped_by_earlier_deploy:
                 self._fleet.machines[machine].resume([step.name])
                 self._writer.place_again(step, machine)
 
