@@ -56,8 +56,8 @@ class Connections(set["Connection"]):
 class Connection(asyncio.Protocol, ABC):
     """The base class of a connection whose input is forwarded to another one.
 
-    ``is_full`` tells the other connection to pause with ``set_reading``, and ``on_writable`` tells
-    it to resume. A connection ends in one of these ways:
+    While ``is_full`` is true, the code that forwards to this connection pauses the other one with
+    ``set_reading``. It resumes after ``on_writable``. A connection ends in one of these ways:
 
     - ``close`` sends the remaining output, and then ends normally.
     - ``reset`` lets the peer see an error, and ``reset_now`` also discards the remaining output.
@@ -97,9 +97,10 @@ class Connection(asyncio.Protocol, ABC):
         old.transport.set_protocol(self)
         self.connection_made(old.transport)
 
-        # The old protocol may already be lost, if this call comes from the input that its
-        # ``connection_lost`` reads after a reset. The transport does not report the loss again.
-        if old not in old.open_connections:
+        # After a reset, ``connection_lost`` reads and delivers the last input, which can lead to
+        # this call. The transport reports a loss only once, so repeat it for the new protocol.
+        is_already_lost = old not in old.open_connections
+        if is_already_lost:
             self.loop.call_soon(self.connection_lost, None)
         old.open_connections.discard(old)
 
@@ -178,7 +179,7 @@ class Connection(asyncio.Protocol, ABC):
     def close(self) -> None:
         self.write()
         if not self.transport.is_closing():
-            if self._keepalive is not None:
+            if self._keepalive is not None:  # It may have set options that would cut the output.
                 prepare_close(self.transport)
             self.transport.close()
 

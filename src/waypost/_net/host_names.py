@@ -51,7 +51,10 @@ class _Name:
 
     def __init__(self) -> None:
         self.result: _Result | None = None
-        """The addresses or the error, or None until the first lookup has ended or timed out."""
+        """The addresses or the error, or None until the first lookup has ended or timed out.
+
+        The result is independent of ``lookup``, because it stays available during the next lookup.
+        """
         self.until_s = 0.0
         """The time at which the result must be refreshed."""
         self.lookup: Literal["idle", "queued", "running"] = "idle"
@@ -211,6 +214,8 @@ class HostNames:
         """Start queued lookups, as far as ``THREADS_MAX`` and the policy allow.
 
         With ``skips_unused``, forget a queued name that has no addresses and no waiting task.
+        Only a name that had to wait for a thread can have lost its tasks, so ``_completed`` passes
+        this option. ``prefetch`` must not, because no task waits for the name that it has queued.
         """
         while self._threads < THREADS_MAX:
             host = self._policy.pop()

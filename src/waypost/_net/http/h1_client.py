@@ -94,7 +94,7 @@ class Http1Client(BatchedConnection):
             or stream.method in (b"GET", b"HEAD")  # The server expects no body.
             or self.transport.get_write_buffer_size() > 0
         )
-        has_unsent_output = self._postponed
+        has_unsent_output = self._postponed  # The output that waits for the next batch of writes.
         is_unusable = has_unsent_output or self.reader.error or stream.is_half_closed
         if may_be_unread or is_unusable or not response.keeps_alive:
             self.close()
@@ -116,8 +116,9 @@ class Http1Client(BatchedConnection):
             self._parts.append(Part(is_last=True))
             self.deliver()
 
-        # Without a request in progress, close normally before ``fail`` aborts the transport. An
-        # abort would also end a reusable TLS connection below it (see ``reusable_tls``).
+        # Without a request in progress, close normally before ``fail`` aborts the transport. The
+        # transport may run inside a TLS connection that later transports can reuse (see
+        # ``reusable_tls``), and an abort would end that connection too.
         if self.stream is None:
             self.close()
         self.fail(CLOSED)

@@ -3,9 +3,14 @@
 The parser is llhttp, the C library behind ``httptools``. A *head* is the first line and the headers
 of a message. A *part* is the piece of a message that one read has delivered (see ``stream.Part``).
 
-An *upgrade offer* is a request that asks to switch to another protocol, such as WebSocket. Only
-the response shows whether the input after it is HTTP, so that input is stored unparsed until then.
-If an offer is not supported, such as one of HTTP/2, the request is parsed again without it.
+An *upgrade offer* is a request that asks to switch to another protocol, such as WebSocket. llhttp
+stops after the head of an offer. It calls ``on_headers_complete``, and the base class then calls
+``_after_upgrade_offer`` with the remaining input. There are two cases:
+
+- The offer is supported, and becomes a request. Only its response shows whether the input after it
+  is HTTP, so that input is stored unparsed until then.
+- The offer is not supported, such as one of HTTP/2. The base class rebuilds the head with
+  ``_take_lines_without_upgrade``, and it is parsed again as an ordinary request.
 """
 
 import re
@@ -25,11 +30,15 @@ _RAW_TARGET: Final = re.compile(rb"[A-Z]+ (/[!-~\x80-\xff]*) ")
 class RequestReader(BaseRequestParser):
     """Reads the requests on one connection. ``httptools`` calls the ``on_*`` methods.
 
+    The base class owns ``_parser``, and feeds it. It collects the current target in ``_url``, keeps
+    a method that llhttp does not know in ``unknown_method``, and sets ``is_in_request`` when a
+    request begins. This class resets those three, and counts the requests in ``_parsed_count``.
+
     Attributes:
-        error: The problem and the fix, if invalid input follows the parts so far. The reader then
-            ignores further input.
+        error: The message for the client once the input has been invalid, or "". The parts before
+            the invalid input are still returned, and all later input is ignored.
         rejected_method: The method of the request whose head has the error, if it is known.
-        unparsed: The input after an upgrade offer, or None if no offer waits for its response.
+        unparsed: The input that has arrived after an upgrade offer that waits for its response.
     """
 
     def __init__(self) -> None:
@@ -42,11 +51,13 @@ class RequestReader(BaseRequestParser):
         self.rejected_method = b""
         self._raw_target = b""
         """The real target of the current request if llhttp was given "/" instead, or b""."""
-        self.unparsed: bytes | None = None
+        self._has_pending_offer = False
+        """Whether a supported upgrade offer waits for its response."""
+        self.unparsed = b""
 
     def read(self, data: bytes) -> list[Part[Http1Request]]:
         """Return the parts that this input completes."""
-        if self.unparsed is not None:
+        if self._has_pending_offer:
             self.unparsed += data
             return []
         if self.error:
@@ -91,8 +102,9 @@ class RequestReader(BaseRequestParser):
 
     def decline_upgrade(self) -> list[Part[Http1Request]]:
         """Read the input after an upgrade offer as HTTP."""
-        unparsed = self.unparsed or b""
-        self.unparsed = None
+        unparsed = self.unparsed
+        self.unparsed = b""
+        self._has_pending_offer = False
         return self.read(unparsed)
 
     def close(self) -> None:
@@ -109,31 +121,36 @@ class RequestReader(BaseRequestParser):
 
         version = parser.get_http_version()
         method = self.unknown_method or parser.get_method()
-        is_http_10 = version != "1.1"  # Any version other than 1.0 and 1.1 is rejected below.
-        host = per_hop.get(b"host", b"")
-        upgrade = b""
-        has_transfer_encoding = b"transfer-encoding" in per_hop
+        is_http_11 = version == "1.1"
 
+        # Recognize an upgrade offer. An unsupported one continues in ``_after_upgrade_offer``.
+        upgrade = b""
         if parser.should_upgrade():
-            if is_http_10 or method == b"CONNECT" or not self._may_upgrade():
-                # ``_after_upgrade_offer`` is called next. It fails the request, or has it parsed
-                # again without the offer.
+            is_supported = is_http_11 and method != b"CONNECT" and self._may_upgrade()
+            if not is_supported:
                 return
             upgrade = per_hop[b"upgrade"]
-            self.unparsed = b""  # Store further input until the offer has its response.
+            self._has_pending_offer = True
 
-        if has_transfer_encoding and (is_http_10 or not collector.is_chunked):
+        # Validate the head.
+        has_transfer_encoding = b"transfer-encoding" in per_hop
+        if has_transfer_encoding and not (is_http_11 and collector.is_chunked):
             self._fail("The body has no clear end. Send Content-Length, or chunks in HTTP/1.1.")
-        elif is_http_10 and version != "1.0":
+        elif not is_http_11 and version != "1.0":
             self._fail(f"The request line names HTTP/{version}. Use HTTP/1.1.")
         if self.error:
             self.rejected_method = self.rejected_method or method
             return
 
+        # Build the request. This runs for every request, and keyword arguments would be slower, so
+        # each value has the name of its field instead.
         target = self._raw_target or self._url
+        is_http_10 = not is_http_11
+        host = per_hop.get(b"host", b"")
         authority = None if is_http_10 and not host else host
         has_body = has_transfer_encoding or b"content-length" in collector.by_name
         accepts_trailers = b"te" in per_hop and b"trailers" in per_hop[b"te"].lower()
+        keeps_alive = parser.should_keep_alive()
         request = Http1Request(
             collector.headers,
             collector.by_name,
@@ -144,7 +161,7 @@ class RequestReader(BaseRequestParser):
             accepts_trailers,
             upgrade,
             is_http_10,
-            parser.should_keep_alive(),
+            keeps_alive,
         )
 
         self._url = b""
@@ -169,13 +186,18 @@ class RequestReader(BaseRequestParser):
         return all(offer and not offer.strip().startswith(_HTTP_UPGRADES) for offer in offers)
 
     def _after_upgrade_offer(self, rest: bytes) -> bytes | None:
-        """Store the input after a valid offer in ``unparsed``. The base class handles others."""
-        if self.unparsed is None:
-            return super()._after_upgrade_offer(rest)
-        self.unparsed = rest
-        return None
+        """Handle the input after the head of an offer. Return the input to parse next, if any."""
+        if self._has_pending_offer:
+            self.unparsed = rest
+            return None
+        # The base class rejects CONNECT, and returns any other request without its offer.
+        return super()._after_upgrade_offer(rest)
 
     def _take_lines_without_upgrade(self) -> list[bytes]:
+        """Return the header lines other than ``Upgrade``, and forget the current head.
+
+        The base class calls this method to rebuild the head of an unsupported offer.
+        """
         collector = self._collector
         self._url = b""
         collector.per_hop.pop(b"upgrade", None)

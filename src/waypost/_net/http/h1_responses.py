@@ -2,6 +2,8 @@
 
 The parser is llhttp, the C library behind ``httptools``. A *head* is the first line and the headers
 of a message. A *part* is the piece of a message that one read has delivered (see ``stream.Part``).
+A ``PartCollector`` builds the parts. It keeps the hop-by-hop headers, which describe only this
+connection, apart from the others in ``per_hop``.
 """
 
 from collections import deque
@@ -71,6 +73,8 @@ class ResponseReader:
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade as upgrade:  # The status is 101.
+            # llhttp stops here. The rest of the input belongs to the new protocol, and is passed on
+            # as the body, which ``_begin_informational`` has suspended until now.
             collector.is_in_body = True
             body_start = upgrade.args[0]
             collector.on_body(data[body_start:])
@@ -117,7 +121,7 @@ class ResponseReader:
         """Decide how the body ends, and begin a response with the head that llhttp has parsed."""
         parser = self._parser
         collector = self._collector
-        if collector.repeats:
+        if collector.repeats:  # A header name has occurred more than once.
             collector.join_repeats()
 
         status = parser.get_status_code()

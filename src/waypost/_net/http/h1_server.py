@@ -3,6 +3,9 @@
 A *stream* is one request with its response. Both travel in *parts*, each of which holds the data of
 one read, and the stream's *receiver* handles the parts of the request (see ``stream``). A client
 *half-closes* if it ends its output but still waits for the response.
+
+Waypost's proxies use this module for their callers, so a receiver usually forwards the request over
+another connection.
 """
 
 import asyncio
@@ -89,19 +92,22 @@ class Http1Server(BatchedConnection):
         self._received_s = monotonic()
         self._parts += self._reader.read(data)
         if self.stream is not None:
+            # The base class calls ``deliver`` at once, or under load later in this loop iteration.
             self.deliver_soon(len(data))
             return
 
-        # Let the loop handle its other events first. One of them may report the end of the
-        # connection on which the new request would otherwise be forwarded.
+        # A new request always waits until the loop has handled its other events. One of them may
+        # report the end of the idle connection over which the receiver would forward the request.
         self.deliver_in_batch()
-        if len(data) >= BUFFER_BYTES:
+        if len(data) >= BUFFER_BYTES:  # Until the delivery, nothing else would limit the input.
             self.set_reading(False)
 
     def deliver(self) -> None:
         """Start the next stream if there is none, and pass on the input of its request."""
         parts = self._parts
         error = self._reader.error
+
+        # Start a stream. An invalid head needs one too, for its error response.
         stream = self.stream
         can_start = stream is None and not self.is_full and not self.is_finished
         if can_start and (parts or error):
@@ -114,24 +120,33 @@ class Http1Server(BatchedConnection):
             self._incomplete_head_s = 0
             self.accept(stream)
 
-        while parts or error:
-            # A callback may have ended the stream.
-            if stream is None or self.stream is not stream or stream.is_received:
-                break
-
-            # Report invalid input once no part is left. If the only remaining part does not end
-            # its request, that request is the invalid one, so the part is dropped.
-            if error and (not parts or (len(parts) == 1 and not parts[0].is_last)):
+        # Pass on the parts of its request. The receiver can end the stream in any callback, which
+        # changes ``self.stream``.
+        while stream is not None and stream is self.stream and not stream.is_received:
+            if error and self._is_current_request_invalid():
                 stream.reject(error)
+                break
+            if not parts:
                 break
 
             part = parts.popleft()
             stream.is_received = part.is_last
             stream.receiver.on_part(part)
-            if stream.is_sent and stream.is_received and self.stream is stream:
+            if stream.is_sent and stream.is_received and stream is self.stream:
                 self.end_stream(stream)
 
         self.pause_or_resume_reading()
+
+    def _is_current_request_invalid(self) -> bool:
+        """Return True if the reader's error is known to belong to the request being delivered.
+
+        The invalid input follows all waiting parts. If only one part waits, and does not end its
+        request, that request can never be completed, so the part is not worth delivering.
+        """
+        parts = self._parts
+        if not parts:
+            return True
+        return len(parts) == 1 and not parts[0].is_last
 
     def _placeholder_request(self) -> Http1Request:
         """Return a request that stands for an invalid head, whose error response needs a stream."""
@@ -145,8 +160,9 @@ class Http1Server(BatchedConnection):
         """
         stream = self.stream
         reader = self._reader
-        is_wanted = stream is None or stream.is_received or stream.is_reading
-        should_read = is_wanted and not (self._parts or reader.unparsed or reader.error)
+        is_wanted = stream is None or stream.is_received or stream.wants_input
+        has_waiting_input = self._parts or reader.unparsed or reader.error
+        should_read = is_wanted and not has_waiting_input
         if should_read != self.is_reading and not self.is_finished:
             self.set_reading(should_read)
             # An end of input that arrived during a pause is seen only now. Restarting the time
@@ -165,19 +181,23 @@ class Http1Server(BatchedConnection):
         reader = self._reader
         self._detach(stream)
 
-        if stream.keeps_alive and stream.is_received and not self.has_eof:
-            if request.upgrade:  # The response did not switch protocols, so HTTP continues.
-                self._parts += reader.decline_upgrade()
-            if self._parts or reader.error or not self.is_reading:
-                self.loop.call_soon(self.deliver)  # Other connections get a turn first.
-        else:
+        can_continue = stream.allows_next_request and stream.is_received and not self.has_eof
+        if not can_continue:
             self._close_after_response(stream)
+            return
+
+        if request.upgrade:  # The response did not switch protocols, so HTTP continues.
+            self._parts += reader.decline_upgrade()
+        # ``deliver`` handles a pipelined request, and resumes the reading.
+        if self._parts or reader.error or not self.is_reading:
+            self.loop.call_soon(self.deliver)  # Other connections get a turn first.
 
     def _close_after_response(self, stream: "_Stream") -> None:
         """Close at once, or after ``_LINGER_S`` if the client may still be sending."""
         self.is_finished = True
         has_more_input = self._parts or self._reader.error
-        may_send_more = not stream.is_received or stream.request.keeps_alive or has_more_input
+        client_expects_keep_alive = stream.request.keeps_alive  # It may send another request.
+        may_send_more = not stream.is_received or client_expects_keep_alive or has_more_input
         if may_send_more and not self.has_eof:
             self.write_eof()
             self.set_reading(True)  # ``data_received`` discards the input from now on.
@@ -198,7 +218,7 @@ class Http1Server(BatchedConnection):
         self._detach(stream)
         self.is_finished = True
         self._reader.close()
-        return TunnelEnd.taking_over(self, self._reader.unparsed or b"")
+        return TunnelEnd.taking_over(self, self._reader.unparsed)
 
     def _detach(self, stream: "_Stream") -> None:
         self.stream = None
@@ -246,8 +266,13 @@ class Http1Server(BatchedConnection):
         return self.stream is not None and self.stream.framing is None
 
     def close_if_unused(self) -> None:
-        """Fail a request whose head takes too long to arrive. Call this method every second."""
-        if self.stream is None and self.is_reading and self._reader.is_in_request:
+        """Reject a request whose head takes longer than ``HEAD_S_MAX`` to arrive.
+
+        The listener calls this method of ``Connection`` every second, so that each kind of
+        connection can apply its time limits. This kind has no limit between two requests.
+        """
+        is_receiving_head = self.stream is None and self.is_reading and self._reader.is_in_request
+        if is_receiving_head:
             self._incomplete_head_s += 1
             if self._incomplete_head_s > HEAD_S_MAX:
                 self._reader.time_out(HEAD_S_MAX)
@@ -264,6 +289,7 @@ class Http1Server(BatchedConnection):
         return self.stream is None and not (self._parts or self._reader.is_in_request)
 
     def close_if_idle(self) -> None:
+        """Close the connection now if it is between two requests."""
         if self.is_idle:
             self.close()
 
@@ -276,14 +302,16 @@ class _Stream:
     def __init__(self, connection: Http1Server, request: Http1Request) -> None:
         self._connection = connection
         self.request = request
-        self.keeps_alive = request.keeps_alive
+        self.allows_next_request = request.keeps_alive
+        """Whether the connection stays open. The client's wish is overruled by some responses."""
         self.framing: Framing | None = None
         """The framing of the response, or None until the response starts."""
         self.is_received = False
         """Whether the last part of the request has been delivered."""
         self.is_sent = False
         """Whether the last part of the response has been written."""
-        self.is_reading = True
+        self.wants_input = True
+        """False while the receiver has paused the request's body with ``set_reading``."""
 
     @property
     def is_full(self) -> bool:
@@ -315,7 +343,7 @@ class _Stream:
         self.is_sent = True
         if self.is_received:
             connection.end_stream(self)
-        elif not self.keeps_alive:
+        elif not self.allows_next_request:
             connection.write_eof()
 
     def _start(self, response: Response) -> bytes:
@@ -333,9 +361,9 @@ class _Stream:
         leaves_request_unread = response.ends_upload and not self.is_received
         is_stopping = self._connection.open_connections.is_stopping
         if leaves_request_unread or self.framing == "close" or is_stopping:
-            self.keeps_alive = False
+            self.allows_next_request = False
 
-        if not self.keeps_alive:
+        if not self.allows_next_request:
             connection_header = b"close"
         elif request.is_http_10:
             connection_header = b"keep-alive"
@@ -344,8 +372,8 @@ class _Stream:
         return encode_response(response, self.framing, connection_header)
 
     def set_reading(self, is_wanted: bool) -> None:
-        if is_wanted != self.is_reading and self._connection.stream is self:
-            self.is_reading = is_wanted
+        if is_wanted != self.wants_input and self._connection.stream is self:
+            self.wants_input = is_wanted
             self._connection.pause_or_resume_reading()
 
     def half_close(self) -> None:
@@ -363,7 +391,7 @@ class _Stream:
 
     def reject(self, reason: str) -> None:
         """End the stream because its request is invalid. The receiver may first send a response."""
-        self.keeps_alive = False
+        self.allows_next_request = False
         self.receiver.on_error(StreamError("invalid", reason))
         self.abort()
 
