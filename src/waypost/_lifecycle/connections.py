@@ -24,10 +24,10 @@ from waypost._protocol.instance_address import EVERYWHERE
 PAUSE_S: Final = 4.0
 """The longest pause of a stream. It covers the usual pauses of a language model."""
 FIRST_PAUSE_S: Final = 1.5
-"""The longest pause of a stream whose data so far has followed the request promptly.
+"""Replaces ``PAUSE_S`` after a prompt response, which is most likely complete and not a stream.
 
-Such a response is most likely complete, and its idle connection delays a stop for this time, so the
-time is short. It is still long enough for a stream that sends one event per second.
+The idle connection of such a response delays a stop for this time, so the time is short. It is
+still long enough for a stream that sends one event per second.
 """
 _PROMPT_MS: Final = 500
 """A response is prompt if its last data followed the request within this time, as most do."""
@@ -92,7 +92,8 @@ class SocketStatistics(NamedTuple):
     @property
     def may_be_streaming(self) -> bool:
         """Whether the program has sent data so recently that its response may only be pausing."""
-        is_prompt = self.since_received_ms - self.since_sent_ms < _PROMPT_MS
+        request_to_last_data_ms = self.since_received_ms - self.since_sent_ms
+        is_prompt = request_to_last_data_ms < _PROMPT_MS
         longest_pause_s = FIRST_PAUSE_S if is_prompt else PAUSE_S
         return self.since_sent_ms < longest_pause_s * 1000
 
@@ -104,7 +105,8 @@ class SocketStatistics(NamedTuple):
         if not self.data_segments_received or not self.data_segments_sent:
             return self.data_segments_received > 0  # At most one side has sent data.
         if self.since_sent_ms != self.since_received_ms:
-            return self.since_received_ms < self.since_sent_ms  # The client has sent last.
+            # The client waits if it has sent last, so that less time has passed since its data.
+            return self.since_received_ms < self.since_sent_ms
 
         # Both sides sent data in one tick of the kernel's clock (up to 10 ms), so the times do not
         # show the order. The client counts as waiting if two signs agree:

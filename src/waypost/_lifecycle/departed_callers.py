@@ -26,7 +26,8 @@ def has_left_wsgi(environ: dict[str, Any]) -> bool:
         return bool(is_disconnected())
 
     connection = environ.get("gunicorn.socket") or environ.get("werkzeug.socket")
-    # The application may have closed the connection, or may run on a thread of its own.
+    # ``poll`` raises OSError, TypeError or ValueError for a connection that is closed or is no
+    # socket. uWSGI raises SystemError if the application runs on a thread of its own.
     with suppress(OSError, SystemError, TypeError, ValueError):
         if "uwsgi.version" in environ and (uwsgi := running_uwsgi()):
             connection = uwsgi.connection_fd()

@@ -40,11 +40,14 @@ class Hook:
         self.meter = LoadMeter()
         self.on_served: Callable[[], object] = lambda: None
         self._target = self.new_target()
-        """The record for the check of misdirected calls, which applies until a server starts."""
+        """The hook's name and address until a server starts, which then gets its own record."""
         consumer_name.served.append(self._target.service)
 
     def new_target(self) -> HookedService:
-        """Return the record by which one server of the application rejects misdirected calls."""
+        """Return a record of the name and the address of one server of the application.
+
+        ``target_check`` uses these records to reject calls that were meant for another service.
+        """
         setting = self.settings.get
         return HookedService(validate_service(self.name), setting("host"), setting("port"))
 

@@ -87,7 +87,12 @@ class Lifecycle:
             await self.registrar.leave()
 
     def stop(self, ending: Ending) -> None:
-        """Make ``run`` end. A second call with another ending skips the rest of a drain."""
+        """Make ``run`` end.
+
+        "drain" waits for the requests in flight, and then deregisters. "leave" deregisters at once,
+        and "disconnect" keeps the instance registered for another process. Either of those two
+        cuts a drain short, and cannot itself be replaced by a later call.
+        """
         if self.registrar.ending in (None, "drain"):
             self.registrar.ending = ending
         self._stopping.set()
@@ -100,9 +105,11 @@ class Lifecycle:
             return "The instance is stopping."
         if self._server.why_unable or self._server.is_frozen:
             return REASONS["unhealthy"]
-        if self.registrar.verdict == "ready":
+
+        verdict = self.registrar.readiness.verdict
+        if verdict == "ready":
             return ""
-        return REASONS["refused" if self.registrar.is_refused else self.registrar.verdict]
+        return REASONS["refused" if self.registrar.is_refused else verdict]
 
     async def _keep_registered(self) -> None:
         """Update the registration after each change of the server, and at regular intervals."""
@@ -118,7 +125,7 @@ class Lifecycle:
                 name = server.settings.name
                 self._warn_once(f"{name} is not registered yet, because {server.why_waiting}")
 
-            is_ready = self.registrar.verdict == "ready"
+            is_ready = self.registrar.readiness.verdict == "ready"
             await wait_for_event(server.changed, _READY_LOOK_S if is_ready else _PENDING_LOOK_S)
 
     def _open_ready_port(self) -> None:

@@ -52,11 +52,9 @@ async def _follow(
         await app(scope, receive_and_record, send_and_record)
     except Exception as error:
         # An application without lifespan support raises an error before it reads an event, and
-        # that error is ignored. All other errors are real. So is one from Starlette's middleware,
-        # which is also built before the first event is read.
-        lacks_middleware = getattr(scope.get("app"), "middleware_stack", True) is None
+        # that error is ignored. All other errors are real.
         supports_lifespan = bool(seen) and not isinstance(error, NotImplementedError)
-        if lacks_middleware or supports_lifespan:
+        if _has_starlette_failed_to_build(scope) or supports_lifespan:
             if "lifespan.startup.complete" not in seen:
                 await stopping()
             raise
@@ -69,3 +67,12 @@ async def _follow(
             await receive_and_record()
         if f"{step}.complete" not in seen:
             await send_and_record({"type": f"{step}.complete"})
+
+
+def _has_starlette_failed_to_build(scope: Any) -> bool:
+    """Return True if the application is Starlette, and could not build its middleware.
+
+    Starlette does that before it reads the first event, so the error looks like missing support
+    for lifespan events. Its ``middleware_stack`` then remains None.
+    """
+    return getattr(scope.get("app"), "middleware_stack", "not Starlette") is None

@@ -5,14 +5,16 @@ A *load report* tells consumers how busy the instance is, so that they can balan
 - A request counts as load until its response body ends. A body that breaks is a failure.
 - A streamed response is timed only until its first chunk, because the length of a stream depends on
   the request and on the client rather than on the instance.
-- A rejection counts as a failure, and a client error is not counted, so that neither makes the
-  instance appear fast.
+- A request that an overloaded instance rejects counts as a failure, and a client error is not
+  counted, so that neither makes the instance appear fast.
 
 A *traffic report* counts the requests by status and latency, as a Python consumer counts its calls:
 
 - The latency ends with the response headers, and is rounded to a *bucket*.
 - A caller that leaves before the headers has given up, which is a failure. A caller that leaves
   after them only needs no more of the body.
+- A *probe*, such as a health check, is not counted. A *page part*, which a browser requests for a
+  web page, is counted separately.
 
 A *status* is a label for the outcome of a request (see ``STATUSES``), in which "" is a success.
 """
@@ -30,7 +32,6 @@ from waypost._lifecycle.request_kinds import RequestKind
 from waypost._os.counter_lock import counter_lock
 from waypost._os.safe_logging import never_raises, report_fault
 from waypost._protocol.reports.attempt_keys import (
-    FAILED,
     LONG_POLL,
     OVERDUE,
     PAGE_PART,
@@ -46,7 +47,7 @@ from waypost._protocol.reports.traffic import OVERDUE_S, bucket_of
 from waypost.model import LoadReport
 
 NOTICEABLE_NS: Final = 10_000_000
-"""The latency above which a hook checks whether the caller is still connected.
+"""The latency above which a server checks whether the caller is still connected.
 
 No caller gives up on a faster request, and the check would be a large part of its cost.
 """
@@ -56,13 +57,15 @@ BATCH_SIZE: Final = 256
 Between two requests, the server displaces that code from the CPU's caches, so sorting each latency
 at once would cost several times as much.
 """
+_FAST_NS: Final = 1_000_000_000
+"""A success with a lower latency is far from ``OVERDUE_S``, so it cannot count as a long poll."""
 _FAULTS: Final = FAILURES - {CANCELED}
 """The failures in a load report. An impatient caller must not make the instance look faulty."""
 
-_Phase = Literal["open", "streaming", "weightless", "ended"]
+_Phase = Literal["waiting", "streaming", "weightless", "ended"]
 """How a request counts as load.
 
-A request is "open" until its first chunk, and then "streaming" if more chunks may follow. A request
+A request is "waiting" until its first chunk, and then "streaming" if more chunks may follow. One
 that adds no load is "weightless" instead of both. In the end, every request is "ended".
 """
 
@@ -81,7 +84,7 @@ class LoadMeter:
         running: The requests that have not ended, except for the ``websockets``.
         completed: The number of successes and redirects since the process began.
         failed: The number of failures since the process began.
-        open: The number of requests in the phase "open".
+        waiting: The number of requests in the phase "waiting".
         streams: The number of requests in the phase "streaming".
         on_request: A function that is called once, when the next request begins.
     """
@@ -94,14 +97,14 @@ class LoadMeter:
 
         self.completed = 0
         self.failed = 0
-        self.open = 0
+        self.waiting = 0
         self.streams = 0
-        self.open_ns = 0
-        """The time that requests have spent in the phase "open" since the previous report.
+        self.waited_ns = 0
+        """The time that requests have spent in the phase "waiting" since the previous report.
 
-        A request subtracts its start time when it begins, and adds its end time when it leaves the
-        phase, which leaves its duration. For the requests that are still open, ``take`` adds the
-        current time.
+        A request subtracts its start time when it begins, and adds the time at which it stops
+        waiting. For example, a request from 100 to 130 contributes -100 + 130 = 30. The value is
+        therefore negative while requests wait, and ``take`` adds the current time for each of them.
         """
         self._reported_completed = 0
         self._reported_failed = 0
@@ -149,15 +152,15 @@ class LoadMeter:
         has_ended_requests = (
             self.completed != self._reported_completed or self.failed != self._reported_failed
         )
-        if not (self.open or self.streams or has_ended_requests):
+        if not (self.waiting or self.streams or has_ended_requests):
             return None
 
         now_ns = monotonic_ns()
         with counter_lock:
-            # Count the open requests as if they ended now, and began again for the next report.
-            as_if_ended = self.open * now_ns
-            open_ns = self.open_ns + as_if_ended
-            self.open_ns = -as_if_ended
+            # Count the waiting requests as if they ended now, and began again for the next report.
+            as_if_ended = self.waiting * now_ns
+            waited_ns = self.waited_ns + as_if_ended
+            self.waited_ns = -as_if_ended
 
             completed = self.completed - self._reported_completed
             failed = self.failed - self._reported_failed
@@ -166,14 +169,13 @@ class LoadMeter:
 
         # A stream may be a subscription that is idle for hours. The logarithm steers calls to
         # instances with fewer streams, but never cuts off an instance that has many.
-        load = self.open + log1p(self.streams)
-        open_s = max(0, open_ns) / 1e9
+        load = self.waiting + log1p(self.streams)
         return LoadReport(
             service="",  # The owner of the instance fills in the service and the id.
             id="",
             completed=completed,
             failed=failed,
-            open_s=open_s,
+            open_s=max(0, waited_ns) / 1e9,
             open=load,
             process=os.getpid(),
         )
@@ -182,14 +184,18 @@ class LoadMeter:
 class MeasuredRequest:
     """One request in a ``LoadMeter``, from the creation of this object until ``end``.
 
-    A successful request makes as few calls as possible, because they are most of a hook's cost.
+    The public methods are the events of a request: ``respond``, then ``note_chunk`` for a streamed
+    body, and finally ``end``. Each event updates the load, according to ``phase``, and the traffic
+    counts, which have their own section at the end of the class.
+
+    A successful request makes as few calls as possible, because they are most of the cost.
 
     Attributes:
         responded_ns: The time at which the response began, if it has.
         has_response: Whether ``respond`` has been called.
         phase: How the request counts as load.
         long_poll_until_ns: The time until which the request may be a long poll, which is slow on
-            purpose, or 0 if it is not one. See ``LONG_POLL_SHARE``.
+            purpose, or 0 if it is not one. The gRPC integration sets it from a call's deadline.
     """
 
     __slots__ = (
@@ -214,30 +220,32 @@ class MeasuredRequest:
     ) -> None:
         """Begin a request. If ``is_load`` is False, only the traffic reports count it."""
         self._meter = meter
-        self._method = method
-        self._path = path
         self._status = CANCELED
         """The status to count. A request that ends without a response was canceled."""
+        self.has_response = False
+        self.responded_ns: int | None = None
+
+        # Only the traffic counts use these attributes.
+        self._tally = None if kind == "probe" else meter.tally
+        self._method = method
+        self._path = path
+        self._prefix = PAGE_PART if kind == "page part" else ""
+        """The prefix of the status, which marks a page part."""
         self._latency_ns: int | None = None
         self._stream_key: AttemptKey | None = None
-        """The key under which the tally counts the response as an open stream, if it does."""
-        self.has_response = False
+        """The key under which the tally counts the response as a running stream, if it does."""
         self._is_overdue = False
         """Whether ``count_if_overdue`` has counted the request."""
-        self.responded_ns: int | None = None
         self.long_poll_until_ns = 0
+
+        # The request begins to count as load.
         self.began_ns = monotonic_ns()
-
-        self._tally = None if kind == "probe" else meter.tally
-        self._prefix = PAGE_PART if kind == "page part" else ""
-        """The prefix of the status, which marks a request that belongs to a web page."""
-
         meter.running.add(self)
-        self.phase: _Phase = "open" if is_load else "weightless"
+        self.phase: _Phase = "waiting" if is_load else "weightless"
         if is_load:
             with counter_lock:
-                meter.open += 1
-                meter.open_ns -= self.began_ns
+                meter.waiting += 1
+                meter.waited_ns -= self.began_ns
 
         notify = meter.on_request
         if notify is not None:
@@ -256,18 +264,20 @@ class MeasuredRequest:
             self.responded_ns = self.began_ns + elapsed_ns
             if is_timed:
                 self._latency_ns = elapsed_ns
+            # A weightless request, such as a WebSocket, is a stream from the start. Any other
+            # request becomes one only in ``note_chunk``.
             if self.phase == "weightless":
-                self._open_stream()
+                self._count_as_stream()
         return elapsed_ns
 
     def note_chunk(self) -> None:
         """Record that a chunk of the body is ready, and that more may follow."""
-        if self.phase == "open":
+        if self.phase == "waiting":
             self.phase = "streaming"
             with counter_lock:
                 self._meter.streams += 1
-            self._stop_clock(self._status)
-            self._open_stream()
+            self._end_waiting(self._status)
+            self._count_as_stream()
 
     def note_upgrade(self) -> None:
         """Record that the request has become a WebSocket, for which a stop does not wait."""
@@ -276,88 +286,100 @@ class MeasuredRequest:
             self._meter.running.discard(self)
             self._meter.websockets.add(self)
 
-    @never_raises
-    def _open_stream(self) -> None:
-        """Let the traffic reports count a successful response while its body is still open."""
-        if self._tally is not None and not self._status:
-            self._stream_key = self._key("")
-            self._tally.open_stream(self, self._stream_key, monotonic_ns())
-
-    def _key(self, status: str) -> AttemptKey:
-        """Return the key under which the tally counts this request if it ends with a status."""
-        return _tally_key(self._prefix + status, bucket_for(status, self._latency_ns))
-
-    def _stop_clock(self, status: str) -> None:
-        """End the phase "open" in the counters of the load."""
-        meter = self._meter
-        now_ns = monotonic_ns()
-        with counter_lock:
-            meter.open -= 1
-            meter.open_ns += now_ns
-            if not status or status == REDIRECT:
-                meter.completed += 1
-            elif status in _FAULTS:
-                meter.failed += 1
-
     def end(self, failure: str = "") -> None:
         """End the request, and count it for both reports. Only the first call has an effect.
 
         ``failure`` is one of ``STATUSES``, and replaces the status of the response. A request with
         neither a failure nor a response counts as canceled by its caller.
         """
+        meter = self._meter
         phase = self.phase
         self.phase = "ended"
-        meter = self._meter
-        status = failure or self._status
         meter.running.discard(self)
         meter.websockets.discard(self)
+        if phase == "ended":
+            return
 
-        # Update the load.
-        if phase == "open":
-            self._stop_clock(status)
+        status = failure or self._status
+
+        # Update the load. A stream has had its status counted at its first chunk, so only a new
+        # failure is left to count.
+        if phase == "waiting":
+            self._end_waiting(status)
         elif phase == "streaming":
             with counter_lock:
                 meter.streams -= 1
                 if failure in _FAULTS:
                     meter.failed += 1
-        elif phase == "ended":
-            return
 
-        # Count the request for the traffic report, in one of four ways.
+        # Update the traffic counts. A fast, plain success is the usual case, and joins a batch.
         if self._tally is None:
             return
+        latency_ns = self._latency_ns
+        is_plain_success = not (status or self._prefix or self._stream_key)
         try:
-            # 1. A stream, which the tally already knows as open.
-            if self._stream_key is not None:
-                key = self._key(status) if status else self._stream_key
-                _, _, _, _, bucket = key
-                route = route_of(self._method, self._path) if bucket == FAILED else ""
-                self._tally.end_stream(self, key, monotonic_ns(), route)
-                return
-
-            # 2. A long poll, whose waiting and cancellation must not count against the service.
-            latency_ns = self._latency_ns
-            if self.long_poll_until_ns and monotonic_ns() < self.long_poll_until_ns:
-                bucket = bucket_for(status, latency_ns)
-                long_status = long_poll_status(status, bucket)
-                if long_status != status:
-                    meter.count(long_status, bucket)
-                    return
-
-            # 3. A plain success. This is the usual case, so it only joins a batch.
-            if not status and latency_ns is not None and not self._prefix:
+            if is_plain_success and latency_ns is not None and latency_ns < _FAST_NS:
                 meter.latencies_ns.append(latency_ns)
                 if len(meter.latencies_ns) >= BATCH_SIZE:
                     meter.count_successes()
-                return
-
-            # 4. Any other request. A failure also names its route.
-            if status in FAILURES:
-                self._tally.count_failure(self._key(status), route_of(self._method, self._path))
             else:
-                self._tally.count(self._key(status))
+                self._count_traffic(self._tally, status)
         except Exception:  # noqa: BLE001
             report_fault("the traffic counts")
+
+    def _end_waiting(self, status: str) -> None:
+        """End the phase "waiting" in the counters of the load."""
+        meter = self._meter
+        now_ns = monotonic_ns()
+        with counter_lock:
+            meter.waiting -= 1
+            meter.waited_ns += now_ns
+            if not status or status == REDIRECT:
+                meter.completed += 1
+            elif status in _FAULTS:
+                meter.failed += 1
+
+    # The traffic counts
+
+    @never_raises
+    def _count_as_stream(self) -> None:
+        """Let the traffic reports count a successful response before its body has ended."""
+        if self._tally is not None and not self._status:
+            self._stream_key = _tally_key(self._prefix, bucket_for("", self._latency_ns))
+            self._tally.open_stream(self, self._stream_key, monotonic_ns())
+
+    def _count_traffic(self, tally: Tally, status: str) -> None:
+        """Count a request that has ended. A failure also names its route."""
+        if self._stream_key is not None:
+            key = self._key(status) if status else self._stream_key
+            route = route_of(self._method, self._path) if status in FAILURES else ""
+            tally.end_stream(self, key, monotonic_ns(), route)
+        elif self._count_if_long_poll(status):
+            return
+        elif status in FAILURES:
+            tally.count_failure(self._key(status), route_of(self._method, self._path))
+        else:
+            tally.count(self._key(status))
+
+    def _count_if_long_poll(self, status: str) -> bool:
+        """Count a long poll apart from other requests. Return False if the request is not one.
+
+        Its long wait, or its cancellation by the caller, must not count against the service.
+        """
+        may_be_long_poll = self.long_poll_until_ns and monotonic_ns() < self.long_poll_until_ns
+        if not may_be_long_poll:
+            return False
+
+        bucket = bucket_for(status, self._latency_ns)
+        marked_status = long_poll_status(status, bucket)  # This marks a slow or canceled request.
+        is_marked = marked_status != status
+        if is_marked:
+            self._meter.count(marked_status, bucket)
+        return is_marked
+
+    def _key(self, status: str) -> AttemptKey:
+        """Return the key under which the tally counts this request if it ends with a status."""
+        return _tally_key(self._prefix + status, bucket_for(status, self._latency_ns))
 
     def count_if_overdue(self, now_ns: int) -> None:
         """Count the request once if it has waited too long for its response."""

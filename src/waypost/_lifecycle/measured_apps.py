@@ -38,7 +38,7 @@ class AppWrapper:
             setattr(self._app, name, value)
 
     def _picklable_app(self) -> Any:
-        """Return the application, renamed if it is a function whose name a wrapper has taken.
+        """Return the application, after changing its ``__qualname__`` if pickle needs that.
 
         Pickle finds a function by its name. After ``app = registered(app, ...)``, that name refers
         to the wrapper, so the function gets the name ``app._app``, under which pickle finds it.

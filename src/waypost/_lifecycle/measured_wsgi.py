@@ -2,6 +2,9 @@
 
 A caller names the instance that it wants in a header, whose value is called the *target*. The
 *status* of a ``MeasuredRequest`` is a label for the traffic reports, in which "" is a success.
+
+A ``MeasuredRequest`` tolerates repeated calls. Only the first ``end`` has an effect, whereas a
+later ``respond`` replaces the status of an earlier one.
 """
 
 from collections.abc import Callable, Iterable, Iterator

@@ -16,24 +16,20 @@ from math import inf
 from time import monotonic
 from typing import Final
 
-import msgspec
-
-from waypost._balance.load_weights import REPORT_S
 from waypost._client.core import ClientCore
 from waypost._client.provider.registration import Registration
 from waypost._client.registry import TTL_DEFAULT_S
-from waypost._lifecycle.connections import FIRST_PAUSE_S, Connections
 from waypost._lifecycle.messages import InFlight, Poll, Report
 from waypost._lifecycle.observed_worker import Worker, workers_at
 from waypost._lifecycle.replacement import ReplacementWait
+from waypost._lifecycle.report_forwarder import ReportForwarder
 from waypost._lifecycle.server import Server
 from waypost._lifecycle.server_choice import ServerChoice
 from waypost._lifecycle.settings import InstanceSettings
 from waypost._lifecycle.sockets import Listening
+from waypost._lifecycle.worker_requests import WorkerRequests
 from waypost._os.forks import close_in_children
 from waypost._os.safe_logging import SafeLogger
-from waypost._protocol.native import wire
-from waypost.model import LoadReport
 
 log = SafeLogger("waypost.integrations")
 
@@ -46,6 +42,10 @@ UNIX_ONLY: Final = "it listens on no TCP port. Pass the port of its proxy with -
 
 class ObservedServer(Server):
     """A server whose workers have observers.
+
+    Each ``Worker`` calls ``update`` when it changes. That method derives the inherited attributes,
+    which the lifecycle reads: the ``settings``, the address in ``listening``, the ``library``, and
+    the health in ``is_frozen`` and ``why_unable``. It then sets the event ``changed``.
 
     Attributes:
         connections: All connected observers, including those that have sent nothing yet.
@@ -68,12 +68,8 @@ class ObservedServer(Server):
         self._choice = ServerChoice(settings, self.workers)
         self._replacement = ReplacementWait(self, on_expiry=self.update)
         self._is_stopping = False
-        self._sockets = Connections()
-        """The kernel's view of the server's connections, which a stop also consults."""
-
-        self._reports_to: tuple[ClientCore, Registration] | None = None
-        """The client and the instance for the workers' reports, or None until it is registered."""
-        self._load_interval_s = REPORT_S
+        self._requests = WorkerRequests()
+        self._forwarder = ReportForwarder()
         close_in_children(listener)
 
     async def watch(self) -> None:
@@ -101,43 +97,67 @@ class ObservedServer(Server):
             self.selected = self._workers_of(self.listening) if self.listening else []
             return
 
-        stated = self._choose_server()
-        listening = self._locate(stated)
-        if listening is not None:
-            if self.listening is None:
+        chosen = self._choose_server()
+        self._apply_hook_settings(chosen)
+        address = self._locate(chosen)  # This depends on the new settings.
+
+        # Without a current address, the last one stays registered while workers are replaced.
+        if address is not None:
+            is_first_address = self.listening is None
+            if is_first_address:
                 self._replacement.allow_for_start(monotonic() - self._began_s)
-            self.listening = listening
+            self.listening = address
 
-        previous = self.selected
-        self.selected = self._workers_of(listening) if listening else []
-        for worker in set(self.selected) - set(previous):
-            worker.poll()
-
-        self.library = self.selected[-1].state.library if self.selected else ""
-        self._update_health(is_listening=listening is not None)
+        self._select(self._workers_of(address) if address else [])
+        self._update_replacement_wait(is_listening=address is not None)
+        self._update_health()
         self.changed.set()
 
     def _choose_server(self) -> Listening | None:
-        """Return the address of the best observed server, if any, and apply its settings."""
+        """Return the address of the best server among the serving workers, if there is one."""
         serving = self.in_phase("serving")
         if not serving:
-            imported = self.in_phase("imported")
-            if imported and self._choice.address is None:
-                self.settings = self._own_settings.with_hook(imported[-1].state.settings)
             return None
+        return self._choice.choose(serving, may_wait=not self._replacement.has_expired)
 
-        stated = self._choice.choose(serving, may_wait=not self._replacement.has_expired)
-        if stated is not None:
-            newest = workers_at(stated, serving)[-1]
-            self.settings = self._own_settings.with_hook(newest.state.settings)
-        return stated
+    def _apply_hook_settings(self, chosen: Listening | None) -> None:
+        """Combine the owner's settings with those of the chosen server's newest worker.
+
+        Until the first worker serves, a worker that has imported the application stands in.
+        """
+        serving = self.in_phase("serving")
+        if chosen is not None:
+            candidates = workers_at(chosen, serving)
+        elif not serving and self._choice.address is None:
+            candidates = self.in_phase("imported")
+        else:
+            return
+
+        if candidates:
+            self.settings = self._own_settings.with_hook(candidates[-1].state.settings)
 
     def _locate(self, stated: Listening | None) -> Listening | None:
-        """Return the address to register, given the one that the workers have stated, if any."""
-        if stated is not None and not self.settings.get("port", stated.port):
+        """Return the address to register, or None if there is none yet.
+
+        ``stated`` is the address that the chosen server's workers report. This class accepts it if
+        it has a port. The subclass for ``waypost run`` also searches the program's open sockets.
+        """
+        if stated is None:
+            return None
+
+        has_tcp_port = bool(self.settings.get("port", stated.port))  # A Unix socket has port 0.
+        if not has_tcp_port:
             self.why_waiting = UNIX_ONLY
             return None
         return stated
+
+    def _select(self, workers: list[Worker]) -> None:
+        """Make these workers the registered server, and poll those that are new to it."""
+        new_workers = set(workers) - set(self.selected)
+        self.selected = workers
+        for worker in new_workers:
+            worker.poll()
+        self.library = workers[-1].state.library if workers else ""
 
     def in_phase(self, phase: str) -> list[Worker]:
         """Return the workers whose application is "imported", "starting" or "serving"."""
@@ -157,15 +177,22 @@ class ObservedServer(Server):
         behind_proxy = [worker for worker in serving if not worker.ports]
         return behind_proxy or self.in_phase("imported")
 
-    def _update_health(self, *, is_listening: bool) -> None:
-        """Set ``is_frozen`` and ``why_unable``, and start or end the wait for a working worker."""
-        workers = self.selected
-        has_settled = not workers or any(worker.is_settled for worker in workers)
-        if is_listening and has_settled:
+    def _update_replacement_wait(self, *, is_listening: bool) -> None:
+        """Start or end the wait for a working worker, after which the server counts as down.
+
+        A worker is known to work once it is *settled*, which means that it has completed a request
+        or has not crashed at once. A server without observed workers only has to listen.
+        """
+        is_unobserved = not self.selected
+        has_settled_worker = any(worker.is_settled for worker in self.selected)
+        if is_listening and (is_unobserved or has_settled_worker):
             self._replacement.reset()
-        elif self.listening is not None:
+        elif self.listening is not None:  # The server has listened before.
             self._replacement.begin()
 
+    def _update_health(self) -> None:
+        """Set ``is_frozen`` and ``why_unable``."""
+        workers = self.selected
         responding = [worker for worker in workers if not worker.is_frozen]
         self.is_frozen = bool(workers) and not responding
 
@@ -181,18 +208,17 @@ class ObservedServer(Server):
     # Reports
 
     def report_to(self, core: ClientCore, registration: Registration) -> None:
-        self._reports_to = core, registration
-        if core.traffic is not None:
-            core.traffic.source = "provider"
+        self._forwarder.report_to(core, registration)
         for worker in self.selected:
             worker.poll()
 
     def poll_for(self, worker: Worker) -> Poll:
         """Build the next poll for a worker. It names the instance only for a selected one."""
-        if self._reports_to is None or worker not in self.selected:
+        destination = self._forwarder.destination
+        if destination is None or worker not in self.selected:
             return Poll(instance=None, is_stopping=self._is_stopping)
 
-        core, registration = self._reports_to
+        core, registration = destination
         instance = registration.instance
         is_certain = core.namespace.is_certain(self.settings.name)
         return Poll(
@@ -202,39 +228,9 @@ class ObservedServer(Server):
         )
 
     def forward(self, worker: Worker, report: Report) -> None:
-        """Send a report to the registry, and poll again at the interval that it requests."""
-        if self._reports_to is None or worker not in self.selected:
-            return
-
-        core, registration = self._reports_to
-        traffic = core.traffic
-        instance = registration.instance
-        if traffic is not None and report.counts:
-            version = self._own_settings.with_hook(worker.state.settings).get("version", "")
-            row = instance.service, instance.id, version
-            traffic.tally.add_all(row, report.counts, report.routes)
-            traffic.schedule()
-        if report.load is not None:
-            self._send_load(report.load)
-            worker.poll_later(self._load_interval_s)
-
-    def _send_load(self, load: LoadReport) -> None:
-        """Send a load report. The registry responds with the milliseconds until the next one."""
-
-        def set_pace(response: "asyncio.Future[bytes]") -> None:
-            if not response.cancelled() and response.exception() is None:
-                self._load_interval_s = wire.decode_number(response.result()) / 1000
-
-        if self._reports_to is None:
-            return
-        core, registration = self._reports_to
-        connection = core.channel.connection
-        if connection is None or connection.is_silent:
-            return
-
-        instance = registration.instance
-        load = msgspec.structs.replace(load, service=instance.service, id=instance.id)
-        connection.start_request(wire.LOAD, wire.encode(load)).add_done_callback(set_pace)
+        """Send a worker's report to the registry, if the worker is a selected one."""
+        if worker in self.selected:
+            self._forwarder.forward(worker, report, self._own_settings)
 
     # Stopping
 
@@ -242,25 +238,7 @@ class ObservedServer(Server):
         """Return the requests in flight, from the workers' reports and from the kernel."""
         assert self.listening is not None
         await self._poll_all()
-        workers = workers_at(self.listening, self.selected)
-        if not workers:
-            return self._sockets.requests(self.listening)
-        if all(worker.is_frozen for worker in workers):
-            return []
-
-        requests: list[InFlight] = []
-        for worker in workers:
-            if worker.has_responded.is_set() and worker.requests is not None:
-                requests += worker.requests
-            elif not worker.is_frozen:
-                # A worker that has not reported is busy, so it has a request of unknown age.
-                requests.append(InFlight(age_s=inf))
-
-        # A hook does not see the requests that a busy server queues, or an upload that the server
-        # buffers, so the sockets are examined too.
-        quiet_s = _quiet_s(self.listening, workers, requests)
-        unseen = self._sockets.requests(self.listening, quiet_s=quiet_s, pauses=False)
-        return requests + (unseen or [])
+        return self._requests.in_flight(self.listening, workers_at(self.listening, self.selected))
 
     async def stop(self) -> None:
         await self._poll_all()
@@ -275,14 +253,3 @@ class ObservedServer(Server):
             async with asyncio.timeout(_RESPONSE_S):
                 for worker in self.selected:
                     await worker.has_responded.wait()
-
-
-def _quiet_s(listening: Listening, workers: list[Worker], requests: list[InFlight]) -> float:
-    """Return how long a client may have been silent for its socket to count as a request."""
-    if any(request.stream_s is None for request in requests):
-        return inf  # While one request has no response, others may be queued for any time.
-
-    has_websockets = any(worker.has_websockets for worker in workers)
-    if listening.protocol == "http" and not has_websockets:
-        return FIRST_PAUSE_S  # Only an upload counts, whose client keeps sending data.
-    return 0  # The messages of a WebSocket or of gRPC could be mistaken for an upload.

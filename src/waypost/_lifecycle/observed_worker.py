@@ -63,7 +63,10 @@ class Worker(asyncio.Protocol):
         self._is_foreign = False
         """Whether the worker runs as another user."""
         self._timer: asyncio.TimerHandle | None = None
-        """The deadline for the secret, and after that the timer of the next poll."""
+        """The one pending timer. Until the secret arrives, it aborts the connection after a while.
+
+        From then on, it is the timer of ``poll_later``.
+        """
         self._silent_s = 0.0
         """How long the current poll has had no response."""
         self._cpu_time: float | None = None
@@ -156,12 +159,20 @@ class Worker(asyncio.Protocol):
         self.is_frozen = self._cpu_time == previous_cpu_time or self._silent_s > BLOCKED_S
         self._server.update()
 
-    def _restore_settings(self, settings: InstanceSettings) -> None:
-        """Give the decoded settings their original types, and drop an untrusted registry."""
+    def _drop_untrusted_registry(self, settings: InstanceSettings) -> None:
+        """Ignore the registry that a worker names if it runs as another user.
+
+        That user must not make this process read a file, or send its token elsewhere.
+        """
+        if self._is_foreign:
+            settings.options.pop("registry", None)
+            settings.variables.pop("registry", None)
+
+    def _restore_types(self, settings: InstanceSettings) -> None:
+        """Give the decoded settings their original types."""
         for values in settings.options, settings.variables:
-            # Another user must not make this process read a file, or send its token elsewhere.
             registry = conceal(values.pop("registry", None))
-            if registry and not self._is_foreign:
+            if registry:
                 values["registry"] = registry
 
         checks = settings.options.get("checks")
@@ -169,7 +180,8 @@ class Worker(asyncio.Protocol):
             settings.options["checks"] = msgspec.convert(checks, list[Check])
 
     def _take_state(self, state: State) -> None:
-        self._restore_settings(state.settings)
+        self._drop_untrusted_registry(state.settings)
+        self._restore_types(state.settings)
         self.state = state
         if self not in self._server.workers:
             self._server.workers.append(self)

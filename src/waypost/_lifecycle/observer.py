@@ -7,8 +7,8 @@ thread, which sleeps until the owner polls it, and then responds with the hook's
 There are two kinds of owner:
 
 - An ancestor process, such as ``waypost run``. It also handles the stop signal.
-- Otherwise, one of the server's workers (see ``owner``). The observer then takes part in choosing
-  that worker, and delays SIGTERM until the instance is drained.
+- Otherwise, one of the server's workers (see ``ownership``). The observer then takes part in
+  choosing that worker, and delays SIGTERM until the instance is drained.
 """
 
 import atexit
@@ -31,7 +31,7 @@ from waypost._os.safe_logging import SafeLogger
 from waypost._os.threads import Flag, OsLock, start_thread
 
 if TYPE_CHECKING:
-    from waypost._lifecycle.owner import Ownership
+    from waypost._lifecycle.ownership import Ownership
 
 log = SafeLogger("waypost.integrations")
 
@@ -78,6 +78,8 @@ class Observer:
 
     The server's integration creates the observer, calls ``serve`` once the server accepts requests,
     and calls ``close`` when it has stopped. ``leave`` may come first, to drain the instance.
+    Those methods run on the server's threads, or on a helper thread. ``_run`` and the methods that
+    it calls run on the observer's own thread.
 
     Attributes:
         hold_signal: A function that intercepts the stop signal. It runs again after each poll,
@@ -106,7 +108,7 @@ class Observer:
 
         self._parent = parent_owners.get(hook_key(hook.name))
         """The address of the ancestor that owns the instance, or None if a worker must own it."""
-        self.hold_signal: Callable[[], object] = stop_signal.hold
+        self.hold_signal: Callable[[], object] = stop_signal.install
         if self._parent is not None:  # The ancestor receives the signal, and drains the instance.
             self.hold_signal = lambda: None
 
@@ -114,6 +116,7 @@ class Observer:
         self._ownership: Ownership | None = None
         """This worker's part in choosing an owner. It stays None if an ancestor is the owner."""
         self._lock = OsLock()
+        """Keeps the observer's thread from joining an ownership after ``leave`` has begun."""
         self._started = Flag()
         """A flag that is set when the server serves, or when the observer leaves before that."""
         self._is_leaving = False
@@ -124,8 +127,8 @@ class Observer:
         self._target.note_start()
         if self._parent is None:
             # Import the module now. On the observer's thread, the import could coincide with a
-            # fork, and would then never finish in the child.
-            from waypost._lifecycle.owner import Ownership as OwnershipClass
+            # fork, and would then never finish in the child. Only this case needs ``_join``.
+            from waypost._lifecycle.ownership import Ownership as OwnershipClass
 
             self._join = OwnershipClass.join
         elif not self._connect(self._parent):
@@ -137,6 +140,7 @@ class Observer:
 
         observers.append(self)
         atexit.register(self.close)
+        # The thread may open a client, whose sockets outlive it. Under gevent, they need its hub.
         start_thread(self._run, f"waypost {hook.name}", keeps_hub=True)
 
     def serve(
@@ -229,7 +233,7 @@ class Observer:
             self._ownership = ownership
 
         while not ownership.has_ended.is_set and self in observers:
-            owner = ownership.find_owner()
+            owner = ownership.find_or_become_owner()
             if owner is not None and self._connect(owner):
                 self._respond()
             ownership.has_ended.wait(LOOK_S)

@@ -1,10 +1,4 @@
-"""Keeps the registration of one instance in line with its server, and follows its readiness.
-
-An instance becomes ready when the registry reports that it is healthy and that its version is
-accepted. The registrar then stops polling, because a later verdict or an outage of the registry
-must not take running servers out of a load balancer. That includes a refused token, because a login
-can expire during an outage, and a registry that has lost its data refuses every token.
-"""
+"""Keeps the registration of one instance in line with its server."""
 
 import asyncio
 from functools import partial
@@ -12,19 +6,17 @@ from typing import Any, Final, NamedTuple
 
 from waypost._client.core import ClientCore
 from waypost._client.provider.registration import Registration, note_crash, refusal_of, request_of
-from waypost._client.readiness import follow_readiness
 from waypost._client.registry import Registry
-from waypost._client.settings.namespace import verbatim
 from waypost._client.settings.options import connect_options
 from waypost._client.settings.variables import NOT_REGISTERED
 from waypost._lifecycle.check_log import log_checks
+from waypost._lifecycle.readiness_follower import ReadinessFollower
 from waypost._lifecycle.server import Ending, Events, Server
 from waypost._lifecycle.settings import InstanceSettings
 from waypost._lifecycle.sockets import Listening
 from waypost._os.crashes import crash_at_exit
 from waypost._os.safe_logging import SafeLogger
 from waypost._os.tasks import start_task
-from waypost._protocol.routing.readiness import ReadyRequest, ReadyState
 from waypost.errors import Denied, Unavailable, WaypostError
 
 log = SafeLogger("waypost.integrations")
@@ -35,6 +27,8 @@ _STATIC_REGISTRY: Final = (
 )
 _UPDATABLE: Final = {"meta", "tags", "version", "weight", "zone"}
 """The arguments that can change without a new registration."""
+_CLIENT_KEYS: Final = ("registry", "namespace", "registers")
+"""The settings that configure the client, and are not arguments of the registration."""
 
 
 class Predecessor(NamedTuple):
@@ -42,7 +36,7 @@ class Predecessor(NamedTuple):
 
     id: str
     incarnation: int
-    """The incarnation of the instance, which is above 0 if that worker had registered it."""
+    """The incarnation of the instance, or 0 if that worker had not registered it yet."""
 
 
 class Registrar:
@@ -55,10 +49,11 @@ class Registrar:
     Attributes:
         core: The client of the registry, or None while there is none.
         registration: The instance's registration, or None while there is none.
-        verdict: The registry's latest response about the readiness of the instance.
+        readiness: The registry's verdict on the instance.
         is_refused: Whether a refusal was reported, and no registration has succeeded since.
-        predecessor: The instance that the next registration continues, if any.
-        ending: How the lifecycle ends, or None until it has been told to stop.
+        predecessor: The instance that the next registration continues. A process that takes over
+            from another worker sets it before the first ``update``.
+        ending: How the lifecycle ends. ``Lifecycle.stop`` sets it, and ``leave`` acts on it.
     """
 
     def __init__(self, server: Server, events: Events) -> None:
@@ -67,7 +62,7 @@ class Registrar:
 
         self.core: ClientCore | None = None
         self.registration: Registration | None = None
-        self.verdict: ReadyState = "unregistered"
+        self.readiness = ReadinessFollower(server, events, lambda: self.ending is not None)
         self.is_refused = False
         self.predecessor: Predecessor | None = None
         self.ending: Ending | None = None
@@ -75,9 +70,7 @@ class Registrar:
         self._applied: dict[str, Any] = {}
         """The settings that ``_apply`` has last seen. If it is empty, ``_apply`` tries again."""
         self._is_announced = False
-        """Whether ``Events.registered`` has been called. A refusal resets it."""
-        self._following: asyncio.Task[None] | None = None
-        """The task that keeps ``verdict`` up to date."""
+        """Whether the current registration has been announced. A refusal resets it."""
         self._check_log: asyncio.Task[None] | None = None
         """The task that logs the changes of the instance's checks."""
 
@@ -113,12 +106,12 @@ class Registrar:
         self.is_refused = False
         if not self._is_announced:
             self._is_announced = True
-            server.report_to(core, registration)  # The full name is now certain.
+            # ``_register`` has made this call too, but possibly before the registry responded and
+            # revealed the service's namespace. Repeating it tells the workers the full name.
+            server.report_to(core, registration)
             self._events.registered(registration.instance, server.library)
 
-        if self._following is None:
-            follow = partial(self._follow_readiness, core, registration)
-            self._following = start_task("readiness", follow)
+        self.readiness.follow(core, registration)
 
         checks = server.settings.get("checks")
         if checks and self._check_log is None:
@@ -129,27 +122,27 @@ class Registrar:
     async def _apply(self, settings: InstanceSettings, listening: Listening) -> None:
         """Register the instance, or change it if its settings or its address have changed."""
         arguments = self._server.arguments(listening)
-        client_settings = {key: settings.get(key) for key in ("registry", "namespace", "registers")}
-        before = self._applied
-        self._applied = arguments | client_settings
+        old = self._applied
+        new = arguments | {key: settings.get(key) for key in _CLIENT_KEYS}
+        self._applied = new
 
-        all_keys = before.keys() | self._applied.keys()
-        changed = {key for key in all_keys if before.get(key) != self._applied.get(key)}
-        if not changed:
+        changed_keys = {key for key in old.keys() | new.keys() if old.get(key) != new.get(key)}
+        if not changed_keys:
             return
 
-        updatable = _UPDATABLE & arguments.keys()
-        is_update = self.registration is not None and changed <= updatable
-        needs_new_verdict = "version" in changed or not is_update
-        if before and needs_new_verdict:
-            self._stop_following()
-            self.verdict = "unregistered"
+        # An update sends new values, so it cannot remove an argument.
+        can_update = changed_keys <= _UPDATABLE and changed_keys <= arguments.keys()
+        if self.registration is not None and can_update:
+            if "version" in changed_keys:
+                self.readiness.reset()
+            await self.registration.update(**{key: arguments[key] for key in changed_keys})
+            return
 
-        if self.registration is not None and is_update:
-            await self.registration.update(**{key: arguments[key] for key in changed})
-        else:
-            await self.leave()
-            await self._register(settings, arguments)
+        is_first_attempt = not old
+        if not is_first_attempt:  # The first attempt keeps a verdict that a predecessor has left.
+            self.readiness.reset()
+        await self.leave()
+        await self._register(settings, arguments)
 
     async def _register(self, settings: InstanceSettings, arguments: dict[str, Any]) -> None:
         """Open a client and register the instance, unless the settings turn registration off."""
@@ -157,7 +150,7 @@ class Registrar:
         if options.static is not None or not settings.get("registers", True):
             why = NOT_REGISTERED if options.static is None else _STATIC_REGISTRY
             log.warning("%s %s", settings.name, why)
-            self.verdict = "ready"
+            self.readiness.verdict = "ready"
             return
 
         core = ClientCore(options)
@@ -169,7 +162,8 @@ class Registrar:
         self._is_announced = False
         if predecessor is not None:
             request.go_on_from(predecessor.id, predecessor.incarnation)
-            self._is_announced = predecessor.incarnation > 0
+            was_registered = predecessor.incarnation > 0
+            self._is_announced = was_registered  # The predecessor has then announced the instance.
 
         try:
             self.registration = await request.start()
@@ -180,32 +174,6 @@ class Registrar:
                 self._applied = {}
             raise
         self._server.report_to(core, self.registration)
-
-    async def _follow_readiness(self, core: ClientCore, registration: Registration) -> None:
-        """Update ``verdict`` until it is "ready", and then wait for the end of the registration."""
-        while self.verdict != "ready":
-            instance = registration.instance
-            request = ReadyRequest(verbatim(instance.service), instance.version, instance.id)
-            async for status, error in follow_readiness(core, request):
-                state = status.state
-                if registration.instance.id != instance.id:
-                    break  # The instance has got another id, so start again with that one.
-
-                # Log each new reason, because Kubernetes does not show the body of a failed probe.
-                # "unhealthy" is left out, because every check fails until it first passes.
-                is_new_reason = state not in (self.verdict, "ready", "unhealthy")
-                if is_new_reason and self.ending is None:
-                    log.announce(f"{instance.service} is not ready. {error or status.why}")
-                self.verdict = state
-                self._events.updated()
-
-        await registration.ended()
-        self._server.changed.set()
-
-    def _stop_following(self) -> None:
-        if self._following is not None:
-            self._following.cancel()
-            self._following = None
 
     def _report_refusal(self, error: WaypostError) -> None:
         if not self.is_refused:
@@ -220,25 +188,31 @@ class Registrar:
 
     async def leave(self) -> None:
         """Deregister the instance or hand it over, and close the client."""
-        self._stop_following()
+        self.readiness.stop()
         self.stop_check_log()
         core = self.core
         if core is None:
             return
 
-        registration = self.registration
-        if self.ending == "disconnect":
+        if self.ending == "disconnect":  # Another process takes over the instance.
             await self._events.hand_over()
             await core.disconnect()
-        elif registration is not None and registration.error is None:
-            if core.traffic is not None:
-                core.traffic.report()
-            crash = self._server.crash or crash_at_exit()
-            note_crash(registration, crash)
-            await registration.leave()
-            if registration.state != "leaving":  # Otherwise, leave() has logged a warning.
-                self._events.deregistered(registration.instance, crash)
+        elif self.registration is not None and self.registration.error is None:
+            await self._deregister(core, self.registration)
 
         await core.close()
         self.core = None
         self.registration = None
+
+    async def _deregister(self, core: ClientCore, registration: Registration) -> None:
+        """Send the last traffic report, and deregister with the cause of a crash, if any."""
+        if core.traffic is not None:
+            core.traffic.report()
+        crash = self._server.crash or crash_at_exit()
+        note_crash(registration, crash)
+        await registration.leave()
+
+        # If the registry has not responded, the state stays "leaving", and a warning was logged.
+        is_confirmed = registration.state != "leaving"
+        if is_confirmed:
+            self._events.deregistered(registration.instance, crash)

@@ -2,6 +2,8 @@
 
 Each worker process reports the addresses of its server, and the settings of its *hook*, which is
 Waypost's code in that server. A hook is *in code* if the user has added it to the application.
+This module runs in the *owner*, the process that registers the instance. The owner has settings of
+its own, such as the options of ``waypost run``.
 
 The server on the port that the user has chosen wins, then one with a hook in code, and then the one
 that began to start first. ``ServerChoice._rank`` has the complete order.

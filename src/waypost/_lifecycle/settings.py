@@ -2,6 +2,13 @@
 
 Two parties can have settings: the *owner*, which is the process that registers the instance, and a
 *hook*, which is Waypost's code inside the application.
+
+The options "drain" and "linger" set the times of a stop, which has three steps:
+
+1. Wait until the consumers confirm that they send no new calls, for up to ``confirm_s``.
+2. Keep serving for ``linger_s``, for the calls that are already on their way.
+3. Wait for the requests in flight, until the stop has lasted for ``requests_s``. A streamed
+   response gets only ``stream_s``.
 """
 
 import os
@@ -105,6 +112,7 @@ class InstanceSettings(NamedTuple):
 
         The hook's settings win, except for the options "port" and "ready_port", and for $WAYPOST.
         """
+        # Keep the owner's ports, because they describe this deployment, such as a proxy's port.
         options = self.options | hook.options | _only(self.options, "port", "ready_port")
         # Keep the owner's $WAYPOST, because the program's may name a file that disappears with one
         # of its workers.
@@ -165,6 +173,9 @@ class InstanceSettings(NamedTuple):
     def arguments(self, listening: Listening, other_ports: tuple[int, ...]) -> dict[str, Any]:
         """Return the keyword arguments of ``Registry.register``."""
         meta: dict[str, str] = {**(self.own_meta or {}), **self.get("meta", {})}
+
+        # Consumers take the scheme from the first key that is present: "scheme", "protocol", or
+        # "kind", which the framework Kratos uses. A detected protocol must not hide a "kind".
         if listening.is_tls:
             meta.setdefault("scheme", "https")
         elif listening.protocol and "kind" not in meta and len(meta) < META_PAIRS_MAX:

@@ -24,64 +24,75 @@ from waypost._os.threads import Flag, has_greenlets, start_thread
 class StopSignal:
     """Intercepts SIGTERM, runs ``drain`` on another thread, and then forwards the signal.
 
-    ``hold`` puts this object's handler in front of the server's. Call it again whenever the server
-    may have replaced the handler. A second SIGTERM is forwarded immediately.
+    ``install`` puts this object's handler in front of the server's. Call it again whenever the
+    server may have replaced the handler. A second SIGTERM is forwarded immediately.
+
+    Python lets only the main thread replace a handler, so ``install`` on another thread sends
+    SIGURG to the main thread. Either way, ``_install_on_main_thread`` chooses one of two methods:
+
+    - ``_install_on_event_loop``, if the server gets the signal through asyncio or uvloop. After the
+      drain, the server's callback is scheduled on that loop.
+    - ``_wrap_handler``, for any other handler. After the drain, the process signals itself again.
 
     A server's integration may replace the two attributes.
 
     Attributes:
-        is_stopping: A function that returns True if the server got the signal before ``hold``.
+        is_stopping: A function that returns True if the server got the signal too early, before
+            ``install``.
         stop_server: A function that stops the server if its own handler cannot be found.
     """
 
     def __init__(self, drain: Callable[[], None]) -> None:
         self._drain = drain
-        self._has_begun = False
-        """Whether the drain has begun."""
+        self._has_drain_begun = False
         self._drained = Flag()
-        self._installed: object = None
-        """The handler that this object has installed, to notice when the server replaces it."""
+        self._installed_handler: object = None
+        """The handler of SIGTERM after the last installation, to notice when it is replaced."""
+        self._has_console_handler = False
+        """Whether the handler for Windows is installed. No server replaces that one."""
         self._pid = 0
         """The process that has installed the handler. A forked child must install its own."""
         self.is_stopping: Callable[[], bool] = lambda: False
         self.stop_server: Callable[[], None] = partial(signal_main_thread, signal.SIGINT)
 
     def prepare(self) -> None:
-        """Allow other threads to call ``hold``. This has an effect only on the main thread.
+        """Allow other threads to call ``install``. This has an effect only on the main thread.
 
         Only the main thread can replace a signal handler, so the others send it SIGURG. That signal
         is safe to use, because it is ignored by default.
         """
         if hasattr(signal, "SIGURG") and is_main_thread():
-            import_module("ctypes")  # The handler needs it, and could interrupt its import.
-            signal.signal(signal.SIGURG, self._hold_now)
+            # The SIGURG handler may need ctypes. Import that module now, because a signal could
+            # arrive while the application is in the middle of importing it.
+            import_module("ctypes")
+            signal.signal(signal.SIGURG, self._install_on_main_thread)
 
-    def hold(self) -> None:
+    def install(self) -> None:
         """Install a handler that drains the instance before the server's handler runs."""
         if sys.platform == "win32":
             from waypost._lifecycle.console_events import before_console_event
 
-            if self._installed is None:
-                self._installed = self._drain_and_wait
+            if not self._has_console_handler:
+                self._has_console_handler = True
                 before_console_event(self._drain_and_wait)
         elif is_main_thread():
             self.prepare()
-            self._hold_now()
-        elif hasattr(signal, "SIGURG") and not self._is_held:
+            self._install_on_main_thread()
+        elif hasattr(signal, "SIGURG") and self._needs_handler:
             # Let the main thread install the handler. See ``prepare``.
-            is_prepared = signal.getsignal(signal.SIGURG) == self._hold_now
+            is_prepared = signal.getsignal(signal.SIGURG) == self._install_on_main_thread
             if is_prepared:
                 signal_main_thread(signal.SIGURG)
 
     @property
-    def _is_held(self) -> bool:
-        """Whether the handler is in place in this process, or is no longer needed."""
-        is_installed = signal.getsignal(signal.SIGTERM) == self._installed
-        return self._has_begun or (is_installed and self._pid == os.getpid())
+    def _needs_handler(self) -> bool:
+        """Whether the drain has not begun, and this process lacks the handler."""
+        is_current = signal.getsignal(signal.SIGTERM) == self._installed_handler
+        return not (self._has_drain_begun or (is_current and self._pid == os.getpid()))
 
-    def _hold_now(self, *_: object) -> None:
+    def _install_on_main_thread(self, *_: object) -> None:
         """Install the handler. This runs on the main thread, directly or for SIGURG."""
-        if self._is_held:
+        if not self._needs_handler:
             return
 
         self._pid = os.getpid()
@@ -90,29 +101,34 @@ class StopSignal:
         # which can be recognized only by its name.
         name = getattr(servers_handler, "__name__", "")
         if "sighandler" in name or "noop" in name:
-            self._hold_on_event_loop()
+            self._install_on_event_loop()
         else:
             self._wrap_handler(servers_handler)
 
-    def _hold_on_event_loop(self) -> None:
+    def _install_on_event_loop(self) -> None:
         """Replace the handler that the server has registered with its event loop."""
         with suppress(RuntimeError):  # The loop may not be running yet.
             loop = sys.modules["asyncio"].get_running_loop()
-            # Unlike asyncio, uvloop offers no way to get the server's handler.
+            # asyncio keeps the server's callback in a private handle, whose ``_run`` calls it.
+            # uvloop offers no way to get the callback, so ``stop_server`` replaces it there.
             handle = getattr(loop, "_signal_handlers", {}).get(signal.SIGTERM)
             stop = partial(_run_soon, loop, handle._run) if handle else self.stop_server
 
             loop.add_signal_handler(signal.SIGTERM, self._begin_drain, stop)
-            self._installed = signal.getsignal(signal.SIGTERM)
+            self._installed_handler = signal.getsignal(signal.SIGTERM)
             loop.call_soon(self._drain_if_missed)  # The old handler may already be scheduled.
 
     def _wrap_handler(self, servers_handler: Any) -> None:
-        """Install a handler that drains at the first signal, and passes on the later ones."""
+        """Install a handler that drains at the first signal, and passes on the later ones.
+
+        The drain ends by sending SIGTERM again. ``on_signal`` then runs a second time, finds that
+        the drain has begun, and passes that signal to the server.
+        """
         pid = self._pid
         gevents_handler = c_handler(signal.SIGTERM) if "gevent" in sys.modules else 0
 
         def on_signal(number: int, frame: FrameType | None) -> None:
-            if not self._has_begun and os.getpid() == pid:
+            if not self._has_drain_begun and os.getpid() == pid:
                 self._begin_drain(partial(signal_main_thread, signal.SIGTERM))
             elif callable(servers_handler):
                 servers_handler(number, frame)
@@ -123,26 +139,28 @@ class StopSignal:
                 signal.raise_signal(number)
 
         signal.signal(signal.SIGTERM, on_signal)
-        self._installed = on_signal
+        self._installed_handler = on_signal
 
     def _drain_if_missed(self) -> None:
-        """Start the drain if the worker has handled SIGTERM before ``hold`` was called.
+        """Start the drain if the server has handled SIGTERM before ``install`` was called.
 
-        Such a worker keeps serving for up to a second, so the other workers would hand the instance
-        over to it instead of draining.
+        This concerns gunicorn, whose worker processes share one instance. A worker that has got the
+        signal keeps serving for up to a second. Unless it drains too, the other workers assume that
+        it stays, and leave the instance registered for it.
         """
-        if self.is_stopping() and not self._has_begun:
+        if self.is_stopping() and not self._has_drain_begun:
             self._begin_drain(lambda: None)
 
     def _drain_and_wait(self) -> None:
-        if not self._has_begun:
+        """Handle a console event on Windows, which reaches the server when this method returns."""
+        if not self._has_drain_begun:
             self._begin_drain(lambda: None)
         self._drained.wait()
 
     def _begin_drain(self, then: Callable[[], None]) -> None:
         """Drain on another thread, and call ``then`` afterward. A later call skips the drain."""
-        is_first = not self._has_begun
-        self._has_begun = True
+        is_first = not self._has_drain_begun
+        self._has_drain_begun = True
         try:
             start_thread(partial(self._finish, then, must_drain=is_first), "waypost drain")
         except RuntimeError:  # The server must also stop if the process has too many threads.
@@ -183,6 +201,8 @@ def set_c_handler(number: int, address: int) -> None:
 
 def is_main_thread() -> bool:
     """Return True on the thread that can install signal handlers, in any of its greenlets."""
+    # Rule out Waypost's own threads first, because the tests below have side effects. They would
+    # create a gevent hub for the thread, or make it known to the ``threading`` module.
     if threading.get_native_id() in own_threads:
         return False
     if has_greenlets():

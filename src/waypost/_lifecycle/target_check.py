@@ -117,7 +117,8 @@ class HookedService:
         if not self._has_started:  # Without a start time, nothing rules the other hook out.
             return True
         # A hook that never ran together with this one belongs to an unused or an earlier server.
-        return other._has_started and other._stopped_s > self._started_s
+        has_stopped_earlier = other._stopped_s <= self._started_s  # This is False while it runs.
+        return other._has_started and not has_stopped_earlier
 
 
 _hooks: Final[WeakSet[HookedService]] = WeakSet()
@@ -155,24 +156,31 @@ def _is_misdirected(
 ) -> bool:
     """Return True if a call's address is that of this server, which does not serve ``service``."""
     hooks = tuple(_hooks)
-    own_hooks = _likeliest_hooks(hooks, own_service, port)
+    own_hooks = _likeliest_hooks(hooks, own_service, port)  # Those that may have got the call.
+
+    # The call names this service, possibly with a namespace.
     if any(hook.has_name(service) for hook in own_hooks):
         return False
 
+    # The call names another port, so its target is not the address of this server.
     is_own_port = str(port) == str(local_port) or any(hook.port == port for hook in own_hooks)
     if not is_own_port:
         return False
 
+    # The first exception: a hook with the name that the call wants may be in the same server.
     other_hooks = [hook for hook in hooks if hook.has_name(service)]
     for hook in own_hooks:
         if any(hook.may_share_server(other, port) for other in other_hooks):
             return False
 
-    # Few workers ever get here, and the others do not import the client.
+    # The second exception: this process has registered that name at the port. The import is late,
+    # because few workers ever get here, and the others do not need the client.
     from waypost._client.provider.desired_state import is_registered_here
 
     if is_registered_here(service, port):
         return False
+
+    # The port is this server's, so the call is misdirected if the host is too.
     return any(hook.is_at(host, port) for hook in own_hooks)
 
 

@@ -17,6 +17,7 @@ import os
 import socket
 import sys
 import tempfile
+from abc import ABC, abstractmethod
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -56,40 +57,63 @@ class SharedInstance(msgspec.Struct, array_like=True):
     """The CRC-32 of the version to which ``state`` applies."""
 
 
-class SoleWorker:
-    """A process that does not share its instance, and keeps the record in memory.
+class Workers(ABC):
+    """The workers that serve one instance, as seen from one of them."""
 
-    The class also defines the interface that ``SharingWorker`` implements with a file.
-    """
+    is_shared: bool
+    """Whether other processes can serve the same instance."""
+
+    @abstractmethod
+    def read(self) -> SharedInstance | None:
+        """Return the record of the instance, or None if there is none."""
+
+    @abstractmethod
+    def note(self, instance: SharedInstance | None) -> None:
+        """Write the record of the instance, or clear it with None."""
+
+    @abstractmethod
+    def become_owner(self) -> bool:
+        """Try to become the owner without waiting. Return True on success."""
+
+    @abstractmethod
+    def others_serve(self) -> bool:
+        """Mark this worker as no longer serving. Return True if another worker is still serving."""
+
+    @abstractmethod
+    def resign(self) -> None:
+        """Let another worker become the owner."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Stop being one of the workers."""
+
+
+class SoleWorker(Workers):
+    """A process that does not share its instance, and keeps the record in memory."""
 
     is_shared = False
     instance: SharedInstance | None = None
 
     def read(self) -> SharedInstance | None:
-        """Return the record of the instance, or None if there is none."""
         return self.instance
 
     def note(self, instance: SharedInstance | None) -> None:
-        """Write the record of the instance, or clear it with None."""
         self.instance = instance
 
     def become_owner(self) -> bool:
-        """Try to become the owner without waiting. Return True on success."""
         return True
 
     def others_serve(self) -> bool:
-        """Mark this worker as no longer serving. Return True if another worker is still serving."""
         return False
 
     def resign(self) -> None:
-        """Let another worker become the owner."""
         return
 
     def close(self) -> None:
         return
 
 
-class SharingWorker(SoleWorker):
+class SharingWorker(Workers):
     """One of several processes that serve the same address."""
 
     is_shared = True
@@ -110,7 +134,8 @@ class SharingWorker(SoleWorker):
         # If no other worker serves, the file may still have a record. It is kept if its writer had
         # the same supervisor, which is replacing its workers. Any other record is left over from a
         # server that was killed.
-        previous = self.read() if self._serving.try_exclusive() else None
+        is_alone = self._serving.try_exclusive()
+        previous = self.read() if is_alone else None
         if previous is not None:
             is_own_server = (
                 previous.supervisor is not None and previous.supervisor == supervisor_id()
@@ -136,6 +161,7 @@ class SharingWorker(SoleWorker):
         return self._owner.try_exclusive()
 
     def others_serve(self) -> bool:
+        """Give up the serving lock for good. Return True if another worker still holds it."""
         is_alone = self._serving.try_exclusive()
         self._serving.release()
         return not is_alone
@@ -189,7 +215,7 @@ def supervisor_id() -> int | None:
     return os.getppid() if "gunicorn.arbiter" in sys.modules else None
 
 
-def join_workers(service: str, address: object, *, is_proxied: bool) -> SoleWorker:
+def join_workers(service: str, address: object, *, is_proxied: bool) -> Workers:
     """Return an object that coordinates this process with the server's other workers.
 
     Workers share one instance if they have the same server, service and address. If the address is

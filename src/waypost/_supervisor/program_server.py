@@ -34,7 +34,6 @@ from waypost._supervisor.address_finder import GUESS_S, AddressFinder, PortSourc
 from waypost._supervisor.load import SCRAPE_S, ModelMetrics
 from waypost._supervisor.program_ports import PROBE_S, port_variable, ports_text
 from waypost.errors import WaypostError
-from waypost.model import LoadReport
 
 _WATCH_S: Final = 2.0
 """How often to check that a server without a hook still listens, which is cheap."""
@@ -108,6 +107,7 @@ class ProgramServer(ObservedServer):
         """The address at which the metrics are read, even before the model is loaded."""
         self._metrics = ModelMetrics(load_from, lambda: self._candidate) if load_from else None
         """The reader of a model server's metrics, or None if the program is not one."""
+        self._forwarder.sends_load = self._metrics is None
         self._reporting: asyncio.Task[None] | None = None
         """The task that sends the load from those metrics to the registry."""
 
@@ -277,10 +277,6 @@ class ProgramServer(ObservedServer):
             self._reporting.cancel()
         report = partial(self._metrics.report, Registry(core), registration)
         self._reporting = start_task("load report", report)
-
-    def _send_load(self, load: LoadReport) -> None:
-        if self._metrics is None:
-            super()._send_load(load)
 
     async def requests(self) -> list[InFlight] | None:
         """Return the requests in flight during a stop, or None if they are unknown."""

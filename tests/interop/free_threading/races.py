@@ -96,7 +96,7 @@ def requests() -> None:
             reported.extend(row.counts.requests for rows in each.services.values() for row in rows)
 
     race(serve, times, report)
-    counts = meter.open, meter.streams, meter.completed + meter.failed, sum(reported)
+    counts = meter.waiting, meter.streams, meter.completed + meter.failed, sum(reported)
     assert counts == (0, 0, THREADS * times, THREADS * times), counts
 
 

@@ -120,7 +120,7 @@ def _own_in_master(arbiter: Any, settings: list[InstanceSettings]) -> None:
         original_halt(reason, exit_status)
 
     arbiter.halt = halt
-    StopSignal(drain).hold()
+    StopSignal(drain).install()
 
 
 def _init_worker(user_hook: Any, worker: Any) -> None:
