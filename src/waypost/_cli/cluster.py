@@ -122,7 +122,7 @@ def init(**options: Any) -> int | None:
 
     settings = etcd_settings(**options)
     require_server()
-    from waypost._server.engine.etcd.log_setup import init_registry
+    from waypost._server.engine.etcd.registry_setup import init_registry
     from waypost._server.interop.etcd.client import EtcdClient
 
     async def create() -> None:

@@ -53,7 +53,7 @@ from waypost._server.wiring import build_features
 from waypost.errors import Invalid
 
 if TYPE_CHECKING:
-    from waypost._server.cluster.site_link import SiteLinks
+    from waypost._server.cluster.site_links import SiteLinks
 
 _T = TypeVar("_T")
 _L = TypeVar("_L", bound=Listener)
@@ -205,7 +205,7 @@ class Server:
 
     async def _open_links(self) -> None:
         if self.config.sites:
-            from waypost._server.cluster.site_link import SiteLinks
+            from waypost._server.cluster.site_links import SiteLinks
 
             self._site_links = SiteLinks(self.config.sites)
             await self._site_links.open()

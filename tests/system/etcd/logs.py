@@ -10,7 +10,8 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.engine.etcd.layout import keys_of
 from waypost._server.engine.etcd.log import EtcdLog
 from waypost._server.engine.etcd.log_reader import LogContents
-from waypost._server.engine.etcd.log_setup import find_epoch, open_epoch
+from waypost._server.engine.etcd.log_setup import LogOpener
+from waypost._server.engine.etcd.registry_setup import find_epoch
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
@@ -128,7 +129,9 @@ class Writer:
 
 async def open_writer(settings: EtcdSettings, name: str, client: EtcdClient) -> Writer:
     cluster, epoch = await find_epoch(client, settings.prefix, may_create=True)
-    found = await open_epoch(client, settings.prefix, cluster, epoch, name, lambda: dump(Catalog()))
+    found = await LogOpener(
+        client, settings.prefix, cluster, epoch, name, lambda: dump(Catalog())
+    ).open()
     recorder = EntryRecorder()
     log = EtcdLog(client, keys_of(settings.prefix, cluster, epoch), name, recorder)
     return Writer(log, recorder, client, found)

@@ -17,7 +17,8 @@ from waypost._consensus.core.epoch import (
 )
 from waypost._server.engine.etcd.layout import ballot_in, keys_of
 from waypost._server.engine.etcd.log import EtcdLog
-from waypost._server.engine.etcd.log_setup import clear, find_epoch, open_epoch
+from waypost._server.engine.etcd.log_setup import LogOpener, clear
+from waypost._server.engine.etcd.registry_setup import find_epoch
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
@@ -32,8 +33,10 @@ CLUSTER = "00000000000000ab"
 async def _log(
     client: EtcdClient, root: str, epoch: Epoch, name: str
 ) -> tuple[EtcdLog, EntryRecorder]:
-    await open_epoch(client, root, CLUSTER, epoch, name, lambda: STATE, is_member=True)
-    found = await open_epoch(client, root, CLUSTER, epoch, name, lambda: STATE, local_version=0)
+    await LogOpener(client, root, CLUSTER, epoch, name, lambda: STATE, is_member=True).open()
+    found = await LogOpener(
+        client, root, CLUSTER, epoch, name, lambda: STATE, local_version=0
+    ).open()
     assert b"".join(found.chunks) == b"".join(STATE)
     recorder = EntryRecorder()
     log = EtcdLog(client, keys_of(root, CLUSTER, epoch), name, recorder)
@@ -65,12 +68,14 @@ async def test_indexes_continue_across_epochs(
 
 async def test_member_with_a_different_state_is_rejected(settings: EtcdSettings) -> None:
     client = EtcdClient(settings)
-    await open_epoch(client, settings.prefix, CLUSTER, EPOCH, "a", lambda: STATE, is_member=True)
+    await LogOpener(
+        client, settings.prefix, CLUSTER, EPOCH, "a", lambda: STATE, is_member=True
+    ).open()
 
     with pytest.raises(CorruptData, match="diverged"):
-        await open_epoch(
+        await LogOpener(
             client, settings.prefix, CLUSTER, EPOCH, "b", lambda: [b"other"], is_member=True
-        )
+        ).open()
     client.close()
 
 
@@ -85,7 +90,7 @@ async def test_prefix_of_another_registry_is_refused(settings: EtcdSettings) -> 
     await find_epoch(client, settings.prefix, may_create=True)
 
     with pytest.raises(Invalid, match="used by another registry"):
-        await open_epoch(client, settings.prefix, CLUSTER, EPOCH, "a", lambda: STATE)
+        await LogOpener(client, settings.prefix, CLUSTER, EPOCH, "a", lambda: STATE).open()
     client.close()
 
 
@@ -104,5 +109,5 @@ async def test_cleared_epoch_keeps_only_init_and_seal(settings: EtcdSettings) ->
     left = await client.range(rpc.range_request(prefix + b"/", prefix + b"0", keys_only=True))
     assert [kv.key for kv in left.kvs] == [log.keys.init, log.keys.seal]
     with pytest.raises(Unavailable, match="has switched from the etcd log"):
-        await open_epoch(client, settings.prefix, CLUSTER, EPOCH, "late", lambda: STATE)
+        await LogOpener(client, settings.prefix, CLUSTER, EPOCH, "late", lambda: STATE).open()
     client.close()

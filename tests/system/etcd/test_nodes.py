@@ -28,7 +28,7 @@ async def test_two_nodes_apply_their_writes_in_one_order(settings: EtcdSettings)
 
         assert await a.state() == await b.state()
         assert a.node.revision == b.node.revision
-        assert a.epoch.log.index == b.epoch.log.index
+        assert a.epoch.etcd_log.index == b.epoch.etcd_log.index
         assert not a.fatal_errors + b.fatal_errors
 
 
@@ -60,7 +60,7 @@ async def test_concurrently_started_nodes_create_one_registry(settings: EtcdSett
     started = await asyncio.gather(*(each.__aenter__() for each in nodes))
 
     assert len({each.node.cluster for each in started}) == 1
-    assert len({each.epoch.log.keys.prefix for each in started}) == 1
+    assert len({each.epoch.etcd_log.keys.prefix for each in started}) == 1
     await wait_until(lambda: all(len(each.members) == 4 for each in started))
     await asyncio.gather(*(each.__aexit__(None, None, None) for each in nodes))
 

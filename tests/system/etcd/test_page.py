@@ -24,8 +24,8 @@ def test_every_documented_option_exists() -> None:
 
 async def test_every_key_in_etcd_is_documented(settings: EtcdSettings) -> None:
     async def keys_of(a: EtcdNode) -> set[str]:
-        prefix = a.epoch.log.keys.prefix.encode()
-        found = await a.epoch.log.client.range(
+        prefix = a.epoch.etcd_log.keys.prefix.encode()
+        found = await a.epoch.etcd_log.client.range(
             rpc.range_request(prefix + b"/", prefix + b"0", keys_only=True)
         )
         return {kv.key.decode().removeprefix(prefix.decode() + "/") for kv in found.kvs}

@@ -21,7 +21,7 @@ from waypost._protocol.native.commands import Register, encode_part
 from waypost._protocol.native.frames import encode_frame
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.peer_nodes import Cluster
-from waypost._server.engine.etcd.log_setup import create_registry
+from waypost._server.engine.etcd.registry_setup import create_registry
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.pki.cluster_secret import generate_cluster_secret
@@ -92,7 +92,7 @@ async def test_restarted_node_is_linked_at_its_new_address_with_its_new_key(
                 await wait_until_linked(a, b)
                 assert links_of(a).is_verified(links_of(b).me.nid)
                 assert a.node.native_addresses == (a.native_address, b.native_address)
-                await a.node.peers.security.record_nodes()
+                await a.node.peers.security.trusted_nodes.record_nodes()
                 await b.kill()
 
         # Neither the log nor the node keeps anything for each of the earlier processes.

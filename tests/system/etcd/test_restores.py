@@ -14,7 +14,7 @@ from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.node_config import NodeConfig
-from waypost._server.engine.etcd.log_setup import create_registry, init_registry
+from waypost._server.engine.etcd.registry_setup import create_registry, init_registry
 from waypost._server.engine.etcd.restores import read_registry_id
 from waypost._server.interop.etcd import channels as etcd_channels
 from waypost._server.interop.etcd.client import EtcdClient

@@ -19,8 +19,8 @@ from waypost._client.admin import read_status
 from waypost._client.link.backoff import Backoff
 from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._server.cluster.node_config import NodeConfig
-from waypost._server.engine.etcd.log_setup import create_registry
 from waypost._server.engine.etcd.preflight import preflight
+from waypost._server.engine.etcd.registry_setup import create_registry
 from waypost._server.interop.etcd import channels as etcd_channels
 from waypost._server.interop.etcd import client as etcd_client
 from waypost._server.interop.etcd import rpc

@@ -16,7 +16,7 @@ from tests.system.etcd.nodes import diskless
 from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._protocol.native.commands import Register, encode_part
 from waypost._server.cluster.disaster_recovery import force, plan
-from waypost._server.engine.etcd.log_setup import create_registry
+from waypost._server.engine.etcd.registry_setup import create_registry
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.transport import peer_frames
@@ -254,7 +254,7 @@ async def test_member_that_missed_deleted_entries_loads_the_snapshot(
         await cluster.register("a", f"missed-{n}")
     epoch = etcd_epoch(cluster.up["a"].node)
     await epoch.expirer.snapshot()
-    assert epoch.log.snapshot is not None
+    assert epoch.etcd_log.snapshot is not None
     await cluster.register("c", "after-snapshot")
 
     await cluster.launch("b")

@@ -208,6 +208,11 @@ class Boot(msgspec.Struct, frozen=True, gc=False):
     """A later epoch that this node has been notified of but has not started yet, or None."""
 
     @property
+    def newest_epoch(self) -> Epoch | None:
+        """The newest epoch that this node knows of, even if it has not started that epoch."""
+        return self.left or self.epoch
+
+    @property
     def suspect(self) -> bool:
         """True if acknowledged writes or promises may have been lost."""
         return self.hard.suspect

@@ -15,7 +15,7 @@ from waypost._protocol.native.admin_wire import (
     MemberView,
 )
 from waypost._server.cluster.leadership import ETCD
-from waypost._server.cluster.security import ClusterSecurity
+from waypost._server.cluster.trusted_nodes import TrustedNodes
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.transport.peer_frames import PeerHello
 from waypost._server.transport.peers import Peers
@@ -40,7 +40,7 @@ class ClusterStatus:
         me: PeerHello,
         engine: MemberEngine,
         peers: Peers,
-        security: ClusterSecurity,
+        trusted_nodes: TrustedNodes,
         *,
         clock: Callable[[], int],
         reported_positions: Callable[[], dict[int, int]],
@@ -48,7 +48,7 @@ class ClusterStatus:
         self._me = me
         self._engine = engine
         self._peers = peers
-        self._security = security
+        self._trusted_nodes = trusted_nodes
         self._clock = clock
         self._reported_positions = reported_positions
         """Returns the index up to which each member has itself reported to have the log."""
@@ -101,7 +101,7 @@ class ClusterStatus:
         else:
             role = "leader" if nid == status.leader else "follower"
 
-        admitted_by = self._security.admitted_by(nid)
+        admitted_by = self._trusted_nodes.admitted_by(nid)
         return MemberView(
             peer.name, nid, peer.address, role, votes, last_index, last_contact_ms, admitted_by
         )

@@ -163,9 +163,9 @@ async def _find_registry(config: NodeConfig, shut_out: tuple[str, ...]) -> _Regi
     registry would look healthy, but would lack all tokens and permanent instances.
     """
     from waypost._server.engine.etcd.layout import keys_of
-    from waypost._server.engine.etcd.log_setup import find_epoch
     from waypost._server.engine.etcd.preflight import require_private
     from waypost._server.engine.etcd.recovery import discard_failed_entry
+    from waypost._server.engine.etcd.registry_setup import find_epoch
     from waypost._server.engine.etcd.restores import read_registry_id
     from waypost._server.interop.etcd.client import EtcdClient
 

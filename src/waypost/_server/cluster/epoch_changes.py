@@ -24,7 +24,7 @@ from waypost._server.cluster.leadership import (
     poll_until,
 )
 from waypost._server.cluster.peer_calls import PREFLIGHT, PeerCalls
-from waypost._server.cluster.security import ClusterSecurity
+from waypost._server.cluster.trusted_nodes import TrustedNodes
 from waypost._server.engine.etcd.on_demand import EtcdOnDemand
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.transport.peer_frames import PeerHello
@@ -66,7 +66,7 @@ class EpochChanges:
         peers: Peers,
         calls: PeerCalls,
         *,
-        security: ClusterSecurity,
+        trusted_nodes: TrustedNodes,
         leadership: Leadership,
         external_logs: EtcdOnDemand,
         clock: Callable[[], int],
@@ -75,7 +75,7 @@ class EpochChanges:
         self._engine = engine
         self._peers = peers
         self._calls = calls
-        self._security = security
+        self._trusted_nodes = trusted_nodes
         self._leadership = leadership
         self._external_logs = external_logs
         self._clock = clock
@@ -127,7 +127,7 @@ class EpochChanges:
         # Let the previous change take effect first.
         await poll_until(lambda: self._engine.member_status.released, RELEASE_S, self._clock)
         # Revoke the keys of the nodes that it removed, because the next epoch will not list them.
-        await self._security.record_nodes()
+        await self._trusted_nodes.record_nodes()
 
         while self._engine.member_status.epoch.number == after_epoch:
             try:

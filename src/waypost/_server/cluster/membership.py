@@ -39,7 +39,7 @@ from waypost._server.cluster.leadership import (
     poll_until,
 )
 from waypost._server.cluster.peer_calls import CLUSTER, JOIN, PeerCalls
-from waypost._server.cluster.security import ClusterSecurity
+from waypost._server.cluster.trusted_nodes import TrustedNodes
 from waypost._server.engine.etcd.on_demand import EtcdOnDemand
 from waypost._server.engine.etcd.participant import ANYWAY
 from waypost._server.engine.member_engine import MemberEngine
@@ -77,7 +77,7 @@ class Membership:
         peers: Peers,
         calls: PeerCalls,
         *,
-        security: ClusterSecurity,
+        trusted_nodes: TrustedNodes,
         status: ClusterStatus,
         external_logs: EtcdOnDemand,
         clock: Callable[[], int],
@@ -86,7 +86,7 @@ class Membership:
         self._engine = engine
         self._peers = peers
         self._calls = calls
-        self._security = security
+        self._trusted_nodes = trusted_nodes
         self._status = status
         self._clock = clock
         self._leadership = Leadership(me.nid, engine, peers, clock)
@@ -95,7 +95,7 @@ class Membership:
             engine,
             peers,
             calls,
-            security=security,
+            trusted_nodes=trusted_nodes,
             leadership=self._leadership,
             external_logs=external_logs,
             clock=clock,
@@ -172,7 +172,7 @@ class Membership:
         """Remove the named member, or revoke the key of the named learner."""
         epoch = self._engine.member_status.epoch
         votes = any(peer.name == name for peer in epoch.members.values())
-        if not votes and await self._security.dismiss_learner(name):
+        if not votes and await self._trusted_nodes.dismiss_learner(name):
             return
 
         nid = self._member(name)

@@ -95,7 +95,7 @@ class Cluster:
             me,
             engine,
             self.peers,
-            self.security,
+            self.security.trusted_nodes,
             clock=clock,
             reported_positions=self._health.reported_positions,
         )
@@ -104,7 +104,7 @@ class Cluster:
             engine,
             self.peers,
             self.calls,
-            security=self.security,
+            trusted_nodes=self.security.trusted_nodes,
             status=self._status,
             external_logs=external_logs,
             clock=clock,
@@ -132,7 +132,7 @@ class Cluster:
         self._on_claim = on_claim
 
         self._tasks: list[asyncio.Task[None]] = []
-        self._start(self.security.keep_recording(), "node key recorder")
+        self._start(self.security.keep_up_to_date(), "node key recorder")
         self._start(self._health.run(), "member monitor")
         self.calls.serve(RENEW, self._handle_renew)
         engine.on_change.append(self._reconnect)

@@ -181,8 +181,10 @@ class ClaimGuard:
 def is_implicit(identity: DirectoryIdentity) -> bool:
     """Return True if the node created its registry without ``--cluster`` or a restore."""
     epoch = identity.epoch
+    # Only a node that created a cluster has an initial version. A restore or a join leaves it at 0.
     if epoch is None or not identity.initial_version:
         return False
+    # --cluster gives every member an address. Without the option, the only member has none.
     return not any(peer.address for peer in epoch.members.values())
 
 

@@ -1,12 +1,18 @@
-"""Distribute and rotate the cluster secret, and record which node keys are trusted.
+"""Distribute and rotate the cluster secret, with which the nodes authenticate each other.
 
 A secret changes in two steps so that no node is locked out. First every node stages the new secret,
-and then one log entry activates it. An open cluster gets its first secret in the same way. The
-secret itself is never written to the log.
+and then one log entry activates it. An *open* cluster, which has no secret, gets its first secret
+in the same way. The log contains only the *fingerprint* of a secret, never the secret itself.
 
-To *stage* a secret is to give it to a node that does not use it yet. The log names a secret by its
-*fingerprint*. An *open* cluster has no secret. Each node also has its own key, which the log
-records when the node is *admitted* and revokes when the node is *dismissed*.
+On each node, ``NodeKeys`` stores the secrets, which pass through these states:
+
+    staged      The node has the secret, but the log has not activated it yet.
+    present     The nodes authenticate with the secret.
+    previous    A rotation has replaced the secret, but clients may still use its fingerprint.
+    retired     The secret must never be used again.
+
+``catalog.trust`` is the log's side of this. It has the fingerprint of the latest activated secret,
+and that of the previous secret until the rotation is finished.
 """
 
 import contextlib
@@ -14,25 +20,24 @@ from typing import Final
 
 import msgspec
 
-from waypost._consensus.core.epoch import Epoch
 from waypost._protocol.access.certificates import key_hash, requested_key
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.member_names import validate_member_name
-from waypost._protocol.native.commands import AdmitNode, Command, DismissNode, RotateSecret, Secure
+from waypost._protocol.native.commands import AdmitNode, RotateSecret, Secure
 from waypost._server.cluster.peer_calls import STAGE, PeerCalls
+from waypost._server.cluster.trusted_nodes import TrustedNodes, commit_all
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.cluster_secret import ClusterSecret, generate_cluster_secret
-from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal, Principal
+from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.writer import write_for
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.wakeups import wakeups
 from waypost._server.transport.peer_frames import Admitted, Invited, encode
 from waypost._server.transport.peers import Peers
 from waypost.errors import Invalid, Rejected, Unavailable, WaypostError, none_of
 
-RECORD_EVERY_S: Final = 0.25
-"""How often the leader checks whether nodes were added or removed, to update the trusted keys.
+_UPDATE_EVERY_S: Final = 0.25
+"""How often ``keep_up_to_date`` looks for changes.
 
 The interval is short so that a removed node loses access quickly.
 """
@@ -40,43 +45,33 @@ _decode_texts = msgspec.msgpack.Decoder(list[str]).decode
 
 
 class ClusterSecurity:
-    """Manages the cluster secret and the trusted node keys on one node."""
+    """Manages the cluster secret on one node."""
 
     def __init__(self, node: Node, engine: MemberEngine, peers: Peers, calls: PeerCalls) -> None:
         self._node = node
-        self._keys = node.keys
+        self._secrets = node.keys
         self._engine = engine
         self._peers = peers
         self._calls = calls
         self._itself = OperatorPrincipal(node.writes, protocol="cluster")
         """The principal of the writes that this node makes without a client's request."""
+        self.trusted_nodes = TrustedNodes(node, engine, peers, self._itself)
         calls.serve(STAGE, self._handle_stage)
 
-        # This callback updates the keys, so it must run before the API callbacks that read them.
+        # This callback switches the secret, so it must run before the API callbacks that read it.
         node.on_new_access.insert(0, self._apply_security_state)
-        self._keys.on_change.append(peers.reconsider)
+        self._secrets.on_change.append(peers.reconsider)
         self._apply_security_state()
 
     def _apply_security_state(self) -> None:
         """Use the secret that the log names, and retire the previous one after a rotation."""
         trust = self._node.catalog.trust
-        self._keys.use_staged(trust.fingerprint)
-        if trust.fingerprint == self._keys.fingerprint and not trust.previous:
-            self._keys.retire_previous()
+        self._secrets.use_staged(trust.fingerprint)
+        if trust.fingerprint == self._secrets.fingerprint and not trust.previous:
+            self._secrets.retire_previous()
         self._peers.reconsider()
 
-    async def _confirm_reopening(self) -> None:
-        """Catch up with the log, and then update whether peers may connect without the secret.
-
-        A node that is still catching up may have just replayed an old ``Reopen`` command, which
-        made the secret optional. A later log entry may have made the secret mandatory again.
-        """
-        if self._node.catalog.trust.is_reopened != self._keys.is_optional:
-            await self._node.barrier()
-            await self._keys.set_optional(self._node.catalog.trust.is_reopened)
-            self._apply_security_state()
-
-    # The secret
+    # Changing the secret
 
     async def secure(self, *, may_send: bool) -> list[str]:
         """Require all nodes to authenticate with the cluster secret.
@@ -85,14 +80,14 @@ class ClusterSecurity:
         ``may_send`` allows that, but only for a secret that this call has generated.
         """
         # Prefer the secret that is in use, and then the one from --secret-file.
-        known = self._keys.present or self._keys.given
+        known = self._secrets.present or self._secrets.given
         if known is None:
             self._require_disks()
         secret = known or ClusterSecret(generate_cluster_secret())
 
         lacking = dict[int, str]()
         for nid, name in (self._other_members() | self._learners()).items():
-            if not await self._stage_on_peer(nid, name, secret.fingerprint):
+            if not await self._peer_has_secret(nid, name, secret):
                 lacking[nid] = name
         may_send_plaintext = may_send and not known
         if lacking and not may_send_plaintext:
@@ -115,11 +110,11 @@ class ClusterSecurity:
         """
         self._require_disks()
         secret = ClusterSecret(text or generate_cluster_secret())
-        previous = self._keys.fingerprint
+        previous = self._secrets.fingerprint
 
         if secret.fingerprint == previous:
             return []
-        if self._keys.is_retired(secret.fingerprint):
+        if self._secrets.is_retired(secret.fingerprint):
             raise Invalid(
                 "The cluster has used this secret before. Generate a new secret.", field="secret"
             )
@@ -130,9 +125,10 @@ class ClusterSecurity:
             )
 
         epoch = self._engine.member_status.epoch
-        others = self._recipients(without, learners)
-        await self.record_nodes()
-        await self._stage(secret, others)
+        recipients = self._recipients(without, learners)
+        # A rotation revokes the nodes that it leaves out, so the log must know every node's key.
+        await self.trusted_nodes.record_nodes()
+        await self._stage(secret, recipients)
 
         if self._engine.member_status.epoch.number != epoch.number:
             raise Rejected(
@@ -140,10 +136,18 @@ class ClusterSecurity:
                 "status' and try again."
             )
 
+        # Only this node and the recipients stay trusted. Each is identified by its public key.
         trust = self._node.catalog.trust
-        keys = (self._keys.key_hash, *(trust.key_of(nid, epoch.members) for nid in others))
-        await self._commit_secret(RotateSecret(secret.fingerprint, previous, keys, epoch.number))
-        return list(others.values())
+        own_key = self._secrets.key_hash
+        recipient_keys = [trust.key_of(nid, epoch.members) for nid in recipients]
+        command = RotateSecret(
+            fingerprint=secret.fingerprint,
+            previous=previous,
+            node_keys=(own_key, *recipient_keys),
+            epoch=epoch.number,
+        )
+        await self._commit_secret(command)
+        return list(recipients.values())
 
     def _require_disks(self) -> None:
         """Raise ``Rejected`` if a member would forget a new secret when it restarts."""
@@ -191,8 +195,8 @@ class ClusterSecurity:
         operator.changes_of_secret += 1
 
         try:
-            await self._commit(principal, [command])
-            await self._keys.flush()  # The operator may read the new secret from its file.
+            await commit_all(self._node, principal, [command])
+            await self._secrets.flush()  # The operator may read the new secret from its file.
         finally:
             operator.changes_of_secret -= 1
 
@@ -212,17 +216,19 @@ class ClusterSecurity:
 
     async def _stage(self, secret: ClusterSecret, nodes: dict[int, str]) -> None:
         """Stage a secret on this node and on ``nodes``, which has the peers' names by id."""
-        await self._keys.stage(secret)
+        await self._secrets.stage(secret)
         for nid, name in nodes.items():
-            await self._stage_on_peer(nid, name, secret.fingerprint, secret.text)
+            await self._call_stage(nid, name, [secret.fingerprint, secret.text])
 
-    async def _stage_on_peer(self, nid: int, name: str, fingerprint: str, text: str = "") -> bool:
-        """Return True if a node has the secret with this fingerprint.
+    async def _peer_has_secret(self, nid: int, name: str, secret: ClusterSecret) -> bool:
+        """Ask a peer whether it uses or has staged a secret. Only the fingerprint is sent."""
+        no_text = ""
+        return bool(await self._call_stage(nid, name, [secret.fingerprint, no_text]))
 
-        If ``text`` is given, the secret is sent to the node first.
-        """
+    async def _call_stage(self, nid: int, name: str, request: list[str]) -> bytes:
+        """Call ``_handle_stage`` on a peer, and raise ``Rejected`` if the peer is unavailable."""
         try:
-            return bool(await self._calls.call(nid, STAGE, encode([fingerprint, text])))
+            return await self._calls.call(nid, STAGE, encode(request))
         except Unavailable as error:
             raise Rejected(
                 f"Node {name} cannot receive the secret. {error.message} Every member must be up "
@@ -231,6 +237,7 @@ class ClusterSecurity:
             ) from None
 
     async def _handle_stage(self, src: int, body: bytes) -> bytes:
+        """Stage the secret that a peer sends, if any, and report whether this node has it."""
         fingerprint, text = _decode_texts(body)
         # Catch up with the log before staging the secret. Applying an earlier secret change
         # discards all staged secrets, so the new secret would otherwise be lost.
@@ -239,16 +246,17 @@ class ClusterSecurity:
         if text:
             # Accept a new secret only from an authenticated member. Any peer that can stage a
             # secret on this node could also make the node start using that secret (see
-            # ``Peers.accept``).
+            # ``Peers.accept``). In an open cluster, a peer without a secret counts as verified.
             is_member = src in self._engine.member_status.epoch.members
             if not is_member or not self._peers.is_verified(src):
                 raise Rejected("Only a member that has the current secret may propose a new one.")
-            await self._keys.stage(ClusterSecret(text))
+            await self._secrets.stage(ClusterSecret(text))
 
-        has_secret = any(secret.fingerprint == fingerprint for secret in self._keys.trusted)
+        present_and_staged = self._secrets.trusted
+        has_secret = any(secret.fingerprint == fingerprint for secret in present_and_staged)
         return b"yes" if has_secret else b""
 
-    # Node keys
+    # Giving the secret to an invited node
 
     def require_joinable(self) -> None:
         """Raise ``Invalid`` if this node has no copy of the log to send to a joining node."""
@@ -275,10 +283,10 @@ class ClusterSecurity:
 
         principal = OperatorPrincipal(node.writes, protocol="invite")
         principal.address = address
-        await self._commit(principal, [command])
+        await commit_all(self._node, principal, [command])
 
-        present = self._keys.present
-        previous = self._keys.previous
+        present = self._secrets.present
+        previous = self._secrets.previous
         if present is None or key not in node.catalog.trust.admitted:
             raise Rejected(
                 "The cluster secret changed while the invite was being redeemed. Request a "
@@ -286,92 +294,30 @@ class ClusterSecurity:
             )
         return Admitted(present.text, "" if previous is None else previous.text)
 
-    async def keep_recording(self) -> None:
-        """Periodically record the keys of new and removed nodes while this node is the leader."""
+    # The background task
+
+    async def keep_up_to_date(self) -> None:
+        """Periodically check whether the secret is optional, and record added and removed nodes.
+
+        Every node performs the check. Only the leader records nodes.
+        """
         was_due = False
         while True:
-            await wakeups().sleep(RECORD_EVERY_S)
+            await wakeups().sleep(_UPDATE_EVERY_S)
             # Record a change only after it has been pending for two consecutive iterations. The
             # delay lets a removed node respond to the removal request before its key is revoked.
-            is_due = self._engine.can_append and bool(self._unrecorded())
+            is_due = self._engine.can_append and bool(self.trusted_nodes.unrecorded_changes())
             with contextlib.suppress(WaypostError):
-                await self._confirm_reopening()
+                await self._update_whether_optional()
                 if is_due and was_due:
-                    await self.record_nodes()
+                    await self.trusted_nodes.record_nodes()
             was_due = is_due
 
-    async def record_nodes(self) -> None:
-        """Write the keys of new nodes to the log, and revoke the keys of removed nodes.
-
-        This method must run before every membership change. An epoch lists only the nodes that the
-        most recent change removed, so after another change, their keys could no longer be found.
-        """
-        commands = self._unrecorded()
-        if commands:
-            await self._commit(self._itself, commands)
-
-    async def dismiss_learner(self, name: str) -> bool:
-        """Revoke the keys of the learners with this name. Return False if there are none."""
-        await self.record_nodes()
-        epoch = self._engine.member_status.epoch
-        commands: list[Command] = [
-            DismissNode(key, name, epoch.number)
-            for key, node in self._node.catalog.trust.admitted.items()
-            if node.name == name and node.nid not in epoch.members
-        ]
-
-        if commands:
-            await self._commit(self._itself, commands)
-        return bool(commands)
-
-    def _unrecorded(self) -> list[Command]:
-        """Return the commands that admit the new nodes and dismiss the removed members."""
-        status = self._engine.member_status
-        commands = self._admissions(status.epoch)
-        # Revoke the keys of removed members only after a majority of the new members has stored the
-        # old log entries. Until then, the new members may need to fetch those entries from the
-        # removed members.
-        if status.released:
-            commands += self._dismissals(status.epoch)
-        return commands
-
-    def _admissions(self, epoch: Epoch) -> list[Command]:
-        """Return a command for each member or connected node whose key the log does not have."""
-        trust = self._node.catalog.trust
-        me = self._peers.me
-
-        nodes = {nid: (peer.key, peer.name) for nid, peer in epoch.members.items()}
-        # A diskless node has a new key after every start, and publishes that key in etcd instead.
-        nodes |= {
-            hello.nid: (hello.key, hello.name) for hello in self._peers.present if hello.has_disk
-        }
-        if me.has_disk:
-            nodes[me.nid] = self._keys.key_hash, me.name
-
-        recorded = [key for key, node in trust.admitted.items() if node.nid]
-        known = {b"", *trust.dismissed, *recorded}  # A node without a key has nothing to record.
-        return [AdmitNode(key, name, nid) for nid, (key, name) in nodes.items() if key not in known]
-
-    def _dismissals(self, epoch: Epoch) -> list[Command]:
-        """Return a command for each member that ``epoch`` has removed and whose key is valid."""
-        trust = self._node.catalog.trust
-        previous_members = epoch.sources
-
-        commands: list[Command] = []
-        for nid in previous_members.keys() - epoch.members.keys():
-            key = trust.key_of(nid, previous_members)
-            if key and key not in trust.dismissed:
-                commands.append(DismissNode(key, previous_members[nid].name, epoch.number))
-        return commands
-
-    def admitted_by(self, nid: int) -> str:
-        """Return how a node was admitted: "invite", "secret", or "" if unknown."""
-        for node in self._node.catalog.trust.admitted.values():
-            if node.nid == nid:
-                return "invite" if node.is_invited else "secret"
-        return ""
-
-    async def _commit(self, principal: Principal, commands: list[Command]) -> None:
-        done = await write_for(self._node, principal, commands, is_repeated=True)
-        for outcome in done.outcomes:
-            unwrap(outcome)
+    async def _update_whether_optional(self) -> None:
+        """Accept peers without the secret if, and only if, an admin has reopened the cluster."""
+        if self._node.catalog.trust.is_reopened != self._secrets.is_optional:
+            # Catch up first. This node may have just replayed an old ``Reopen`` command, although
+            # a later log entry has made the secret mandatory again.
+            await self._node.barrier()
+            await self._secrets.set_optional(self._node.catalog.trust.is_reopened)
+            self._apply_security_state()

@@ -12,11 +12,9 @@ Invariant: A service changes only by complete revisions and is never emptied bec
 """
 
 import asyncio
-import contextlib
-import itertools
 import logging
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -29,13 +27,11 @@ from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.native import wire
 from waypost._protocol.native.wire import NodeStatus
 from waypost._server.cluster.site_updates import SiteUpdater
+from waypost._server.cluster.step_queue import StepQueue
 from waypost._server.registry.freshness import CUT_OFF_MS
-from waypost._server.registry.node import Node
-from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.sites.site import Site
-from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.tasks import cancel_all
-from waypost.errors import Invalid, TooStale, WaypostError
+from waypost.errors import TooStale, WaypostError
 from waypost.model import Query, Revision
 
 log = logging.getLogger("waypost.cluster.sites")
@@ -63,11 +59,6 @@ CATCH_UP_S: Final = 3.0
 
 The value allows for several round trips over a wide-area network.
 """
-START_S: Final = 10.0
-"""The maximum time that startup waits for the first snapshots from the remote sites.
-
-The limit prevents a slow site from blocking startup.
-"""
 QUEUED_MAX: Final = 20_000
 """The maximum number of events from the remote site that may be waiting to be applied.
 
@@ -80,89 +71,53 @@ _REFUSED: Final = -1
 """The watch id once no further watch may be started on the current connection."""
 
 
-class SiteLinks:
-    """The connections through which one node replicates all remote sites."""
-
-    def __init__(self, addresses: Mapping[str, str]) -> None:
-        """Create one connection per remote site. ``addresses`` maps names to connection strings."""
-        self._own_cluster = ""
-        self._links = [
-            SiteLink(name, address, self._why_duplicate) for name, address in addresses.items()
-        ]
-        self.sites = [link.site for link in self._links]
-
-    async def open(self) -> None:
-        """Connect to the remote sites, and wait until each site is replicated or is unreachable."""
-        for link in self._links:
-            link.open()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(START_S):
-                for link in self._links:
-                    await link.was_attempted.wait()
-
-    def serve_at(self, node: Node, own_name: str) -> Sites:
-        """Attach the replicas of the remote sites to a node, and return them as ``Sites``."""
-        self._own_cluster = node.cluster
-
-        for site in self.sites:
-            if site.cluster == node.cluster:
-                raise Invalid(self._why_duplicate(site, site.cluster), field="site")
-
-        for link in self._links:
-            for task in link.workers:
-                node.problems.watch(task, f"link to site {link.site.name}")
-        return Sites(node, own_name, self.sites)
-
-    async def close(self) -> None:
-        await asyncio.gather(*(link.close() for link in self._links))
-
-    def _why_duplicate(self, site: Site, cluster: str) -> str:
-        """Return an error message if ``cluster`` is this site or another link's, or else ""."""
-        taken = {
-            link.cluster: f"site {link.site.name}" for link in self._links if link.site is not site
-        }
-        owner = "this site" if cluster == self._own_cluster else taken.get(cluster)
-        if not owner:
-            return ""
-        return f"The address of site {site.name} points to {owner}. Correct the --site option."
-
-
 class SiteLink:
     """Replicates one remote site through a connection to any of its reachable nodes.
 
-    ``_poll`` starts a watch once the remote node is recent enough. The events of the watch pass
-    through ``_queue`` to ``_take``, which hands them to the ``SiteUpdater``. A watch delivers a
-    snapshot first, and then changes. The link is up while ``site.unready_reason`` is empty.
+    A *watch* is the subscription through which the remote node sends a snapshot and then changes.
+    Each new connection passes through these states:
+
+    1. Polling: ``_watch_id`` is ``_NO_WATCH``. ``_poll`` starts a watch as soon as the remote
+       node's data is recent enough.
+    2. Copying: ``_watch_id`` is the id of the watch, and the parts of the snapshot arrive.
+    3. Following: the snapshot has been applied, and ``_followed_connection`` is this connection.
+
+    If the remote node ends the watch with an error, the connection returns to polling. If the
+    snapshot comes from the wrong cluster or an event cannot be applied, ``_watch_id`` is
+    ``_REFUSED`` until the next connection.
+
+    The link is up while ``site.unready_reason`` is empty. Only a connection that is following can
+    clear that reason. An error, a lost quorum or silence sets it in any state.
     """
 
     def __init__(self, name: str, address: str, why_duplicate: Callable[[Site, str], str]) -> None:
+        """Create the link. ``why_duplicate`` returns an error message for a cluster id in use."""
         registry = parse_connection_string(address)
         self.site = Site(name, ",".join(map(str, registry.addresses)), self._catch_up)
-        self.cluster = ""
-        """The remote cluster's id, or empty until this node starts to apply the first snapshot."""
+        self.claimed_cluster = ""
+        """The id of the remote cluster that no other link may replicate, or "" at first."""
         self.was_attempted = asyncio.Event()
         """Set once the link has come up or has failed for the first time."""
         self._why_duplicate = why_duplicate
         self._channel = Channel(ConnectOptions(addresses=registry.addresses, registry=registry))
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._watching: NodeConnection | None = None
+        self._followed_connection: NodeConnection | None = None
         """The connection that delivered the latest snapshot and now delivers the changes."""
         self._watch_id = _NO_WATCH
         """The id of the current watch, or else ``_NO_WATCH`` or ``_REFUSED``."""
-        self._watched_at_s = 0.0
-        """The time at which the remote node was last known to be up to date when the watch started.
-        """
+        self._snapshot_in_sync_at_s = 0.0
+        """A time at which the data in the current watch's snapshot was up to date."""
         self._updater = SiteUpdater(self.site)
         self.workers: list[asyncio.Task[None]] = []
         """The tasks that run for as long as the link is open."""
-        self._queue: asyncio.Queue[Callable[[], Awaitable[None]] | asyncio.Event] = asyncio.Queue()
-        """The steps that ``_work`` runs in order. An ``Event`` is set when its turn comes."""
+        self._steps = StepQueue(on_error=self._abort_after_error)
+        """The changes to the replica that are waiting to be applied in order."""
 
     def open(self) -> None:
         self._channel.open(self)
         self.workers = [
-            asyncio.create_task(worker) for worker in (self._notice_silence(), self._work())
+            asyncio.create_task(worker) for worker in (self._notice_silence(), self._steps.run())
         ]
         self._tasks.update(self.workers)
 
@@ -175,7 +130,7 @@ class SiteLink:
     def connected(self, connection: NodeConnection) -> None:
         self._watch_id = _NO_WATCH
         connection.on_event = partial(self._enqueue, connection)
-        task = asyncio.create_task(self._follow(connection))
+        task = asyncio.create_task(self._keep_polling(connection))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -200,7 +155,8 @@ class SiteLink:
             elif ticks >= SILENT_TICKS:
                 self._set_unready_reason("The site is not responding.")
 
-    async def _follow(self, connection: NodeConnection) -> None:
+    async def _keep_polling(self, connection: NodeConnection) -> None:
+        """Poll the remote node until the channel drops the connection."""
         while connection is self._channel.connection:
             try:
                 await self._poll(connection)
@@ -214,26 +170,28 @@ class SiteLink:
         site = self.site
         requested_s = time.monotonic()
         status = wire.decode_status(await connection.request(wire.STATUS))
-        await self._applied()
+        await self._steps.wait_for_queued()
         if connection is not self._channel.connection:
             return
 
         # The time at which the remote node was last known to be in sync with its cluster.
-        current_at_s = requested_s - status.age_ms / 1000
-        if self._watch_id == _NO_WATCH and self._is_recent_enough(status, current_at_s):
-            self._start_watch(connection, current_at_s)
+        remote_in_sync_at_s = requested_s - status.age_ms / 1000
+        if self._watch_id == _NO_WATCH and self._is_recent_enough(status, remote_in_sync_at_s):
+            self._start_watch(connection, remote_in_sync_at_s)
 
-        # A node on a slow etcd has old data too, but it still accepts writes.
-        if status.age_ms > CUT_OFF_MS and not status.writable:
+        # Old data alone does not prove a lost quorum, because the node's etcd may only be slow.
+        has_lost_quorum = status.age_ms > CUT_OFF_MS and not status.writable
+        if has_lost_quorum:
             self._set_unready_reason(f"The site's node {status.node} has lost quorum.")
             self._channel.leave()
-        elif connection is self._watching and not self._updater.is_receiving_snapshot:
-            site.current_at_s = max(site.current_at_s, current_at_s)
+        elif connection is self._followed_connection and not self._updater.is_receiving_snapshot:
+            site.current_at_s = max(site.current_at_s, remote_in_sync_at_s)
             self._set_unready_reason("")
             if self._updater.are_held_updates_due():
-                self._queue.put_nowait(self._updater.apply_held)
+                # Apply what has been held back since a restore (see ``_finish_snapshot``).
+                self._steps.put(self._updater.apply_held)
 
-    def _is_recent_enough(self, status: NodeStatus, current_at_s: float) -> bool:
+    def _is_recent_enough(self, status: NodeStatus, remote_in_sync_at_s: float) -> bool:
         """Return True if a snapshot from the remote node may replace the replica."""
         site = self.site
         # The first copy must come from a node with a quorum. Local clients may have cached a newer
@@ -246,13 +204,13 @@ class SiteLink:
         if status.revision < site.revision or has_other_cluster_id:
             # Either this remote node is outdated, or the site was restored from a backup. Assume a
             # restore if the node was in sync with its cluster after the replica's last change.
-            return current_at_s >= self._updater.changed_at_s
+            return remote_in_sync_at_s >= self._updater.changed_at_s
         return True
 
-    def _start_watch(self, connection: NodeConnection, current_at_s: float) -> None:
+    def _start_watch(self, connection: NodeConnection, remote_in_sync_at_s: float) -> None:
         """Request the instances and rules of all services."""
         self._watch_id = connection.next_id()
-        self._watched_at_s = current_at_s
+        self._snapshot_in_sync_at_s = remote_in_sync_at_s
         self._updater.begin_watch()
         watch = wire.Watch("", partial=True, rule=True)
         connection.send_frame(wire.WATCH, self._watch_id, wire.encode(watch))
@@ -272,7 +230,7 @@ class SiteLink:
     async def _catch_up(self) -> None:
         """Wait until the replica has all writes that the remote site has acknowledged."""
         site = self.site
-        connection = self._watching
+        connection = self._followed_connection
         if connection is None or site.unready_reason:
             raise TooStale(site.warning())
 
@@ -284,49 +242,39 @@ class SiteLink:
         try:
             async with asyncio.timeout(CATCH_UP_S):
                 await connection.request(wire.RESOLVE, wire.encode(read))
-                # The remote node delays sending changes while its send buffer is full. Wait until
-                # any delayed changes have arrived too.
-                await connection.fence()
-                await self._applied()
-                while self._updater.is_receiving_snapshot:
-                    await connection.fence()
-                await self._applied()
+                await self._receive_delayed_changes(connection)
         except (TimeoutError, WaypostError):
             raise TooStale(
                 f"Site {site.name} did not confirm that the local copy is current. Try again, or "
                 "use the default consistency."
             ) from None
 
+    async def _receive_delayed_changes(self, connection: NodeConnection) -> None:
+        """Wait for the changes that the remote node delayed while its send buffer was full."""
+        await connection.fence()  # One round trip, after which all earlier frames have arrived.
+        await self._steps.wait_for_queued()
+
+        # If those frames began a snapshot, wait for its other parts, and then until it is applied.
+        while self._updater.is_receiving_snapshot:
+            await connection.fence()
+        await self._steps.wait_for_queued()
+
     # The watch
 
     def _enqueue(self, connection: NodeConnection, kind: int, watch_id: int, body: bytes) -> None:
-        if self._queue.qsize() >= QUEUED_MAX:
+        if len(self._steps) >= QUEUED_MAX:
             connection.abort("The site sends changes faster than this node can apply them.")
         else:
-            self._queue.put_nowait(partial(self._take, connection, kind, watch_id, body))
+            self._steps.put(partial(self._handle_event, connection, kind, watch_id, body))
 
-    async def _applied(self) -> None:
-        """Wait until all events received so far have been applied to the local replica."""
-        reached = asyncio.Event()
-        self._queue.put_nowait(reached)
-        await reached.wait()
+    def _abort_after_error(self, error: Exception) -> None:
+        """Drop the connection after a step has failed, so that the link gets a new snapshot."""
+        log.error("Failed to apply an event from site %s.", self.site.name, exc_info=error)
+        self._watch_id = _REFUSED
+        if self._channel.connection is not None:
+            self._channel.connection.abort("The link needs a new snapshot.")
 
-    async def _work(self) -> None:
-        """Run the queued steps forever, and let other tasks run from time to time."""
-        async for _ in cooperatively(itertools.count()):
-            step = await self._queue.get()
-            if isinstance(step, asyncio.Event):
-                step.set()
-                continue
-            try:
-                await step()
-            except Exception:
-                log.exception("Failed to apply an event from site %s.", self.site.name)
-                self._watch_id = _REFUSED
-                if self._channel.connection is not None:
-                    self._channel.connection.abort("The link needs a new snapshot.")
-
-    async def _take(
+    async def _handle_event(
         self, connection: NodeConnection, kind: int, watch_id: int, body: bytes
     ) -> None:
         """Handle one event of a watch."""
@@ -348,7 +296,7 @@ class SiteLink:
             self._loop.call_later(CONFIRM_AFTER_S, connection.send_frame, wire.SEEN, watch_id, body)
         elif kind == wire.FAULT:
             self._watch_id = _NO_WATCH
-            self._watching = None
+            self._followed_connection = None
             self._set_unready_reason(str(error_of(wire.decode_fault(body))))
 
     async def _finish_snapshot(self, connection: NodeConnection, revision: Revision) -> None:
@@ -364,14 +312,18 @@ class SiteLink:
             return
 
         is_first = not site.cluster
-        self.cluster = cluster
+        # Claim the cluster before the await below, so that the duplicate check of another link sees
+        # it. ``site.cluster`` describes the replica, so it changes only after the await.
+        self.claimed_cluster = cluster
         if not is_first and cluster != site.cluster:
-            self._updater.begin_hold()  # The site was recreated or restored.
+            # The site was recreated or restored, so its snapshot may lack running instances. Hold
+            # back their removal until their providers have had time to register again.
+            self._updater.begin_hold()
         await self._updater.apply_snapshot(revision)
 
         site.cluster = cluster
-        self._watching = connection
-        site.current_at_s = max(site.current_at_s, self._watched_at_s)
+        self._followed_connection = connection
+        site.current_at_s = max(site.current_at_s, self._snapshot_in_sync_at_s)
         if site.age_ms <= CUT_OFF_MS:
             self._set_unready_reason("")
         if is_first:

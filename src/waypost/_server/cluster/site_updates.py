@@ -6,7 +6,10 @@ just before the event that they belong to.
 If the remote site was recreated or restored from a backup, its snapshot may lack instances that are
 still running, or list them as *unconfirmed*, which means that their provider has not returned yet.
 A *hold* then begins. During the hold, those instances keep their old state in the replica, so that
-their providers have time to register again. The delayed updates are applied when the hold ends.
+their providers have time to register again. The held updates are applied when the hold ends.
+
+``Updates`` has the new row of each instance, by service name and instance id. None instead of a row
+removes the instance.
 """
 
 import asyncio
@@ -49,16 +52,16 @@ class SiteUpdater:
         self._rules: dict[ServiceName, RoutingRule | None] = {}
         """The rules that take effect with the next event of the watch."""
         self._held: Updates = {}
-        """The updates that are delayed until the hold ends."""
+        """The updates that are held back until the hold ends."""
         self._held_since_s = -math.inf
         """The time at which the latest hold began."""
-        self._awaited: set[InstanceKey] = set()
+        self._unconfirmed: set[InstanceKey] = set()
         """The usable instances that the remote site lists as unconfirmed."""
 
     def begin_watch(self) -> None:
         """Forget the incomplete events and the unconfirmed instances of the previous watch."""
         self.discard_snapshot()
-        self._awaited = set()
+        self._unconfirmed = set()
 
     # Snapshots
 
@@ -84,18 +87,28 @@ class SiteUpdater:
         rules = self._take_rules(updates)
 
         self._held = {}  # The snapshot decides again which updates are due.
-        # Removals and unconfirmed instances wait during a hold. Otherwise, they apply at once.
-        delayed = self._held if self._is_holding() else updates
-        async for name, service in cooperatively(self._site.catalog.services.by_name.items()):
-            removed = service.rows.keys() - updates.get(name, {}).keys()
-            for instance_id in removed:
-                delayed.setdefault(name, {})[instance_id] = None
-        async for name, instance_id in cooperatively(list(self._awaited)):
-            is_in_replica = instance_id in (self._site.catalog.service(name) or ())
-            if is_in_replica:
-                delayed.setdefault(name, {})[instance_id] = updates[name].pop(instance_id)
+        if self._is_holding():
+            await self._add_removals(self._held, snapshot=updates)
+            await self._hold_unconfirmed(updates)
+        else:
+            await self._add_removals(updates, snapshot=updates)
 
         await self._update(revision, updates, rules)
+
+    async def _add_removals(self, target: Updates, *, snapshot: Updates) -> None:
+        """Add a removal to ``target`` for each instance of the replica that a snapshot lacks."""
+        async for name, service in cooperatively(self._site.catalog.services.by_name.items()):
+            removed = service.rows.keys() - snapshot.get(name, {}).keys()
+            for instance_id in removed:
+                target.setdefault(name, {})[instance_id] = None
+
+    async def _hold_unconfirmed(self, snapshot: Updates) -> None:
+        """Move the unconfirmed instances that the replica has from a snapshot to ``_held``."""
+        # ``_add_record`` filled ``_unconfirmed`` while it collected the snapshot's instances.
+        async for name, instance_id in cooperatively(list(self._unconfirmed)):
+            is_in_replica = instance_id in (self._site.catalog.service(name) or ())
+            if is_in_replica:
+                self._held.setdefault(name, {})[instance_id] = snapshot[name].pop(instance_id)
 
     # Changes
 
@@ -125,17 +138,18 @@ class SiteUpdater:
         self._held_since_s = time.monotonic()
 
     def are_held_updates_due(self) -> bool:
-        """Return True if the hold has ended, and some updates are still delayed."""
+        """Return True if the hold has ended, and some updates are still held."""
         return bool(self._held) and not self._is_holding()
 
     async def apply_held(self) -> None:
-        """Apply the updates that were delayed during a hold."""
+        """Apply the updates that were held back during a hold."""
         held = self._held
         self._held = {}
         await self._update(self._site.revision, held, {})
 
     def _is_holding(self) -> bool:
-        hold_s = HOLD_MAX_S if self._awaited else HOLD_S
+        # A hold lasts longer while the site still expects the providers of unconfirmed instances.
+        hold_s = HOLD_MAX_S if self._unconfirmed else HOLD_S
         return time.monotonic() - self._held_since_s < hold_s
 
     # Writing to the replica
@@ -150,7 +164,7 @@ class SiteUpdater:
         return dict.fromkeys(updates) | rules
 
     def _add_record(self, updates: Updates, record: Record, *, is_gone: bool = False) -> None:
-        """Add a record to ``updates``, and update ``_held`` and ``_awaited`` for its instance."""
+        """Add a record to ``updates``, and update ``_held`` and ``_unconfirmed`` to match."""
         try:
             instance = validate_instance(record.instance)
         except Invalid as error:
@@ -161,16 +175,20 @@ class SiteUpdater:
 
         row = None if is_gone else self._site.row_of(replace(record, instance=instance))
         updates.setdefault(instance.service, {})[instance.id] = row
-        # This record is newer than a delayed update of the same instance.
+        # This record is newer than a held update of the same instance.
         self._held.get(instance.service, {}).pop(instance.id, None)
 
-        if not is_gone and is_awaited(record):
-            self._awaited.add((instance.service, instance.id))
-        elif self._awaited:
-            self._awaited.discard((instance.service, instance.id))
+        is_unconfirmed = not is_gone and is_awaited(record)
+        if is_unconfirmed:
+            self._unconfirmed.add((instance.service, instance.id))
+        elif self._unconfirmed:
+            self._unconfirmed.discard((instance.service, instance.id))
 
     async def _update(self, revision: Revision, updates: Updates, rules: Rules) -> None:
-        """Apply updates in chunks of whole services. Only the last chunk advances the revision."""
+        """Apply updates in chunks of whole services. Only the last chunk advances the revision.
+
+        ``Site.update`` ignores the rules of services outside its chunk, so each call gets them all.
+        """
         self.changed_at_s = time.monotonic()
         chunk = Updates()
         count = 0

@@ -193,18 +193,18 @@ class SnapshotSender:
         if kind == STREAM_WANT:
             want = peer_frames.decode_stream_want(body)
             if transfer is not None and transfer.stream == want.stream:
-                transfer.wanted(want.offset)
+                transfer.on_request(want.offset)
         else:
             done = peer_frames.decode_stream_done(body)
             if transfer is not None and transfer.stream == done.stream:
-                transfer.done(done)
+                transfer.on_done(done)
 
     def lost(self, nid: int) -> None:
         """Abort the transfer to a peer that has disconnected. The transfer can be resumed later."""
         self._attempts.pop(nid, None)
         transfer = self._transfers.get(nid)
         if transfer is not None:
-            transfer.done(StreamDone(transfer.stream, ok=False, why="The connection was lost."))
+            transfer.on_done(StreamDone(transfer.stream, ok=False, why="The connection was lost."))
 
     async def close(self) -> None:
         tasks = [transfer.task for transfer in self._transfers.values()]
@@ -222,19 +222,19 @@ class _OutgoingSnapshot:
         self._send = send
         self._progress = asyncio.Event()
         """Set when the receiver requests a chunk, or when the transfer ends."""
-        self._wanted = _NOT_ACCEPTED
+        self._wanted_offset = _NOT_ACCEPTED
         """The offset that the receiver requested last. It has all bytes before that offset."""
         self._outcome: StreamDone | None = None
         """The outcome, or None while the transfer is in progress."""
         self.is_unanswered = False
         """True if the receiver did not respond to the offer in time."""
 
-    def wanted(self, offset: int) -> None:
+    def on_request(self, offset: int) -> None:
         """Record that the receiver has all bytes before ``offset``."""
-        self._wanted = offset
+        self._wanted_offset = offset
         self._progress.set()
 
-    def done(self, done: StreamDone) -> None:
+    def on_done(self, done: StreamDone) -> None:
         """Record that the transfer has completed or was aborted."""
         self._outcome = done
         self._progress.set()
@@ -253,7 +253,7 @@ class _OutgoingSnapshot:
         offer = self._encode_offer(stored, epoch)
         reader = _ChunkReader(stored.chunks)
         await self._offer(offer)
-        was_accepted = self._wanted > _NOT_ACCEPTED
+        was_accepted = self._wanted_offset > _NOT_ACCEPTED
         if not was_accepted and self._outcome is not None:
             # This is normal, because a joining node asks several members in turn.
             log.info("Not sending a snapshot to node %s. %s", self._name, self._outcome.why)
@@ -287,13 +287,13 @@ class _OutgoingSnapshot:
 
     async def _send_chunks(self, reader: "_ChunkReader") -> None:
         """Send the chunks from the requested offset to the end, or until the transfer aborts."""
-        offset = await asyncio.to_thread(reader.skip_to, self._wanted)
+        offset = await asyncio.to_thread(reader.skip_to, self._wanted_offset)
         while self._outcome is None:
-            data = await asyncio.to_thread(reader.take)
+            data = await asyncio.to_thread(reader.read)
             if not data:
                 break
             # Wait while the receiver has not acknowledged a whole window of chunks.
-            while offset - self._wanted >= WINDOW * CHUNK_BYTES and self._outcome is None:
+            while offset - self._wanted_offset >= WINDOW * CHUNK_BYTES and self._outcome is None:
                 await self._wait()
             chunk = StreamChunk(self.stream, offset, zlib.crc32(data), data)
             await self._send_frame(STREAM_CHUNK, peer_frames.encode(chunk))
@@ -305,7 +305,7 @@ class _OutgoingSnapshot:
             self._progress.clear()
             self._send(self.nid, STREAM_BEGIN, offer)
             await self.pause(OFFER_RETRY_S)
-            if self._wanted > _NOT_ACCEPTED or self._outcome is not None:
+            if self._wanted_offset > _NOT_ACCEPTED or self._outcome is not None:
                 return
         self.is_unanswered = True
         raise Unavailable(f"The receiver did not respond within {SILENT_S:g} s.")
@@ -321,7 +321,7 @@ class _OutgoingSnapshot:
     async def _wait(self) -> None:
         """Wait for the next frame from the receiver."""
         self._progress.clear()
-        before = self._wanted
+        before = self._wanted_offset
         try:
             async with asyncio.timeout(SILENT_S):
                 await self._progress.wait()
@@ -345,7 +345,7 @@ class _ChunkReader:
         """The SHA-256 hash of all bytes read so far."""
         return self._sha.digest()
 
-    def take(self, size_max: int = CHUNK_BYTES) -> bytes:
+    def read(self, size_max: int = CHUNK_BYTES) -> bytes:
         """Return the next chunk, or empty bytes at the end."""
         while not self._rest:
             chunk = next(self._chunks, None)
@@ -361,7 +361,7 @@ class _ChunkReader:
 
     def skip_to(self, offset: int) -> int:
         """Skip the bytes that the receiver already has, and return the new position."""
-        while self.size < offset and self.take(min(CHUNK_BYTES, offset - self.size)):
+        while self.size < offset and self.read(min(CHUNK_BYTES, offset - self.size)):
             pass
         return self.size
 

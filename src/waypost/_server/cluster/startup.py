@@ -1,11 +1,10 @@
-"""Open a node by recovering its data directory and starting its engine.
+"""Open a node by loading its data directory and starting its engine.
 
 A node keeps its data in a data directory, in memory, or in etcd (see ``diskless_startup``). The
 *identity* of a data directory says which node and cluster it belongs to (see ``startup_identity``).
 
-An *epoch* is a section of the log with fixed members and a fixed engine. ``Boot`` is the state that
-recovery has read from the directory. ``boot.epoch`` is the epoch that the node has started, and
-``boot.left`` is a newer one that a peer has announced. Either may be None.
+An *epoch* is a section of the log with fixed members and a fixed engine. The *lineage* is an id for
+the log's history. It equals the cluster id until a disaster recovery assigns a new lineage.
 """
 
 import contextlib
@@ -14,6 +13,7 @@ import secrets
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
@@ -50,6 +50,7 @@ from waypost._server.cluster.startup_identity import (
 from waypost._server.cluster.watched_disk import WatchedDisk
 from waypost._server.engine.etcd.on_demand import EtcdOnDemand
 from waypost._server.engine.etcd.participant import Participant
+from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.engine.state_snapshots import Storage
 from waypost._server.registry.cluster_version import InitialVersion
 from waypost._server.registry.no_peers import NoPeers
@@ -61,6 +62,18 @@ from waypost.errors import Invalid
 log = logging.getLogger("waypost.cluster")
 
 
+class _NodeParts(NamedTuple):
+    """The components of a node with a data directory, before they are started."""
+
+    node: Node
+    engine: MemberEngine
+    peers: Cluster
+    external_logs: EtcdOnDemand
+    is_log_without_epoch: bool
+    """True if the log on the disk mentions no epoch yet, as on the node's first start."""
+    had_disaster_recovery: bool
+
+
 async def open_node(
     config: NodeConfig,
     node_settings: NodeSettings | None = None,
@@ -70,7 +83,7 @@ async def open_node(
     clock: Callable[[], int] = time.monotonic_ns,
     on_fatal: Callable[[BaseException], None],
 ) -> Node:
-    """Recover a node's data, connect the node to its cluster, and start it.
+    """Load a node's data, connect the node to its cluster, and start it.
 
     Args:
         config: The node's name, storage and cluster.
@@ -105,6 +118,8 @@ async def open_node(
 
     if disk is None:
         node = new_node(secrets.token_hex(8), Catalog())
+        # A registry in memory is always new. If it must be secured, this node has to enable
+        # authentication itself, and clients wait until it has.
         secured = config.must_be_secured
         engine = engine_in_memory(node, on_fatal)
         node.start(engine, NoPeers(), waits_until_secured=secured, bootstraps_secured=secured)
@@ -114,7 +129,7 @@ async def open_node(
         is_new = IDENTITY not in disk.names()
         identity = await establish_identity(config, disk, port)
         guard = await _guard_against_second_registry(config, identity, disk, port, is_new=is_new)
-        node = _open_data_directory(
+        parts = _build_node(
             config,
             identity,
             disk,
@@ -124,11 +139,15 @@ async def open_node(
             new_node=new_node,
             guard=guard,
         )
+        _start_node(config, identity, disk, parts)
     except BaseException:
         cleanup.close()
         raise
 
+    node = parts.node
     if len(node.engine.status.members) == 1:
+        # After a restore, a log entry marks the backup's instances as unconfirmed. A single member
+        # needs no peer to commit that entry, so it can wait for the entry before serving clients.
         await node.restore.recorded()
     return node
 
@@ -141,7 +160,7 @@ async def _guard_against_second_registry(
     *,
     is_new: bool,
 ) -> ClaimGuard | None:
-    """Return a guard if the node may be a member of another cluster that has lost its data.
+    """Return a guard if this node may have lost its disk, and really belong to another cluster.
 
     That is possible if the node created its own registry and has a fixed port. The guard receives
     the notice of a cluster that expects a member at this address. A new node that other machines
@@ -158,7 +177,7 @@ async def _guard_against_second_registry(
     return guard
 
 
-def _open_data_directory(
+def _build_node(
     config: NodeConfig,
     identity: DirectoryIdentity,
     disk: Disk,
@@ -168,22 +187,21 @@ def _open_data_directory(
     on_fatal: Callable[[BaseException], None],
     new_node: Callable[[str, Catalog], Node],
     guard: ClaimGuard | None,
-) -> Node:
-    """Recover a data directory and start its node. The storage calls ``shut`` when it closes."""
+) -> _NodeParts:
+    """Load a data directory and build its node. The storage calls ``shut`` when it closes."""
     me = identity.nid
-    cluster_id = int(identity.cluster, 16)
-    catalog, snapshots, wal, boot = _recover(config, identity, disk)
+    numeric_cluster_id = int(identity.cluster, 16)
+    catalog, snapshots, wal, boot = _load_directory(config, identity, disk)
     storage = Storage(wal, snapshots, shut)
 
     try:
-        recovered_epoch = boot.epoch or boot.left
         # A node that has just joined has no epoch in its log, but its identity has one.
-        known_epoch = recovered_epoch or identity.epoch
-        compare_options(config, me, boot.left or known_epoch)
+        newest_epoch = boot.newest_epoch or identity.epoch
+        compare_options(config, me, newest_epoch)
 
-        # The lineage is an id for the log's history. It equals the cluster id until a disaster
-        # recovery assigns a new lineage, so read the lineage from the epoch.
-        lineage = cluster_id if known_epoch is None else known_epoch.lineage
+        # The log on the disk belongs to the epoch that the node has started, if there is one.
+        own_epoch = boot.epoch or newest_epoch
+        lineage = numeric_cluster_id if own_epoch is None else own_epoch.lineage
         # Report the lineage to clients as the cluster id. After a disaster recovery, clients then
         # see a new id and discard their cached revisions.
         node = new_node(f"{lineage:016x}", catalog)
@@ -207,7 +225,7 @@ def _open_data_directory(
         storage.close()
         raise
 
-    cluster = Cluster(
+    peers = Cluster(
         hello,
         node,
         engine,
@@ -218,39 +236,58 @@ def _open_data_directory(
         clock=clock,
         random=random,
     )
+    return _NodeParts(
+        node,
+        engine,
+        peers,
+        external_logs,
+        is_log_without_epoch=boot.newest_epoch is None,
+        had_disaster_recovery=lineage != numeric_cluster_id,
+    )
 
-    if recovered_epoch is None and identity.epoch is not None:
-        engine.begin_epoch(identity.epoch)
+
+def _start_node(
+    config: NodeConfig, identity: DirectoryIdentity, disk: Disk, parts: _NodeParts
+) -> None:
+    """Start the engine, then the node, and finally the tasks that contact the other members."""
+    node = parts.node
+    engine = parts.engine
+
+    if parts.is_log_without_epoch and identity.epoch is not None:
+        engine.begin_epoch(identity.epoch)  # The epoch in which the node created or joined.
     engine.start()
     if isinstance(disk, WatchedDisk):
         disk.watch(engine.log_file_lost)
-    external_logs.attach(engine)
+    parts.external_logs.attach(engine)  # A log in etcd delivers entries only to a running engine.
 
+    # ``bootstraps_secured`` means that the registry was created to be secured from the start.
     node.start(
         engine,
-        cluster,
+        parts.peers,
         waits_until_secured=config.must_be_secured or identity.bootstraps_secured,
         bootstraps_secured=identity.bootstraps_secured,
     )
 
+    # Propose the first entries that a new cluster or a restored one needs.
     InitialVersion(node, identity.initial_version).start()
-    was_recovered = lineage != cluster_id
-    if identity.is_restored or was_recovered:
+    if identity.is_restored or parts.had_disaster_recovery:
         node.restore.begin(node.cluster)
+
+    expected_names = config.initial_cluster.keys()
     node.problems.add(
-        lambda: missing_members(config.initial_cluster.keys(), engine.member_status.epoch, me)
+        lambda: missing_members(expected_names, engine.member_status.epoch, identity.nid)
     )
 
-    cluster.search((*config.initial_cluster.values(), *config.seeds))
+    # Look for unreachable members, and ask to become a member unless this node is to be a learner.
+    parts.peers.search((*config.initial_cluster.values(), *config.seeds))
     if config.names_cluster and not config.follows_only:
-        cluster.join()
-    return node
+        parts.peers.join()
 
 
-def _recover(
+def _load_directory(
     config: NodeConfig, identity: DirectoryIdentity, disk: Disk
 ) -> tuple[Catalog, SnapshotStore, Wal, Boot]:
-    """Load the newest intact snapshot and open the log."""
+    """Load the newest intact snapshot and open the log. ``Boot`` is the state in that log."""
     cluster_id = int(identity.cluster, 16)
     snapshots = SnapshotStore(disk, cluster=cluster_id, node=identity.nid)
     try:

@@ -153,8 +153,7 @@ def update_identity(disk: Disk, identity: DirectoryIdentity, boot: Boot, fingerp
 
     The next startup needs both to detect and repair damage. A full disk postpones the update.
     """
-    # ``boot.left`` is set if a peer has announced a newer epoch than the node has started.
-    epoch = boot.left or boot.epoch
+    epoch = boot.newest_epoch
     has_peers = identity.has_peers
     if epoch is not None:
         has_peers = set(epoch.members) != {identity.nid}

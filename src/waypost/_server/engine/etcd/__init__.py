@@ -4,7 +4,7 @@ Suggested reading order:
 
 - ``layout`` defines the keys and the order of entries.
 - ``log`` and ``writer`` append entries, watch for new ones and implement read barriers.
-- ``log_setup`` creates the keys, and ``log_reader`` reads the log at startup.
+- ``registry_setup`` and ``log_setup`` create the keys, and ``log_reader`` reads the log at startup.
 - ``snapshots`` compacts the log.
 - ``node_leases`` tracks live nodes, and ``expirer`` expires the sessions of lost nodes.
 - ``epoch_connection`` connects all of these to a node's engine for one epoch.

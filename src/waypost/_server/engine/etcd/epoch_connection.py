@@ -48,7 +48,7 @@ from waypost._server.engine.etcd.layout import (
 )
 from waypost._server.engine.etcd.log import EtcdLog
 from waypost._server.engine.etcd.log_reader import NO_LOCAL_COPY, LogContents
-from waypost._server.engine.etcd.log_setup import open_epoch
+from waypost._server.engine.etcd.log_setup import LogOpener
 from waypost._server.engine.etcd.node_leases import NodeLeases
 from waypost._server.engine.etcd.participant import Participant
 from waypost._server.engine.etcd.recovery import log_loss
@@ -81,12 +81,14 @@ Retrying immediately would add load to an etcd cluster that may already be overl
 class EtcdEpoch:
     """A node's connection to one etcd epoch.
 
-    The class connects the engine and its ``ExternalCore`` to the ``EtcdLog``. The engine uses it as
-    its ``ExternalLog``, and calls ``pump`` to submit requests. The ``EtcdLog`` uses it as its
-    ``EntryReceiver``, and passes back entries and results.
+    The class has three groups of methods:
 
-    After ``start``, the node first joins the epoch (``enter``). It then obtains its etcd lease and
-    runs the expirer, until ``leave`` is called.
+    - The lifecycle. ``start`` joins the epoch (``enter``), obtains this node's etcd lease, and runs
+      the expirer until ``leave`` is called.
+    - The ``ExternalLog`` interface, through which the engine reads the status, and has the requests
+      of its ``ExternalCore`` sent to etcd.
+    - The ``EntryReceiver`` interface, through which the ``EtcdLog`` passes entries and results back
+      to the core and the engine.
     """
 
     def __init__(
@@ -98,7 +100,7 @@ class EtcdEpoch:
         self.keys = keys_of(root, me.hello.cluster, epoch)
 
         node = me.node
-        self.log = EtcdLog(client, self.keys, node.name, self, node.clock)
+        self.etcd_log = EtcdLog(client, self.keys, node.name, self, node.clock)
         self._own = LiveNode(
             me.hello.nid, me.hello.address, node.keys.key_hash, node.keys.fingerprint
         )
@@ -108,6 +110,7 @@ class EtcdEpoch:
         self.members = self._list_members()
 
         self.expirer: Expirer
+        """Expires the sessions of lost nodes. It exists only after ``enter``, like ``_engine``."""
         self.is_over = False
         """True once the node has left the epoch. Events from etcd are then ignored."""
         self._core = core
@@ -117,63 +120,7 @@ class EtcdEpoch:
         self._engine: MemberEngine
         self._task: asyncio.Task[None] | None = None
 
-    @property
-    def is_writable(self) -> bool:
-        return self.log.is_writable
-
-    @property
-    def is_busy(self) -> bool:
-        return self.log.is_busy
-
-    @property
-    def fresh_ns(self) -> int:
-        return self.log.fresh_ns
-
-    @property
-    def has_quorum(self) -> bool:
-        # The other nodes expire the sessions of a node that has lost its etcd lease.
-        return self.log.has_quorum and self._me.node.name in self.node_leases.alive
-
-    @property
-    def is_expirer(self) -> bool:
-        return self.node_leases.guard is not None
-
-    @property
-    def syncs(self) -> tuple[int, float]:
-        return self.log.transactions
-
-    @property
-    def running(self) -> frozenset[str]:
-        return frozenset(self.node_leases.alive)
-
-    @property
-    def missing(self) -> frozenset[str]:
-        return self.node_leases.missing
-
-    def _list_members(self) -> dict[int, Peer]:
-        """Return the epoch's stored members and the nodes that hold a lease, by node id."""
-        # This node stays in its own list even while it has lost its lease.
-        alive = self.node_leases.alive | {self._me.node.name: self._own}
-        running = {node.nid: Peer(name, node.address, node.key) for name, node in alive.items()}
-        # A registry of diskless nodes stores only the placeholder NO_MEMBER.
-        stored = {nid: peer for nid, peer in self.epoch.members.items() if peer != NO_MEMBER}
-        return running | stored
-
-    def _nodes_changed(self) -> None:
-        self.members = self._list_members()
-        if not self.is_over:
-            self._engine.external_nodes_changed()
-
-    def problems(self) -> Iterator[NodeProblem]:
-        if not self.log.is_started:
-            message = self._join_failure or "This node is still connecting to etcd."
-            yield NodeProblem("EtcdFailing", "critical", message)
-            return
-        yield from self.log.problems()
-        failure = self.expirer.snapshot_failure
-        if failure:
-            message = f"The latest snapshot failed, so the log in etcd keeps growing. {failure}"
-            yield NodeProblem("SnapshotFailing", "error", message)
+    # Lifecycle
 
     def start(self, engine: MemberEngine) -> None:
         """Join the epoch in the background, retrying until etcd is available."""
@@ -181,7 +128,7 @@ class EtcdEpoch:
         self._me.node.problems.watch(self._task, "etcd session expiry task")
 
     async def _run(self, engine: MemberEngine) -> None:
-        while not (self.log.is_started or self.is_over):
+        while not (self.etcd_log.is_started or self.is_over):
             try:
                 await self.enter(engine)
             except (CorruptData, Superseded) as error:
@@ -200,34 +147,35 @@ class EtcdEpoch:
 
     async def leave(self) -> None:
         """Finish the writes in flight and revoke this node's lease."""
-        if not self.log.is_started:
+        if not self.etcd_log.is_started:
             self.is_over = True  # No write is in flight, so no further events are needed.
         if self._task is not None:
             await cancel_all([self._task])
-        await self.log.stop()
+        await self.etcd_log.stop()
         self.is_over = True
         await self.node_leases.stop()
 
-    def pump(self) -> bool:
-        """Submit the core's pending appends and reads to etcd. Return True if there were any."""
-        if self.is_over or not self.log.is_started:
-            return False
+    def _list_members(self) -> dict[int, Peer]:
+        """Return the epoch's stored members and the nodes that hold a lease, by node id."""
+        # This node stays in its own list even while it has lost its lease.
+        alive = self.node_leases.alive | {self._me.node.name: self._own}
+        running = {node.nid: Peer(name, node.address, node.key) for name, node in alive.items()}
+        # A registry of diskless nodes stores only the placeholder NO_MEMBER.
+        stored = {nid: peer for nid, peer in self.epoch.members.items() if peer != NO_MEMBER}
+        return running | stored
 
-        self._core.fresh_at(self.log.fresh_ns)
-        requests = self._core.take_requests()
-        for request in requests:
-            if request.kind is None:  # The request is a read.
-                self.log.barrier(request.number)
-            else:
-                self.log.append(request.payload, request.number, kind=request.kind)
-        return bool(requests)
+    def _nodes_changed(self) -> None:
+        self.members = self._list_members()
+        if not self.is_over:
+            self._engine.external_nodes_changed()
 
     # Joining the epoch
 
     async def enter(self, engine: MemberEngine) -> None:
         """Open or create the log in etcd, and wait until this node has applied all entries."""
         self._engine = engine
-        self.expirer = Expirer(self._me.node, engine, self._core, self.log, self.node_leases)
+        self.expirer = Expirer(self._me.node, engine, self._core, self.etcd_log, self.node_leases)
+        # Opening the log may upload or compare this node's state, which must be complete by then.
         await self._until_applied()
 
         contents = await self._open_log()
@@ -236,8 +184,8 @@ class EtcdEpoch:
         # diskless node has no directory in which the operator could look that up.
         engine.on_failed_entry = partial(log_loss, contents)
 
-        await self.log.start(contents, admit)
-        await self._until_applied()
+        await self.etcd_log.start(contents, admit)
+        await self._until_applied()  # Wait for the entries that ``start`` has delivered.
         engine.on_failed_entry = None
 
         if not self.is_over:
@@ -246,7 +194,7 @@ class EtcdEpoch:
 
     async def _admit(self, contents: LogContents) -> None:
         """Raise an error if this diskless node is incompatible with the log or its nodes."""
-        await self._until_applied()
+        await self._until_applied()  # The check needs the state that was just read from etcd.
         running = await self.node_leases.read_alive()
         require_compatible(self._me.node, self._own.address, self.epoch, contents.init, running)
 
@@ -259,13 +207,10 @@ class EtcdEpoch:
         me = self._me
         epoch = self.epoch
         core = self._core
-        # Each entry adds 1 to the version of the head key. The count is negative if this node
-        # lacks some entries of earlier epochs.
-        entries_of_epoch = core.last - epoch.first + 1
-        local_version = max(NO_LOCAL_COPY, EMPTY_LOG_VERSION + entries_of_epoch)
+        local_version = self._local_version()
         if local_version == EMPTY_LOG_VERSION:  # This node could create the log from its state.
             await self._wait_for_turn()
-        return await open_epoch(
+        return await LogOpener(
             self.client,
             self._root,
             me.hello.cluster,
@@ -276,7 +221,17 @@ class EtcdEpoch:
             chain=core.chain,
             is_member=me.hello.has_disk,
             fingerprint=me.node.fingerprint,
-        )
+        ).open()
+
+    def _local_version(self) -> int:
+        """Return this node's position in the log as a version of etcd's ``head`` key.
+
+        That key has ``EMPTY_LOG_VERSION`` in a new log, and each entry adds 1.
+        """
+        entries_of_epoch = self._core.last - self.epoch.first + 1
+        if entries_of_epoch < 0:  # This node even lacks entries of earlier epochs.
+            return NO_LOCAL_COPY
+        return EMPTY_LOG_VERSION + entries_of_epoch
 
     async def _wait_for_turn(self) -> None:
         """Wait until it is this node's turn to create the log, or another node has created it."""
@@ -292,9 +247,79 @@ class EtcdEpoch:
                 return
             await asyncio.sleep(_POLL_S)
 
-    # EntryReceiver interface
+    # ExternalLog interface, called by the engine
+
+    @property
+    def is_writable(self) -> bool:
+        """True if the log accepts appends and etcd is reachable."""
+        return self.etcd_log.is_writable
+
+    @property
+    def is_busy(self) -> bool:
+        """True while an append is in flight."""
+        return self.etcd_log.is_busy
+
+    @property
+    def fresh_ns(self) -> int:
+        """The latest time at which this node was known to have all committed entries."""
+        return self.etcd_log.fresh_ns
+
+    @property
+    def has_quorum(self) -> bool:
+        """True if etcd has a quorum, and this node still has its lease."""
+        # The other nodes expire the sessions of a node that has lost its etcd lease.
+        return self.etcd_log.has_quorum and self._me.node.name in self.node_leases.alive
+
+    @property
+    def is_expirer(self) -> bool:
+        """True if this node was elected to expire the sessions of lost nodes."""
+        return self.node_leases.guard is not None
+
+    @property
+    def syncs(self) -> tuple[int, float]:
+        """The number of entries written and the total duration of those writes in seconds."""
+        return self.etcd_log.transactions
+
+    @property
+    def running(self) -> frozenset[str]:
+        """The names of the nodes that hold a lease."""
+        return frozenset(self.node_leases.alive)
+
+    @property
+    def missing(self) -> frozenset[str]:
+        """The names of the nodes that recently lost their lease without stopping."""
+        return self.node_leases.missing
+
+    def problems(self) -> Iterator[NodeProblem]:
+        """Yield the current problems with joining, writing and taking snapshots."""
+        if not self.etcd_log.is_started:
+            message = self._join_failure or "This node is still connecting to etcd."
+            yield NodeProblem("EtcdFailing", "critical", message)
+            return
+        yield from self.etcd_log.problems()
+        failure = self.expirer.snapshot_failure
+        if failure:
+            message = f"The latest snapshot failed, so the log in etcd keeps growing. {failure}"
+            yield NodeProblem("SnapshotFailing", "error", message)
+
+    def pump(self) -> bool:
+        """Submit the core's pending appends and reads to etcd. Return True if there were any."""
+        if self.is_over or not self.etcd_log.is_started:
+            return False
+
+        self._core.fresh_at(self.etcd_log.fresh_ns)
+        requests = self._core.take_requests()
+        for request in requests:
+            if request.kind is None:  # The request is a read.
+                self.etcd_log.barrier(request.number)
+            else:
+                self.etcd_log.append(request.payload, request.number, kind=request.kind)
+        return bool(requests)
+
+    # EntryReceiver interface, called by the EtcdLog
 
     def entry(self, index: int, kind: int, payload: bytes, request_id: int) -> None:
+        """Pass a committed entry to the core, or only compare it if the core already has it."""
         if self.is_over:
             return
 
@@ -308,19 +333,26 @@ class EtcdEpoch:
             return
 
         if kind == KIND_SEAL and not self._me.hello.has_disk:
-            error = Unavailable(
-                "The cluster has switched to a new log, which this node cannot follow while "
-                "it is running. Restart this node."
-            )
-            if not self.log.is_started:
-                raise error
-            self.ended(error)  # The watch would take a raised error for an outage of etcd.
+            self._stop_at_seal()
             return
 
         core.entry(self._engine.now(), index, kind, payload, request_id)
         self._engine.external_log_changed()
 
+    def _stop_at_seal(self) -> None:
+        """Stop a diskless node at the end of the epoch, because it cannot follow the next one."""
+        error = Unavailable(
+            "The cluster has switched to a new log, which this node cannot follow while "
+            "it is running. Restart this node."
+        )
+        if not self.etcd_log.is_started:
+            raise error  # This makes ``enter`` fail.
+        # The caller is now the task that watches etcd. It would mistake a raised ``Unavailable``
+        # for an outage and retry.
+        self.ended(error)
+
     async def restored(self, index: int, chain: int, chunks: list[bytes]) -> None:
+        """Install a snapshot. ``chain`` is the header checksum of its last entry, ``index``."""
         log.info("Restoring the state from the etcd snapshot at entry %d.", index)
         engine = self._engine
         epoch = self.epoch
@@ -351,11 +383,13 @@ class EtcdEpoch:
         self._engine.external_log_changed()
 
     def caught_up(self, request_id: int) -> None:
+        """Complete a linearizable read, now that all earlier entries have been delivered."""
         if not self.is_over:
             self._core.confirmed(self._engine.now(), request_id)
             self._engine.external_log_changed()
 
     def settled(self) -> None:
+        """Tell the engine that a write has ended, so that it can append the next batch."""
         if not self.is_over:
             self._engine.settled()
 

@@ -98,6 +98,7 @@ class Expirer:
 
     def _expire_lost(self, guard: Guard) -> None:
         self._lost_nodes.tick(self._clock())
+        # An operator can keep a faulty kind of command out of the log with --shut-out.
         due = [command for command in self._due if not self._node.writes.is_shut_out([command])]
         self._due.clear()
 
@@ -123,15 +124,17 @@ class Expirer:
     async def snapshot(self) -> None:
         """Write a snapshot of the current state, and delete the log entries that it covers."""
         etcd_log = self._log
-        index = etcd_log.index
-        at = etcd_log.position
+        index = etcd_log.index  # The last delivered entry, as the registry numbers it.
+        etcd_position = etcd_log.position  # The same entry, as etcd's version and revision.
         if index != self._engine.applied or etcd_log.is_sealed:
             return  # Skip the snapshot while the state is loading or after the epoch has ended.
 
         etcd_log.entries_since_snapshot = 0
         etcd_log.bytes_since_snapshot = 0
-        chain = self._core.chain
+        chain = self._core.chain  # The header checksum of that entry.
         _, chunks = self._node.dump()
-        head = await write_snapshot(etcd_log.client, etcd_log.keys, index, at, chunks, chain=chain)
+        head = await write_snapshot(
+            etcd_log.client, etcd_log.keys, index, etcd_position, chunks, chain=chain
+        )
         if head is not None:
             etcd_log.snapshot = head

@@ -24,9 +24,10 @@ from waypost._consensus.core.settings import Settings
 from waypost._consensus.epochs.member import MemberStatus
 from waypost._server.catalog.snapshot_format import dump
 from waypost._server.engine.etcd.epoch_connection import EtcdEpoch, poll_until
-from waypost._server.engine.etcd.log_setup import clear, require_usable_prefix
+from waypost._server.engine.etcd.log_setup import clear
 from waypost._server.engine.etcd.participant import ANYWAY, Participant
 from waypost._server.engine.etcd.preflight import preflight, require_private
+from waypost._server.engine.etcd.registry_setup import require_usable_prefix
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.interop.etcd.client import EtcdClient, load_grpc
 from waypost._server.interop.etcd.settings import EtcdSettings
@@ -43,7 +44,7 @@ ETCD: Final = "etcd"
 class EtcdLogs:
     """The etcd implementation of ``ExternalLogs``."""
 
-    def __init__(self, me: Participant, access: EtcdSettings, settings: Settings) -> None:
+    def __init__(self, me: Participant, access: EtcdSettings, core_settings: Settings) -> None:
         """Create the manager. ``access`` contains this node's etcd credentials.
 
         If ``access`` has no endpoints, the endpoints and key prefix are taken from the epoch's
@@ -53,7 +54,7 @@ class EtcdLogs:
         """The etcd connection for the current epoch, or None if the epoch does not use etcd."""
         self._me = me
         self._access = access
-        self._settings = settings
+        self._core_settings = core_settings
         self._engine: MemberEngine | None = None
         self._finishing: set[asyncio.Task[None]] = set()
         """The tasks that disconnect from epochs that have ended."""
@@ -64,12 +65,12 @@ class EtcdLogs:
     def make(self, epoch: Epoch, boot: Boot, now: Ns) -> ExternalCore:
         """Create the core for an epoch and start joining the epoch."""
         self._leave()
-        core = ExternalCore(self._me.nid, epoch, boot, now=now, settings=self._settings)
-        settings = self._etcd_settings(epoch.settings)
-        client = self._client(settings)
+        core = ExternalCore(self._me.nid, epoch, boot, now=now, settings=self._core_settings)
+        etcd = self._access_for(epoch.settings)
+        client = self._client(etcd)
         client.cluster_id = int(epoch.settings.get(ETCD, "0"), 16)
 
-        self.present = EtcdEpoch(self._me, epoch, core, client, settings.prefix)
+        self.present = EtcdEpoch(self._me, epoch, core, client, etcd.prefix)
         if self._engine is not None:
             self.present.start(self._engine)
         return core
@@ -88,7 +89,7 @@ class EtcdLogs:
     async def require_private(self, settings: dict[str, str]) -> None:
         """Raise ``Invalid`` if etcd is not secured, unless an admin passed ``--anyway``."""
         if ANYWAY not in settings:
-            await require_private(self._etcd_settings(settings), "pass --anyway")
+            await require_private(self._access_for(settings), "pass --anyway")
 
     async def preflight(self, settings: dict[str, str]) -> str:
         """Check that this node's credentials allow it to use etcd. Return the etcd cluster id.
@@ -100,7 +101,7 @@ class EtcdLogs:
         if self._me.node.catalog.identities.is_enforced:
             await self.require_private(settings)
 
-        etcd = self._etcd_settings(settings)
+        etcd = self._access_for(settings)
         state_bytes = 0
         for chunk in dump(self._me.node.catalog):
             state_bytes += len(chunk)
@@ -136,26 +137,27 @@ class EtcdLogs:
             _, client = self._preflight_client
             client.close()
 
-    def _etcd_settings(self, settings: dict[str, str]) -> EtcdSettings:
+    def _access_for(self, epoch_settings: dict[str, str]) -> EtcdSettings:
+        """Return this node's etcd options, with the epoch's endpoints and prefix if it has none."""
         if self._access.endpoints:
             return self._access
-        listed = settings.get(ENDPOINTS, "").split(",")
+        listed = epoch_settings.get(ENDPOINTS, "").split(",")
         endpoints = tuple(endpoint for endpoint in listed if endpoint)
-        prefix = settings.get(PREFIX, "") or EtcdSettings(endpoints=()).prefix
+        prefix = epoch_settings.get(PREFIX, "") or EtcdSettings(endpoints=()).prefix
         return msgspec.structs.replace(self._access, endpoints=endpoints, prefix=prefix)
 
-    def _client(self, settings: EtcdSettings) -> EtcdClient:
-        """Return an etcd client for ``settings``.
+    def _client(self, etcd: EtcdSettings) -> EtcdClient:
+        """Return a client with the settings ``etcd``.
 
         The client from the preflight check is reused if it has the same settings.
         """
         if self._preflight_client is not None:
             checked_settings, client = self._preflight_client
             self._preflight_client = None
-            if checked_settings == settings:
+            if checked_settings == etcd:
                 return client
             client.close()
-        return EtcdClient(settings)
+        return EtcdClient(etcd)
 
     def _leave(self) -> None:
         """Start disconnecting from the current etcd epoch, if there is one."""

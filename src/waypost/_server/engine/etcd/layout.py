@@ -1,8 +1,9 @@
 """The etcd keys and values that store the log of one epoch.
 
-All keys of an epoch share a prefix ``P``, which contains the cluster id, the lineage and a digest
-of the previous Seal (the entry that ends an epoch). The keys therefore never collide with those of
-another registry, an old test or a forced epoch.
+An *epoch* is a section of the log with fixed members and a fixed engine. All keys of an epoch share
+a prefix ``P``. It contains the cluster id, the *lineage* (an id for the log's history, which a
+disaster recovery changes) and a digest of the previous Seal (the entry that ends an epoch). The
+keys therefore never collide with those of another registry or of another history of this one.
 
     P/init            the index s that precedes the log, and a digest of the state at s
     P/head            the ULID of the newest entry; the key's *version* counts the entries
@@ -147,11 +148,11 @@ class Init(msgspec.Struct, frozen=True):
     """The value of the ``init`` key, which describes an epoch's initial registry state."""
 
     format: int
-    s: int
+    previous_index: int = msgspec.field(name="s")
     """The index of the last entry before this epoch."""
     seal_ballot: Ballot
     digest: str
-    """The SHA-256 digest of the initial state, which includes all entries up to index ``s``."""
+    """The SHA-256 digest of the initial state, which results from all earlier entries."""
     ulid: str
     """The unique id of the upload. The keys of the state chunks contain this id."""
     chunks: int
@@ -159,11 +160,14 @@ class Init(msgspec.Struct, frozen=True):
     """The id of the etcd cluster. Nodes refuse a log with a different value."""
     uploader: str
     chain: int = 0
-    """The header checksum of the entry at index ``s``, which precedes the epoch's first entry."""
+    """The header checksum of the entry at ``previous_index``."""
     raft_term: int = 0
-    """A Raft term that etcd has reached."""
+    """A Raft term that etcd has reached. A lower term later shows that etcd was restored."""
     raft_surplus: int | None = None
-    """A number by which etcd's Raft index has exceeded its revision (see ``restores``)."""
+    """A number by which etcd's Raft index has exceeded its revision, or None if none is recorded.
+
+    This difference normally never decreases, so a smaller one shows that etcd was restored.
+    """
     registry_id: str = ""
     """The cluster id that clients see since a restore was accepted, or "" if there was none."""
     fingerprint: str = ""

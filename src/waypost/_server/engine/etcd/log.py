@@ -1,8 +1,8 @@
 """An ordered log on top of etcd, with appends, read barriers and sealing.
 
-A single watch on ``P/head`` and ``P/log/`` (see ``layout``) delivers the entries. After a
-connection failure, the watch resumes from the last delivered entry. If etcd has compacted that
-revision, the missing entries or a snapshot are read instead.
+A single watch on the epoch's ``head`` key and ``log/`` keys (see ``layout``) delivers the entries.
+After a connection failure, the watch resumes from the last delivered entry. If etcd has compacted
+that revision, the missing entries or a snapshot are read instead.
 
 Each append writes the head key once, so the *version* of that key counts the entries. Version 1 is
 the empty log. A *barrier* is a linearizable read, which completes once every entry that was
@@ -166,12 +166,15 @@ class EtcdLog:
         self.is_sealed = False
         self.fresh_ns = 0
         """The latest time at which this node was known to have all committed entries."""
-        self._confirmed_ns = 0
-        """The time at which ``fresh_ns`` last advanced."""
+        self._read_completed_ns = 0
+        """The time at which the latest read completed. ``fresh_ns`` is when that read began."""
         self._leader_seen_ns = 0
-        """The latest time at which etcd is known to have had a leader."""
+        """The latest time at which a ping found that etcd has a leader."""
         self._registry_id = ""
-        """The log's ``registry_id`` at the start. Another one in etcd shows an accepted restore."""
+        """The log's ``registry_id`` at the start.
+
+        The id changes when an operator accepts the data of an etcd that was restored from a backup.
+        """
         self._clock = clock
         self._receiver = receiver
         self.writer = Writer(
@@ -197,7 +200,7 @@ class EtcdLog:
         name in etcd, and starts watching for new entries. Taking over the name stops any other
         node that has it, so ``admit`` runs first and may refuse this node by raising an error.
         """
-        self.base = contents.init.s
+        self.base = contents.init.previous_index
         self._registry_id = contents.init.registry_id
         # Reset the position, in case an earlier call failed partway.
         self.position = LOG_START
@@ -209,7 +212,7 @@ class EtcdLog:
             await admit()
         await self.writer.take_over()
         self.fresh_ns = self._clock()
-        self._confirmed_ns = self.fresh_ns
+        self._read_completed_ns = self.fresh_ns
 
         parts = (
             self.writer.run,
@@ -272,9 +275,10 @@ class EtcdLog:
         unreachable one.
         """
         now_ns = self._clock()
+        # A completed read and a ping both prove that etcd had a leader.
         leader_age_ns = now_ns - max(self.fresh_ns, self._leader_seen_ns)
         has_leader = leader_age_ns <= CUT_OFF_MS * 1_000_000
-        confirms_reads = now_ns - self._confirmed_ns < HUNG_NS
+        confirms_reads = now_ns - self._read_completed_ns < HUNG_NS
         return has_leader and confirms_reads and self.writer.is_reachable
 
     def problems(self) -> Iterator[NodeProblem]:
@@ -421,7 +425,7 @@ class EtcdLog:
             )
             # Without a snapshot, the chunks contain the epoch's initial state.
             if snapshot is None:
-                await self._receiver.restored(init.s, init.chain, contents.chunks)
+                await self._receiver.restored(init.previous_index, init.chain, contents.chunks)
             else:
                 await self._receiver.restored(snapshot.index, snapshot.chain, contents.chunks)
 
@@ -518,7 +522,7 @@ class EtcdLog:
         while self._confirmed_reads and self._confirmed_reads[0].version <= self.position.version:
             reads = self._confirmed_reads.pop(0)
             self.fresh_ns = reads.requested_ns
-            self._confirmed_ns = self._clock()
+            self._read_completed_ns = self._clock()
             for request_id in reads.request_ids:
                 self._receiver.caught_up(request_id)
 

@@ -1,7 +1,14 @@
 """Reading the log at a single etcd revision, at startup or after the watch has missed entries.
 
-``layout`` describes the keys. Each entry writes the head key once, so the *version* of that key
-counts the entries. An empty log has version 1. A missing key has a ``create_revision`` of 0.
+The reader uses these keys of an epoch (see ``layout``):
+
+    init        describes the initial state, whose chunks are under ``chunk/``
+    head        is written once per entry, so its *version* counts the entries (1 for an empty log)
+    log/        has one key per entry, but not those that a snapshot has replaced
+    snaphead    describes the newest snapshot, if any, whose chunks are under ``snap/``
+    seal        exists once the epoch has ended
+
+A *revision* is etcd's own counter of all writes to any key.
 
 Invariants:
 
@@ -80,9 +87,14 @@ async def read(
 ) -> LogContents | None:
     """Read the log after position ``after``, or the whole log if ``after`` is None.
 
-    A node with a local copy of the log has no etcd revision to resume from. It passes the version
-    of the head key that corresponds to its last entry as ``local_version``. The result then
-    contains all entries that are still in etcd, and a snapshot only if the local copy is too old.
+    There are three kinds of readers:
+
+    - A running node resumes at ``after``. It gets the later entries, or the newest snapshot and its
+      successors if that snapshot is past ``after``.
+    - A starting node without a local copy gets the chunks of the newest stored state, and all
+      entries after that state.
+    - A starting node with a local copy passes the head version of its last entry as
+      ``local_version``. It gets the same entries, but chunks only if its copy is too old.
 
     Returns:
         The missing part of the log, or None if the log does not exist.
@@ -128,93 +140,106 @@ def chunk_key(prefix: bytes, ulid: str, k: int) -> bytes:
 async def _read(
     client: EtcdClient, keys: Keys, after: Position | None, local_version: int
 ) -> LogContents | None:
+    """Make one attempt at ``read``. All keys are read at the revision of the first response."""
     response = await client.snapshot_of(
         [rpc.get(key) for key in (keys.init, keys.head, keys.snaphead, keys.seal)]
     )
     revision = response.header.revision
-    init_kv, head, snap_kv, seal = (result.one for result in response.ranges)
+    init_kv, head_kv, snapshot_kv, seal_kv = (result.one for result in response.ranges)
 
-    if not init_kv.create_revision:
+    if not init_kv.exists:
         if after is not None:
             raise loss_error(keys)
         return None
     init = decoded(init_kv.value, Init, keys.init)
 
-    if seal.create_revision and not head.create_revision:
+    reader_position = after or LOG_START
+    _require_intact(keys, head_kv, seal_kv, seen=max(local_version, reader_position.version))
+
+    snapshot = _snapshot_to_start_from(keys, snapshot_kv, after)
+    if snapshot is None:
+        start = reader_position
+    else:
+        start = Position(snapshot.version, snapshot.mod_revision)
+    end = Position(head_kv.version, revision)
+
+    chunks: list[bytes] = []
+    has_no_state = after is None and local_version == NO_LOCAL_COPY
+    if snapshot is not None and local_version < snapshot.version:
+        chunks = await read_chunks(
+            client, keys.snap, snapshot.ulid, snapshot.chunks, snapshot.digest, revision=revision
+        )
+    elif snapshot is None and has_no_state:  # The node needs the initial state.
+        chunks = await read_chunks(
+            client, keys.chunk, init.ulid, init.chunks, init.digest, revision=revision
+        )
+
+    entries = await _read_entries(client, keys, start, end)
+    return LogContents(init, snapshot, chunks, entries, end)
+
+
+def _require_intact(keys: Keys, head: rpc.KeyValue, seal: rpc.KeyValue, *, seen: int) -> None:
+    """Raise an error if the log was deleted, or ends before the head version ``seen``."""
+    if seal.exists and not head.exists:
         raise Unavailable(
             f"The cluster has switched from the etcd log under {keys.prefix} to a new log. Try "
             "another node."
         )
-    seen = max(local_version, after.version if after else EMPTY_LOG_VERSION)
-    if not head.create_revision or head.version < seen:
+    if not head.exists or head.version < seen:
         raise CorruptData(
             f"The etcd key {keys.prefix}/head is at version {head.version}, but this node has "
             f"already seen version {seen}. The key was deleted, or etcd was restored from a "
             "backup."
         )
 
-    snapshot = None
-    if snap_kv.create_revision:
-        newest = decoded(snap_kv.value, SnapshotHead, keys.snaphead)
-        if after is None or newest.version > after.version:
-            snapshot = newest
 
-    chunks: list[bytes] = []
-    if snapshot is not None:
-        start = Position(snapshot.version, snapshot.mod_revision)
-        if local_version < snapshot.version:  # The local copy, if any, ends before the snapshot.
-            chunks = await read_chunks(
-                client,
-                keys.snap,
-                snapshot.ulid,
-                snapshot.chunks,
-                snapshot.digest,
-                revision=revision,
-            )
-    elif after is not None:
-        start = after
-    else:
-        start = LOG_START
-        if local_version == NO_LOCAL_COPY:  # The node needs the state that precedes the log.
-            chunks = await read_chunks(
-                client, keys.chunk, init.ulid, init.chunks, init.digest, revision=revision
-            )
-
-    entries = await _entries(client, keys, start, head.version, revision)
-    return LogContents(init, snapshot, chunks, entries, Position(head.version, revision))
+def _snapshot_to_start_from(
+    keys: Keys, snapshot_kv: rpc.KeyValue, after: Position | None
+) -> SnapshotHead | None:
+    """Return the newest snapshot, or None if there is none or a resuming reader has reached it."""
+    if not snapshot_kv.exists:
+        return None
+    snapshot = decoded(snapshot_kv.value, SnapshotHead, keys.snaphead)
+    if after is not None and after.version >= snapshot.version:
+        return None
+    return snapshot
 
 
-async def _entries(
-    client: EtcdClient, keys: Keys, start: Position, version: int, revision: int
+async def _read_entries(
+    client: EtcdClient, keys: Keys, start: Position, end: Position
 ) -> list[LogEntry]:
-    """Read the entries after position ``start``, and return them in log order."""
+    """Read the entries after ``start`` and up to ``end``, and return them in log order."""
+    expected = end.version - start.version
+    stored = await _read_entry_keys(client, keys, start, end) if expected > 0 else []
+    if len(stored) != expected:
+        raise CorruptData(
+            f"Expected {expected} entries under {keys.prefix}/log in etcd, but "
+            f"found {len(stored)}. Another program changed or deleted keys under this prefix. "
+            "Restore etcd from a backup."
+        )
+
+    stored.sort(key=lambda kv: kv.mod_revision)  # This is the order in which they were written.
+    first_version = start.version + 1
+    return [decode_entry(keys, kv, version) for version, kv in enumerate(stored, first_version)]
+
+
+async def _read_entry_keys(
+    client: EtcdClient, keys: Keys, start: Position, end: Position
+) -> list[rpc.KeyValue]:
+    """Read the log keys that were written between two positions, one page at a time."""
     stored: list[rpc.KeyValue] = []
     key = keys.log
-    while version > start.version:
+    while True:
         page = await client.range(
             rpc.range_request(
                 key,
                 keys.log_end,
                 limit=_PAGE,
-                revision=revision,
+                revision=end.revision,
                 min_mod_revision=start.revision + 1,
             )
         )
         stored += page.kvs
         if not page.more or not page.kvs:
-            break
+            return stored
         key = page.kvs[-1].key + b"\0"  # The smallest key after this page.
-
-    if len(stored) != version - start.version:
-        raise CorruptData(
-            f"Expected {version - start.version} entries under {keys.prefix}/log in etcd, but "
-            f"found {len(stored)}. Another program changed or deleted keys under this prefix. "
-            "Restore etcd from a backup."
-        )
-
-    stored.sort(key=lambda kv: kv.mod_revision)
-    first_version = start.version + 1
-    return [
-        decode_entry(keys, kv, entry_version)
-        for entry_version, kv in enumerate(stored, first_version)
-    ]

@@ -1,8 +1,9 @@
 """Node liveness and election of the expirer, based on etcd leases.
 
-Each node attaches the key ``P/alive/<node>`` to its etcd lease, so the key disappears when the node
-stops renewing. Diskless nodes find each other through these keys. The first node to create
-``P/expirer`` with its lease becomes the expirer, which expires the sessions of lost nodes.
+Each node attaches the key ``alive/<node>`` under the epoch's key prefix to its etcd lease, so the
+key disappears when the node stops renewing. Diskless nodes find each other through these keys. The
+first node to create the key ``expirer`` with its lease becomes the expirer, which expires the
+sessions of lost nodes.
 
 The expirer's transactions are conditional on the creation revision of its key (``guard``). An
 expirer that was partitioned and replaced therefore cannot expire anything.
@@ -44,10 +45,10 @@ _RETRY_S: Final = 0.5
 The delay is short enough to allow several retries before the lease expires.
 """
 _MISSING_NS: Final = 60_000_000_000
-"""How long a node that lost its lease may still serve clients.
+"""How long a node counts as missing after it has lost its lease.
 
-Its clients need a few seconds to move to another node. The time must be limited, because nothing
-removes a diskless node that has crashed.
+A missing node may still serve clients, which need a few seconds to move to another node. The time
+must be limited, because nothing removes a diskless node that has crashed.
 """
 
 

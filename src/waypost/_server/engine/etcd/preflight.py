@@ -78,7 +78,7 @@ async def preflight(client: EtcdClient, root: str, *, state_bytes: int = 0) -> l
     return findings
 
 
-async def check(client: EtcdClient, root: str) -> None:
+async def require_suitable_etcd(client: EtcdClient, root: str) -> None:
     """Run the preflight checks, and raise ``Invalid`` with all findings if any check fails."""
     findings = await preflight(client, root)
     if findings:

@@ -20,7 +20,7 @@ from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.engine.etcd.layout import NO_MEMBER, ballot_in, keys_of
 from waypost._server.engine.etcd.log_reader import LogContents, read
-from waypost._server.engine.etcd.log_setup import open_epoch
+from waypost._server.engine.etcd.log_setup import LogOpener
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
 
@@ -83,7 +83,7 @@ async def discard_failed_entry(
     log_loss(stored_log, failed)
     state = _state_before(stored_log, failed.index)
     new = replace(epoch, number=epoch.number + 1, first=failed.index, seal_ballot=ballot_in(epoch))
-    await open_epoch(client, root, cluster, new, node, lambda: dump(state), is_member=True)
+    await LogOpener(client, root, cluster, new, node, lambda: dump(state), is_member=True).open()
     log.warning(
         "Recovered the state before entry %d. The old log is in %s/.", new.first, keys.prefix
     )
@@ -110,7 +110,7 @@ def _batches(stored_log: LogContents) -> dict[int, bytes]:
 
 def _index_of(stored_log: LogContents, version: int) -> int:
     """Convert a version of the head key to a log index. Version 1 is the epoch's initial state."""
-    initial_index = stored_log.init.s
+    initial_index = stored_log.init.previous_index
     return initial_index + version - 1
 
 

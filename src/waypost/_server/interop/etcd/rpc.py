@@ -43,6 +43,10 @@ class KeyValue(msgspec.Struct, frozen=True, gc=False):
     """The number of puts since the key was created, starting at 1."""
     value: bytes = b""
 
+    @property
+    def exists(self) -> bool:
+        return bool(self.create_revision)
+
 
 ABSENT: Final = KeyValue()
 
