@@ -41,7 +41,7 @@ from waypost._server.api.rest import console_handlers
 from waypost._server.cluster import scheduled_backups
 from waypost._server.cluster.watched_disk import WatchedDisk
 from waypost._server.engine import member_engine
-from waypost._server.engine.disk_thread import DiskThread
+from waypost._server.engine.disk_thread import _TIMEOUT_S, DiskThread
 from waypost._server.runtime import imports
 
 if TYPE_CHECKING:
@@ -223,18 +223,19 @@ class _Disk(DiskThread):
         self._process = process
         self._queue = _DiskQueue()
         self._queue.on_put = self._wake
-        self._is_due = True  # The start of the thread calls _run.
+        self._is_due = True  # The start of the thread calls _run_until_stopped.
         self._idle_timer: asyncio.TimerHandle | None = None
 
     def _wake(self) -> None:
         if not self._is_due:
             self._is_due = True
-            self._process.call_later(self._process.disk_delay_s(), self._run)
+            self._process.call_later(self._process.disk_delay_s(), self._run_until_stopped)
 
-    def _run(self) -> None:
+    def _run_until_stopped(self) -> None:
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         if self._step():
             self._is_due = False
-            if self._timeout is not None:
-                self._idle_timer = self._process.call_later(self._timeout, self._wake)
+            timeout = _TIMEOUT_S[self._phase]
+            if timeout is not None:
+                self._idle_timer = self._process.call_later(timeout, self._wake)

@@ -9,11 +9,12 @@ fsync reports success for pages that the kernel has already dropped (Rebello et 
 
 import asyncio
 import contextlib
+import enum
 import threading
 import time
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
-from typing import Final, TypeVarTuple
+from typing import Final, NamedTuple, TypeVarTuple
 
 from waypost._consensus.core.contract import Write
 from waypost._consensus.storage.wal import Wal
@@ -31,7 +32,7 @@ _SYNC_AFTER_SECONDS: Final = 1.0
 A write that arrives during this sync has to wait, so the delay is long enough to spare a busy log.
 """
 _SPACE_CHECK_INTERVAL_S: Final = 0.5
-"""The interval between attempts to write while the disk is full.
+"""The interval between attempts while the disk is full or the next log segment is missing.
 
 The interval is short enough for writes to resume soon after space is freed, but avoids a busy loop.
 """
@@ -41,16 +42,49 @@ _Job = Callable[[], None]
 Ts = TypeVarTuple("Ts")
 
 
+class _Phase(enum.Enum):
+    """What the thread did in its last step. The phase determines how long it waits for work."""
+
+    WROTE = enum.auto()
+    """A batch was written. If no write follows, the thread marks the log."""
+    MARKED = enum.auto()
+    """The commit index was recorded without a sync. If no work follows, the thread syncs it."""
+    SYNCED = enum.auto()
+    """The commit index is durable, and nothing is left to do."""
+    NEEDS_SEGMENT = enum.auto()
+    """The commit index is durable, but the next log segment has yet to be preallocated."""
+    DISK_FULL = enum.auto()
+    """A batch could not be written, and will be retried."""
+
+
+_TIMEOUT_S: Final[dict[_Phase, float | None]] = {
+    _Phase.WROTE: _MARK_AFTER_SECONDS,
+    _Phase.MARKED: _SYNC_AFTER_SECONDS,
+    _Phase.SYNCED: None,
+    _Phase.NEEDS_SEGMENT: _SPACE_CHECK_INTERVAL_S,
+    _Phase.DISK_FULL: _SPACE_CHECK_INTERVAL_S,
+}
+"""How long the thread waits for work in each phase. None means without a limit."""
+
+
+class _Work(NamedTuple):
+    """Everything that the thread has taken from its queue for one step."""
+
+    writes: list[Write]
+    jobs: list[_Job]
+    must_stop: bool
+    timed_out: bool
+    """True if nothing at all was queued."""
+    applied: int
+    """The index to record as the commit index."""
+
+
 class DiskThread:
     """A thread that performs all writes to the write-ahead log.
 
-    The thread waits for queued items, for at most ``_timeout``, which depends on the situation:
-
-    - After a write, it waits for ``_MARK_AFTER_SECONDS``. If no write follows, it *marks* the log,
-      which means that it records the commit index without a sync.
-    - It then waits for ``_SYNC_AFTER_SECONDS``. If the log is still idle, it syncs the mark.
-    - After that, it waits without a limit, unless it has yet to preallocate a log segment.
-    - While the disk is full, it tries again every ``_SPACE_CHECK_INTERVAL_S``.
+    In each step, the thread waits for work, writes one batch, and runs the queued jobs. If there is
+    nothing to write, it *marks* the log instead, which means that it records the commit index
+    without a sync. A log that becomes idle passes through the phases WROTE, MARKED and SYNCED.
     """
 
     def __init__(
@@ -84,8 +118,7 @@ class DiskThread:
         """The writes and jobs for the thread. None tells the thread to stop."""
         self._unwritten: list[Write] = []
         """The writes that have left the queue, but are not on the disk yet."""
-        self._timeout: float | None = _MARK_AFTER_SECONDS
-        """How long the next step waits for work, in seconds. None means without a limit."""
+        self._phase = _Phase.WROTE
         self._has_space = wal.has_room(1)
         self._applied = 0
         """The index of the last applied entry, which is recorded as the commit index."""
@@ -99,7 +132,9 @@ class DiskThread:
         """The total time that those batches took."""
 
         self._stopped = asyncio.Event()
-        self._thread = threading.Thread(target=self._run, name="waypost-disk", daemon=True)
+        self._thread = threading.Thread(
+            target=self._run_until_stopped, name="waypost-disk", daemon=True
+        )
         self._thread.start()
 
     def submit(self, write: Write) -> None:
@@ -111,12 +146,15 @@ class DiskThread:
 
     def note_applied(self, index: int) -> None:
         """Record ``index`` as the commit index with the next write, or soon if there is none."""
+        # No lock is needed. This method sets ``_applied`` and then reads ``_is_idle``, while the
+        # thread does the opposite. Either the thread sees the new index, or this method sees that
+        # the thread is idle. A thread that is not idle has a timeout, and reads the index after it.
         self._applied = index
         if self._is_idle:
             self._is_idle = False
             self._queue.put(lambda: None)  # An empty job wakes the thread.
 
-    async def run(self, job: _Job) -> None:
+    async def run_job(self, job: _Job) -> None:
         """Run ``job`` on the disk thread after all queued items, and wait for it to finish."""
         done: asyncio.Future[None] = self._loop.create_future()
 
@@ -131,7 +169,7 @@ class DiskThread:
         self._queue.put(perform)
         await done
 
-    def wait(self) -> None:
+    def block_until_written(self) -> None:
         """Block the event loop until the queued writes are done, so that nothing else can run."""
         done = threading.Event()
         self._queue.put(done.set)
@@ -142,60 +180,29 @@ class DiskThread:
         self._queue.put(None)
         await self._stopped.wait()
 
-    def _run(self) -> None:
+    def _run_until_stopped(self) -> None:
         while self._step():
             pass
 
     def _step(self) -> bool:
         """Wait for work and perform it. Return False once the thread has stopped or failed."""
         try:
-            if self._work():
+            if self._perform(self._wait_for_work()):
                 return True
         except BaseException as error:  # noqa: BLE001 - every failure must stop the node
             self._call_on_loop(self._on_failed, error)
         self._call_on_loop(self._stopped.set)
         return False
 
-    def _work(self) -> bool:
-        """Wait for queued items, and perform the writes and then the jobs.
-
-        Return False if the thread was told to stop.
-        """
-        items, applied = self._take(self._timeout)
-        self._unwritten += [item for item in items if isinstance(item, Write)]
-        if not self._unwritten:
-            # The wait counts as idle time only if it ended with a timeout.
-            idle_s = 0.0
-            if not items and self._timeout is not None:
-                idle_s = self._timeout
-            self._timeout = self._mark_idle_log(applied, idle_s=idle_s)
-        elif self._write(self._unwritten, applied):
-            self._unwritten = []
-            self._timeout = _MARK_AFTER_SECONDS
-        else:
-            self._timeout = _SPACE_CHECK_INTERVAL_S
-
-        for item in items:
-            if item is not None and not isinstance(item, Write):
-                item()
-
-        if any(item is None for item in items):
-            # If a full disk has left writes undone, ``applied`` may refer to entries that are not
-            # on the disk. Pass 0, which leaves the stored commit index unchanged.
-            self._wal.mark(0 if self._unwritten else applied)
-            self._wal.sync_commit()
-            return False
-
-        self._start_preallocation()
-        return True
-
-    def _take(self, timeout: float | None) -> tuple[list[Write | _Job | None], int]:
-        """Wait up to ``timeout`` seconds, and return all queued items and the applied index."""
+    def _wait_for_work(self) -> _Work:
+        """Wait for at most the current phase's timeout, and take all queued items."""
         items: list[Write | _Job | None] = []
         with contextlib.suppress(Empty):
-            items.append(self._queue.get(timeout=timeout))
-        has_write = bool(items) and isinstance(items[0], Write)
-        self._is_idle = not has_write
+            items.append(self._queue.get(timeout=_TIMEOUT_S[self._phase]))
+        # Set the flag before reading ``_applied`` (see ``note_applied``). A write may be further
+        # back in the queue, but a flag that is wrongly True only causes an extra wake-up.
+        was_woken_by_write = bool(items) and isinstance(items[0], Write)
+        self._is_idle = not was_woken_by_write
 
         # Read the index before draining the queue, so that all writes up to that index are among
         # the items or on the disk. Otherwise, the disk could still have an older entry at that
@@ -204,15 +211,53 @@ class DiskThread:
         with contextlib.suppress(Empty):
             while True:
                 items.append(self._queue.get_nowait())
-        return items, applied
 
-    def _mark_idle_log(self, applied: int, *, idle_s: float) -> float | None:
-        """Record the commit index of an idle log, and return how long to wait for more work."""
-        self._wal.mark(applied)
-        if idle_s < _SYNC_AFTER_SECONDS and self._has_space:
-            return _SYNC_AFTER_SECONDS
+        writes: list[Write] = []
+        jobs: list[_Job] = []
+        must_stop = False
+        for item in items:
+            if isinstance(item, Write):
+                writes.append(item)
+            elif item is None:
+                must_stop = True
+            else:
+                jobs.append(item)
+        return _Work(writes, jobs, must_stop, timed_out=not items, applied=applied)
+
+    def _perform(self, work: _Work) -> bool:
+        """Perform the writes and then the jobs. Return False if the thread was told to stop."""
+        self._unwritten += work.writes
+        if not self._unwritten:
+            self._phase = self._mark_idle_log(work)
+        elif self._write(self._unwritten, work.applied):
+            self._unwritten = []
+            self._phase = _Phase.WROTE
+        else:
+            self._phase = _Phase.DISK_FULL
+
+        for job in work.jobs:
+            job()
+
+        if work.must_stop:
+            # If a full disk has left writes undone, ``applied`` may refer to entries that are not
+            # on the disk. Pass 0, which leaves the stored commit index unchanged.
+            self._wal.mark(0 if self._unwritten else work.applied)
+            self._wal.sync_commit()
+            return False
+
+        self._start_preallocation()
+        return True
+
+    def _mark_idle_log(self, work: _Work) -> _Phase:
+        """Record the commit index of an idle log, sync it when due, and return the next phase."""
+        self._wal.mark(work.applied)
+        is_sync_due = self._phase is _Phase.MARKED and work.timed_out
+        # A full disk skips MARKED, so that the thread checks for space at the shorter interval.
+        if not is_sync_due and self._has_space:
+            return _Phase.MARKED
+
         self._wal.sync_commit()
-        return _SPACE_CHECK_INTERVAL_S if self._needs_segment else None
+        return _Phase.NEEDS_SEGMENT if self._needs_segment else _Phase.SYNCED
 
     def _write(self, writes: list[Write], applied: int) -> bool:
         """Write and sync one batch. Return False if the disk is full."""

@@ -573,7 +573,7 @@ class MemberEngine:
             if self._disk is not None:
                 # An entry can be committed by the other members before it is on this node's disk.
                 # Finish the queued writes, because a recovery needs those entries.
-                self._disk.wait()
+                self._disk.block_until_written()
             if isinstance(error, FailedEntry) and self.on_failed_entry is not None:
                 self.on_failed_entry(error)
         finally:

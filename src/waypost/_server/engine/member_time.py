@@ -54,8 +54,9 @@ class Alarm:
     def set(self, deadline_ns: int) -> None:
         """Make sure that the alarm rings no later than ``deadline_ns``.
 
-        Every heartbeat postpones a follower's deadline. To save work, the timer is only moved to a
-        later deadline if it is about to ring. Ringing too early is harmless.
+        Every heartbeat postpones a follower's deadline, and moving the timer each time would be
+        wasteful. The timer therefore stays at its earlier deadline, where it would only cause a
+        needless tick. To avoid even that tick, the timer is moved once it is about to ring.
         """
         if deadline_ns == self._at_ns or self._is_stopped:
             return

@@ -244,7 +244,7 @@ class OwnSnapshots:
         self._size = await _store(storage.snapshots, snap, epoch, chunks)
         self._driver.member.compact(snap)
         self._run()  # Record the snapshot in the log before old segments are deleted.
-        await disk.run(lambda: storage.wal.drop_below(storage.snapshots.floor))
+        await disk.run_job(lambda: storage.wal.drop_below(storage.snapshots.floor))
 
         is_release_due = self._began_s >= self._released_s + QUIET_S
         if self._size >= _LARGE_BYTES or is_release_due:

@@ -28,7 +28,7 @@ def stalled_disk(cluster: Cluster, name: str) -> Iterator[None]:
 
     def resume() -> None:
         del disk._step
-        disk._run()
+        disk._run_until_stopped()
 
     asyncio.get_running_loop().call_later(SYNC_S, resume)
 

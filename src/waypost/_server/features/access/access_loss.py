@@ -57,11 +57,13 @@ def loss_of(before: Catalog, command: Command) -> Loss:
     # ``trust.previous`` is the previous fingerprint while the secret is being rotated, or else "".
     was_rotating = bool(before.trust.previous)
     is_rotating = bool(after.trust.previous)
+    finishes_rotation = was_rotating and not is_rotating
+    starts_rotation = is_rotating and not was_rotating
     return Loss(
         grants=_reduced_grants(before, after),
         tokens=ended_tokens,
-        fingerprint="" if is_rotating else before.trust.previous,
-        ends_secret=is_rotating and not was_rotating,
+        fingerprint=before.trust.previous if finishes_rotation else "",
+        ends_secret=starts_rotation,
         new_mode="" if after.mode == before.mode else after.mode,
     )
 
@@ -118,8 +120,10 @@ def _includes(new: Grants, old: Grants) -> bool:
         return False
 
     for new_field, old_field in zip(astuple(new), astuple(old), strict=True):
-        if isinstance(old_field, bool | str):  # A role (True includes False), or the namespace
-            is_included = new_field >= old_field
+        if isinstance(old_field, str):
+            continue  # The namespace, which was compared above
+        if isinstance(old_field, bool):  # A role
+            is_included = new_field or not old_field
         else:  # A collection of patterns
             is_included = set(new_field) >= set(old_field)
         if not is_included:

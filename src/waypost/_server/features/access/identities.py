@@ -11,7 +11,7 @@ admin is created.
 """
 
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from waypost._protocol.access.identities import IMPLIED, Grants, Identity
 from waypost._protocol.access.identity_validation import (
@@ -51,14 +51,24 @@ from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Denied, Invalid, Rejected, shortened
 
+_ONE_MINUTE_MS: Final = 60_000
+
 
 class _Result(NamedTuple):
-    """The fields of ``AccessState`` that depend on the operation, which that class describes."""
+    """The fields of ``AccessState`` that depend on the operation."""
 
     outcome: int = 0
+    """The result of the committed command.
+
+    For "allow", it is 1 if the identity was created or changed. For "revoke", it is the number of
+    removed instances.
+    """
     sent_to: Sequence[str] = ()
+    """The nodes that received the cluster secret."""
     keys_failure: str = ""
+    """The reason why the keys of a new trust rule's issuer cannot be loaded."""
     ended: Ended = Ended()
+    """The counts of what a change to a trust rule has removed."""
     warning: str = ""
 
 
@@ -108,8 +118,12 @@ class IdentityOperations:
                 return await self._add_rule(request)
             case "distrust":
                 return await self._change_rule(request.name, DropTrustRule(request.name))
-            case "allow" | "rotate" | "revoke":
-                return await self._change_identity(request)
+            case "allow":
+                return await self._allow(request)
+            case "rotate":
+                return await self._rotate_token(request)
+            case "revoke":
+                return await self._revoke(request)
             case _:
                 pass  # "list" changes nothing.
         return _Result()
@@ -118,6 +132,8 @@ class IdentityOperations:
         """Build the response, with the identity that a request names, or else with all of them."""
         node = self._node
         table = node.catalog.identities
+        # Once the registry enforces grants, also list the built-in identities (``IMPLIED``), which
+        # exist without being stored.
         known = {**IMPLIED, **table.by_name} if table.is_enforced else table.by_name
         views = [
             self._view(identity)
@@ -153,16 +169,21 @@ class IdentityOperations:
             await commit(self._registry, ObtainToken(name, request.sha256, holder))
 
         table = node.catalog.identities
-        identity = table.by_name.get(name) or Identity(name, Grants(), generation=0)
-        # Only a token without an expiry counts as valid.
+        identity = table.by_name.get(name)
+        credentials = () if identity is None else identity.credentials
+        namespace = "" if identity is None else identity.grants.namespace
+        # A holder needs a token that keeps working, so a token that will expire counts as invalid.
         is_valid = any(
             credential.sha256 == request.sha256 and not credential.until_ms
-            for credential in identity.credentials
+            for credential in credentials
         )
-        only_namespace = Grants(namespace=identity.grants.namespace)
+        # The caller need not be an admin, so reveal only the namespace. The zeros are placeholders.
+        redacted_view = IdentityView(
+            name, Grants(namespace=namespace), tokens=0, ends_in_ms=0, instances=0
+        )
         return AccessState(
             is_enforced=table.is_enforced,
-            identities=[IdentityView(name, only_namespace, tokens=0, ends_in_ms=0, instances=0)],
+            identities=[redacted_view],
             outcome=int(is_valid),
             fingerprint=node.fingerprint,
             mode=node.catalog.mode,
@@ -176,14 +197,15 @@ class IdentityOperations:
         """
         principal = PRINCIPAL.get()
         grants = identity_grants(principal)
-        if principal is None or grants.admin or not grants.deploy:
-            self._require_admin(or_viewer=False)
-            return request.holder
+        is_deployer = bool(grants.deploy) and not grants.admin
+        if principal is not None and is_deployer:
+            name = request.name
+            if name not in grants.deploy:
+                raise denied(principal.identity, f"obtain a token of {name!r}", f"--deploy {name}")
+            return principal.identity.name
 
-        name = request.name
-        if name not in grants.deploy:
-            raise denied(principal.identity, f"obtain a token of {name!r}", f"--deploy {name}")
-        return principal.identity.name
+        self._require_admin(or_viewer=False)
+        return request.holder
 
     def _addresses(self) -> tuple[str, ...]:
         if self._node.native_addresses:
@@ -225,27 +247,45 @@ class IdentityOperations:
             require_operator("make the nodes send a file to an issuer")
         return rule
 
-    async def _change_identity(self, request: AccessRequest) -> _Result:
-        """Commit an allow, rotate or revoke request, and return its outcome and a warning."""
-        command = command_of(request, has_operators=bool(self._node.fingerprint))
-        warning = ""
-        if request.operation != "revoke":
-            await self.in_use.require_harmless(command, anyway=request.anyway)
-        if request.operation == "rotate" and request.ms:  # The old tokens stay valid for a while.
-            warning = await self._rotation_warning(request)
-
+    async def _allow(self, request: AccessRequest) -> _Result:
+        """Create an identity or change its grants, and warn if files would undo the change."""
+        command = self._command_of(request)
+        await self.in_use.require_harmless(command, anyway=request.anyway)
         outcome = await commit(self._registry, command)
+
+        has_changed = bool(outcome)
         source = self._node.catalog.declarations.sources.get(("identities", request.name))
-        if request.operation == "allow" and outcome and source is not None:
+        warning = ""
+        if has_changed and source is not None:
             warning = (
                 f"The files of the source {source.name!r} declare this identity, so applying them "
                 "restores its grants. Make the same change there."
             )
-        if revokes_built_in(request):
-            outcome = 0  # The outcome of a revocation is the number of removed instances.
         return _Result(outcome, warning=warning)
 
-    async def _rotation_warning(self, request: AccessRequest) -> str:
+    async def _rotate_token(self, request: AccessRequest) -> _Result:
+        """Give an identity a new token. The old tokens stay valid for ``request.ms``."""
+        command = self._command_of(request)
+        await self.in_use.require_harmless(command, anyway=request.anyway)
+
+        warning = ""
+        if request.ms:
+            warning = await self._rotation_warning(request, overlap_ms=request.ms)
+        return _Result(await commit(self._registry, command), warning=warning)
+
+    async def _revoke(self, request: AccessRequest) -> _Result:
+        """Revoke an identity. The outcome is the number of removed instances."""
+        outcome = await commit(self._registry, self._command_of(request))
+        if revokes_built_in(request):
+            # A built-in identity only loses its grants. That command removes no instances, and its
+            # outcome is not a count.
+            return _Result(outcome=0)
+        return _Result(outcome)
+
+    def _command_of(self, request: AccessRequest) -> Command:
+        return command_of(request, has_operators=bool(self._node.fingerprint))
+
+    async def _rotation_warning(self, request: AccessRequest, *, overlap_ms: int) -> str:
         """List the clients that still use an old token, and the tokens that stay valid."""
         identity = self._node.catalog.identities.by_name.get(request.name)
         if identity is None:
@@ -258,14 +298,16 @@ class IdentityOperations:
             if not credential.holder and credential.sha256 != request.sha256
         }
         sentences = list[str]()
-        if lines := await self.in_use.affected_by(Loss(tokens=ending_tokens), may_wait=False):
-            overlap = format_time_left(max(request.ms, 60_000))
+        lines = await self.in_use.affected_by(Loss(tokens=ending_tokens), may_wait=False)
+        if lines:
+            overlap = format_time_left(max(overlap_ms, _ONE_MINUTE_MS))  # Never print "0 min".
             sentences.append(
                 f"The previous tokens end within {overlap}. Give the new one to these "
                 f"clients: {'; '.join(lines)}."
             )
 
-        if holders := _holders_of(identity):
+        holders = _holders_of(identity)
+        if holders:
             sentences.append(
                 f"The tokens held by {shortened(', '.join(holders), 200)} stay valid. To end them "
                 "too, rotate with --old 0s."
