@@ -15,7 +15,7 @@ from waypost._net.host_port import split_host_port
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import PutKey
 from waypost._protocol.native.frames import encode_frame
-from waypost._server.api.http_server import connection
+from waypost._server.api.http_server import request_reader
 from waypost._server.registry.auth import limits, unread
 from waypost._server.registry.auth.limits import Limits
 from waypost.model._limits import HEADER_FIELDS_MAX
@@ -73,7 +73,7 @@ async def test_too_many_headers_get_431(send: Send, request_bytes: bytes) -> Non
 
 
 async def test_slow_head_gets_408(send: Send, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "HEAD_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(request_reader, "HEAD_TIMEOUT_S", 0.01)
     async with running_server() as server:
         assert b" 408 " in await first_line([await send(server.http_address, GET)])
 

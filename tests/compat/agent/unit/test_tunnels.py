@@ -107,7 +107,7 @@ async def test_write_that_crosses_the_close_of_its_tunnel_is_repeated(
         connection.active_at_s -= 3_600
 
         # The node closes the tunnel just before it would have read the request.
-        monkeypatch.setattr(connection, "_parse", lambda _: getattr(connection, why)())
+        monkeypatch.setattr(connection._reader, "parse", lambda _: getattr(connection, why)())
 
         await agent.put("kv/a", 2)
 

@@ -301,7 +301,7 @@ MAY_READ_UNFILTERED = {
     "consul/service_reads.py": "the statistics of consumers",
     "dns/server.py": "replaced by the view of the identity 'dns' while grants are enforced",
     "eureka/listener.py": "the default view, which the dispatcher replaces for each principal",
-    "http_server/dispatcher.py": "the namespace of a token, and the names of the sites",
+    "http_server/authenticator.py": "the namespace of a token",
     "xds/consumer.py": "the statistics of consumers",
     "xds/server.py": "the shared resource cache, which each stream reads through its own view",
     "nacos/app.py": "logins, and the default view",

@@ -29,28 +29,20 @@ from functools import partial
 from time import monotonic, perf_counter
 from typing import Final, cast
 
-from waypost._net.http.request_parser import MalformedRequest, ProxyRequest
 from waypost._server.api.http_server.eager_task import EagerTask
+from waypost._server.api.http_server.input_memory import InputMemory
+from waypost._server.api.http_server.input_queue import CHUNK_BYTES, InputQueue
 from waypost._server.api.http_server.open_connections import FULL, HttpConnections
 from waypost._server.api.http_server.output import Output
-from waypost._server.api.http_server.request import (
-    HEADER_BYTES,
-    ClientGone,
-    HttpClient,
-    Request,
-    RequestHead,
-)
-from waypost._server.api.http_server.request_parser import RequestParser
+from waypost._server.api.http_server.request import ClientGone, HttpClient, Request
+from waypost._server.api.http_server.request_reader import RequestReader
 from waypost._server.api.http_server.responses import BufferedResponse, head_of
-from waypost._server.api.http_server.tokens import sent_token, unparsed_token
 from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import host_of
-from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.tenants import is_address, tenant_of
 from waypost.errors import Overloaded
-from waypost.model._limits import HEAD_BYTES_MAX, HEAD_TIMEOUT_S, HEADER_FIELDS_MAX, URL_BYTES_MAX
 
 log = logging.getLogger("waypost.api.http")
 
@@ -62,32 +54,12 @@ do not retry a PUT. To let the client close first, this timeout is longer than t
 common clients: 90 s in Go, 5 minutes in OkHttp and Prometheus, and 10 minutes in Google's load
 balancers. ``CONNECTIONS_MAX`` limits the cost of idle connections.
 """
-_UNFINISHED_HEAD_BYTES_MAX: Final = 3 * (URL_BYTES_MAX + HEAD_BYTES_MAX) // 2
-"""The size at which an unfinished head is cut off. It includes separators and slack."""
 LINGER_S: Final = 2.0
 """How long the server keeps reading and discarding input before it closes a connection.
 
 Closing a socket that has unread input sends a TCP reset, which could prevent the client from
 reading the response.
 """
-LINGER_BYTES: Final = 2 << 20
-"""The maximum number of input bytes to discard while closing a connection.
-
-The value is twice the default body limit, so that a client whose body is slightly too large still
-receives the error response.
-"""
-_PARSED_AT_ONCE: Final = 4_096
-"""The maximum number of bytes to parse in one step.
-
-One read can return 256 KB, which may be thousands of pipelined requests or body chunks.
-"""
-_UNCOUNTED_BYTES: Final = 4_096
-"""The part of a request's size that does not count toward the client's memory limit.
-
-Ordinary requests and blocking queries are smaller.
-"""
-_QUEUED_BYTES: Final = 2_048
-"""The approximate memory that a small request uses while it waits for an earlier one."""
 _DISPLACED: Final = "Too many requests without a token are in progress. Send a token, or try again."
 """The error for a request that is refused to make room for another."""
 _RETRY_RESPONSE: Final = (
@@ -102,20 +74,19 @@ If the agent has just sent a request, it learns that the request was not read an
 class HttpConnection(asyncio.Protocol):
     """The server side of one HTTP connection.
 
-    An ordinary request takes this path:
+    The connection decides when input is parsed, runs the requests, and closes. ``InputQueue`` holds
+    unparsed input, ``RequestReader`` parses it, ``InputMemory`` counts it toward the client's
+    limit, and ``Output`` writes the responses. An ordinary request takes this path:
 
     1. ``data_received`` keeps its bytes until the event loop has read from all sockets.
-    2. ``_take_arrived`` passes them to ``_parse``. If they are large, or the time slice is over, or
-       earlier input is waiting, they wait in ``_unparsed`` until ``_continue`` runs.
-    3. ``_parse`` appends a ``Request`` to ``_requests``.
-    4. ``_process_pending`` passes the first request to the dispatcher.
+    2. ``_take_arrived`` passes them to the reader. If they are large, or the time slice is over, or
+       earlier input is waiting, they wait in the input queue until ``_continue`` runs.
+    3. The reader appends a ``Request`` to ``_requests``, and calls ``process_pending``.
+    4. ``process_pending`` passes the first request to the dispatcher.
     5. The request writes its response to ``output`` and calls ``completed``, which removes it.
 
     Two conditions slow a client down. While several requests are pending, the connection stops
     reading. While the write buffer is full, it starts no request.
-
-    ``_begin_close`` sets ``_is_discarding``, after which nothing is parsed. ``_release`` frees the
-    state after the transport has closed.
     """
 
     def __init__(
@@ -146,41 +117,27 @@ class HttpConnection(asyncio.Protocol):
         self._peer: tuple[str, bool]
         """The ``address`` and ``is_exposed`` of the socket's other end, which may be a proxy."""
         self._network = ""
-        self._held_bytes = 0
-        """The memory of unfinished input that counts toward the client's limit."""
 
-        # Input that is not parsed yet
+        # Parsed requests
+        self._requests: deque[Request] = deque()
+        """The pending requests, in order. Only the first is being handled."""
+        self._is_processing = False
+        """True inside ``process_pending``, which a handler may cause to be called again."""
+
+        # Input
         self._arrived = b""
         """The input that was received in this iteration of the event loop."""
-        self._unparsed: deque[bytes] = deque()
-        """The input that is waiting for a time slice or for earlier requests to finish."""
-        self._is_reading_paused = False
+        self._input = InputQueue(self._requests)
+        self._memory: InputMemory
+        self._reader: RequestReader
         self._is_deferred = False
         """True while ``_continue`` is waiting for a time slice."""
         self._waiting_account = ""
         """The account in whose turn the connection was last deferred."""
 
-        # Parsing
-        self._parser = RequestParser(self)
-        self._request_start = b""
-        """The input being parsed if it starts a request, as a key for ``RepeatedRequests``."""
-        self._head_timer: asyncio.TimerHandle | None = None
-        """The timeout of a request head, which exists while the head is incomplete."""
-
-        # Parsed requests
-        self._requests: deque[Request] = deque()
-        """The pending requests, in order. Only the first is being handled."""
-        self._receiving: Request | None = None
-        """The last of ``_requests``, while its body is still being received."""
-        self._is_processing = False
-        """True inside ``_process_pending``, which a handler may cause to be called again."""
-
-        # Closing
+        # Idleness
         self.active_at_s = 0.0
         self._idle_timer: asyncio.TimerHandle | None = None
-        self._is_discarding = False
-        """True if the connection is closing and further input is discarded."""
-        self._linger_bytes_left = LINGER_BYTES
 
     # Lifecycle
 
@@ -198,13 +155,26 @@ class HttpConnection(asyncio.Protocol):
             agent=self._agent,
         )
 
+        self._input.attach(self._transport)
+        self._memory = InputMemory(
+            self._client, self._requests, self._input, self.output, self._refuse_input
+        )
+        self._reader = RequestReader(
+            self,
+            self._client,
+            self._requests,
+            self._input,
+            self._memory,
+            self._connections.repeated,
+        )
+
         self._peer = client_info.address, client_info.is_exposed
         client_info.try_refuse_request = self._refuse_input
         self._network = self._dispatcher.connection_tracker.network_of(client_info.address)
 
         # For an agent's connection, ``HttpServer.accept_tunnel`` has already made room.
         if self._agent is None and not self._connections.make_room(self._network):
-            self._refuse(503, FULL)
+            self.refuse(503, FULL)
             return
 
         self._connections.open[self] = None
@@ -213,8 +183,8 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self._take_arrived()
-        self._is_discarding = True
-        self._unparsed.clear()
+        self._input.is_discarding = True
+        self._input.chunks.clear()
         self._scheduler.call(self._release, Priority.INPUT)
 
     def eof_received(self) -> bool:
@@ -240,19 +210,20 @@ class HttpConnection(asyncio.Protocol):
             self._transport.close()
 
     def _release(self) -> None:
+        """Free the connection's state after its transport has closed."""
         self._client.info.leave()
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        self._stop_head_timer()
+        self._reader.stop_waiting_for_head()
         for request in self._requests:
             request.leave()
-        self.resume_writing()
+        self.resume_writing()  # Wake a handler that waits for the write buffer to drain.
 
         # Break the reference cycles, because full garbage collections are rare on a busy node.
         self._requests.clear()
         self._client.info.try_refuse_request = None
-        self._receiving = None
-        self._parser.close()
+        self._reader.close()
+        self._memory.close()
         self.output.close()
         self._connections.remove(self)
 
@@ -260,40 +231,10 @@ class HttpConnection(asyncio.Protocol):
     def is_stopping(self) -> bool:
         return self._connections.is_closing
 
-    def close(self) -> None:
-        """Close the connection unless a request is in progress."""
-        self._take_arrived()
-        self.output.flush()
-
-        if self._transport is None or self._requests:
-            return
-        if self._agent is None:
-            self._transport.close()
-        elif not self._is_discarding:
-            self.output.send_now([_RETRY_RESPONSE])
-            self._begin_close(may_be_sending=True)
-
-    def abort(self) -> None:
-        self.output.flush()
-        if self._transport is not None:
-            self._transport.abort()
-
     # Idle connections
 
-    def evict(self) -> None:
-        """Close an idle connection, and free its file without waiting for the client."""
-        self._connections.remove(self)
-        if self._agent is not None and not self._requests:
-            self.close()  # An agent closes its side at once.
-            return
-
-        if self._requests or self._unparsed:
-            self._refuse_input()
-        self._is_discarding = True
-        self.abort()
-
     def note_activity(self) -> None:
-        """Make the connection the newest of its ``idle_group``, so that it is evicted last."""
+        """Have the connection's ``idle_group`` evaluated again, and put it last for eviction."""
         self.active_at_s = monotonic()
         self._connections.note_change(self)
 
@@ -305,10 +246,14 @@ class HttpConnection(asyncio.Protocol):
         deferred request has a valid token, the group is the token's tenant. Anonymous clients at
         the same address then cannot get the connection evicted.
         """
-        requests = self._requests
-        has_begun = requests and requests[0].is_complete and not requests[0].is_held_back
-        is_running = has_begun and not self.output.is_full and not self._is_discarding
-        if is_running or self._client.info.is_counted or self._operator is not None:
+        is_running = False
+        if self._requests and not self.output.is_full and not self._input.is_discarding:
+            # A request does not run while its body is arriving, or while its handler only waits.
+            first = self._requests[0]
+            is_running = first.is_complete and not first.is_held_back
+
+        counts_toward_principal = self._client.info.is_counted
+        if is_running or counts_toward_principal or self._operator is not None:
             return None
 
         account = self._waiting_account if self._is_deferred else ""
@@ -347,9 +292,9 @@ class HttpConnection(asyncio.Protocol):
         try:
             if not data:
                 return
-            is_small_and_next = len(data) <= _PARSED_AT_ONCE and not self._unparsed
-            if self._is_discarding or (is_small_and_next and self._scheduler.has_time()):
-                self._parse(data)
+            is_small_and_next = len(data) <= CHUNK_BYTES and not self._input.chunks
+            if self._input.is_discarding or (is_small_and_next and self._scheduler.has_time()):
+                self._reader.parse(data)
             else:
                 self._parse_later(data)
         except Exception:
@@ -358,12 +303,8 @@ class HttpConnection(asyncio.Protocol):
             raise
 
     def _parse_later(self, data: bytes) -> None:
-        if self._unparsed:
-            self.pause_reading()
-        for at in range(0, len(data), _PARSED_AT_ONCE):
-            self._unparsed.append(data[at : at + _PARSED_AT_ONCE])
-
-        has_earlier_work = self._parser.is_in_request or self._requests or self._is_deferred
+        self._input.add(data)
+        has_earlier_work = self._reader.is_in_request or self._requests or self._is_deferred
         if not has_earlier_work:
             self.note_activity()  # A request that waits for its turn must not be evicted first.
         self._defer()
@@ -373,140 +314,45 @@ class HttpConnection(asyncio.Protocol):
         if self._is_deferred:
             return
         self._is_deferred = True
-        account = self._account()
+        account = ""
+        if self._operator is None:
+            account = self._dispatcher.account_of(self._input.next_token(), self._client.address)
         self._waiting_account = account
 
-        # The account of a valid token changes the ``idle_group``. Report that change, unless one
-        # has been reported already.
-        if account and self not in self._connections.changed and not is_address(account):
+        # With a valid token, the connection moves to the ``idle_group`` of the token's tenant.
+        is_noted = self in self._connections.changed
+        if not is_noted and account and not is_address(account):
             self.note_activity()
-        self._scheduler.defer(self._continue, self._priority(), account)
-
-    def _account(self) -> str:
-        """Return the account of the next request, judging by the token in that request."""
-        if self._operator is not None:
-            return ""
-        token = ""
-        if self._requests:
-            token = sent_token(self._requests[0].headers)
-        elif self._unparsed:
-            token = unparsed_token(self._unparsed[0])
-        return self._dispatcher.account_of(token, self._client.address)
-
-    def _priority(self) -> Priority:
-        """Return the priority of the next request. Writes and probes must not wait for reads."""
-        if self._requests:
-            first = self._requests[0]
-            is_read = first.method == "GET" and first.path not in ("/healthz", "/readyz")
-        else:
-            start = self._unparsed[0] if self._unparsed else b""
-            is_probe = start.startswith((b"GET /healthz", b"GET /readyz"))
-            is_read = start.startswith(b"GET") and not is_probe
-        return Priority.INPUT if is_read else Priority.URGENT
+        self._scheduler.defer(self._continue, self._input.next_priority(), account)
 
     def _continue(self) -> None:
         """Handle the requests and the input that were left over from an earlier slice."""
         self._is_deferred = False
         if self._requests:
-            self._process_pending()
+            self.process_pending()
 
         # Parse until a second request has to wait. A closing connection discards all its input.
-        while self._unparsed and (len(self._requests) < 2 or self._is_discarding):
-            self._parse(self._unparsed.popleft())
+        while self._input.chunks and (len(self._requests) < 2 or self._input.is_discarding):
+            self._reader.parse(self._input.chunks.popleft())
             if not self._scheduler.has_time():
                 break
 
-        needs_follow_up = self._unparsed or self._is_reading_paused or self._held_bytes
+        needs_follow_up = (
+            self._input.chunks or self._input.is_reading_paused or self._memory.held_bytes
+        )
         if not needs_follow_up:
-            return  # There is nothing to resume, and ``_parse`` has counted the input.
+            return  # There is nothing to resume, and the reader has counted the input.
 
         has_backlog = len(self._requests) > 1
-        has_full_body = self._receiving is not None and self._receiving.is_full
-        if self._is_discarding or not (has_backlog or has_full_body):
+        receiving = self._reader.receiving
+        has_full_body = receiving is not None and receiving.is_full
+        if self._input.is_discarding or not (has_backlog or has_full_body):
             self.resume_reading()
-        self._count_input()
-
-    # Parsing
-
-    def _parse(self, data: bytes) -> None:
-        """Turn input into requests, from the cache of repeated requests if possible.
-
-        The parser calls ``head_received``, ``body_received`` and ``message_ended``.
-        """
-        if self._is_discarding:
-            self._linger_bytes_left -= len(data)
-            if self._linger_bytes_left < 0:
-                self.abort()
-            return
-
-        parser = self._parser
-        # The cache is only used for input that starts a request on an otherwise quiet connection.
-        # It is skipped if the parser has replaced an unknown method in ``data`` with a known one,
-        # because ``data`` then looks like a different request.
-        is_between_requests = not (
-            parser.is_in_request or self._requests or self.output.is_full or parser.unknown_method
-        )
-        repeated = self._connections.repeated.find(data) if is_between_requests else None
-        if repeated is not None:
-            head, body = repeated
-            self._requests.append(Request.of(self, self._client, head, body))
-            self._process_pending()
-            if self._requests and self._requests[0].held_bytes > _UNCOUNTED_BYTES:
-                self._count_input()
-            return
-
-        self._request_start = data if is_between_requests else b""
-        try:
-            rewritten = parser.feed(data)
-        except ProxyRequest as error:
-            self._refuse(405, str(error))
-            return
-        except MalformedRequest as error:
-            if self._requests and self._receiving is None:
-                # The earlier requests are valid, so respond to them and close after the last one.
-                self._requests[-1].keeps_alive = False
-            else:
-                self._refuse(400, str(error))
-        else:
-            # llhttp stops at an unknown method or an offer to upgrade the protocol. The parser then
-            # returns the input without them, to be parsed again.
-            if rewritten is not None:
-                self._parse(rewritten)
-                return
-
-        self._request_start = b""
-
-        if self._receiving is not None:  # Authenticate the client before it sends the whole body.
-            self._process_pending()
-        if self._parser.is_in_request and not self._is_discarding:
-            self._check_head(len(data))
-        if self._parser.is_in_request or self._requests or self._held_bytes:
-            self._count_input()
-
-    def head_received(self, head: RequestHead) -> None:
-        if self._head_timer is not None:
-            self._stop_head_timer()
-        self._receiving = Request.of(self, self._client, head)
-        self._requests.append(self._receiving)
-        if self._request_start:
-            self._connections.repeated.keep(self._request_start, head)
-            self._request_start = b""
-
-    def body_received(self, body: bytes) -> None:
-        if self._receiving is not None:
-            self._receiving.feed(body)
-
-    def message_ended(self) -> None:
-        if self._receiving is None:  # The head offers an upgrade, and will be parsed again.
-            self._stop_head_timer()
-        else:
-            self._receiving.complete()
-            self._receiving = None
-        self._process_pending()
+        self._memory.recount()
 
     # Handling requests
 
-    def _process_pending(self) -> None:
+    def process_pending(self) -> None:
         """Handle pending requests in order until a request cannot finish immediately.
 
         No requests are handled while the write buffer is full, because their responses would
@@ -518,7 +364,7 @@ class HttpConnection(asyncio.Protocol):
         self._is_processing = True
         self.output.is_batching = True
         try:
-            while self._requests and not self.output.is_full and not self._is_discarding:
+            while self._requests and not self.output.is_full and not self._input.is_discarding:
                 request = self._requests[0]
                 if request.task is not None:
                     break
@@ -533,15 +379,15 @@ class HttpConnection(asyncio.Protocol):
         if self._requests:
             self._count_toward_principal()  # The first request has to wait for something.
             if len(self._requests) > 1:
-                self.pause_reading()
-                self._count_input()
+                self._input.pause_reading()
+                self._memory.recount()
 
     def _process(self, request: Request) -> None:
         """Respond to a request from a cache, or start its task, or wait for a future."""
-        was_holding = self._held_bytes > 0
+        was_holding = self._memory.held_bytes > 0
         if was_holding:
             # Authentication may change whose limit applies, so count the input again afterward.
-            self._set_held_bytes(0)
+            self._memory.release()
 
         response = None if request.head.has_body else self._dispatcher.at_once(request)
         if response is None:
@@ -558,21 +404,21 @@ class HttpConnection(asyncio.Protocol):
             response.add_done_callback(self._end_wait)
 
         if was_holding:
-            self._count_input()
+            self._memory.recount()
 
     def _end_wait(self, _: object) -> None:
         """Handle the first request again, now that the future from ``at_once`` is done."""
-        if self._is_discarding:
+        if self._input.is_discarding:
             return
         self._requests[0].task = None
         self.resume_reading()
-        self._process_pending()
+        self.process_pending()
 
     def completed(self, request: Request) -> None:
         """Finish the current request, and close the connection if it was the last one."""
         self._requests.popleft()
-        if self._held_bytes:
-            self._set_held_bytes(0)
+        if self._memory.held_bytes:
+            self._memory.release()
         if not self.output.is_full:  # An unread response still counts toward its principal.
             self._forget_principal()
         if not request.keeps_alive:
@@ -587,10 +433,10 @@ class HttpConnection(asyncio.Protocol):
         if not request.is_over:
             self._finish_interrupted(request)
 
-        if self._unparsed or self._is_reading_paused:
+        if self._input.chunks or self._input.is_reading_paused:
             self.resume_reading()
         if self._requests:
-            self._process_pending()
+            self.process_pending()
 
     def _finish_interrupted(self, request: Request) -> None:
         """Finish a request whose handler has ended without a complete response.
@@ -598,7 +444,7 @@ class HttpConnection(asyncio.Protocol):
         The request is restarted or gets an error response where that is possible. If the connection
         just closed, nginx would stop using this node for all of its clients.
         """
-        if self._is_discarding and not request.is_responding:
+        if self._input.is_discarding and not request.is_responding:
             return  # ``_begin_close`` closes the connection. Aborting it could destroy a refusal.
 
         if request.is_revoked and request.can_be_repeated:
@@ -607,12 +453,12 @@ class HttpConnection(asyncio.Protocol):
             self._requests[0] = again
             again.keeps_alive = request.keeps_alive
             again.is_repeated = True
-            self._set_held_bytes(0)
+            self._memory.release()
             self._forget_principal()
         elif request.is_responding or (self._agent is not None and request.is_revoked):
             # An error cannot follow a partial response. An agent needs no error, because it knows
             # which requests it may repeat.
-            self._is_discarding = True
+            self._input.is_discarding = True
             self.abort()
         elif request.can_be_refused:
             self._send_error(503, "The request was interrupted. Try again.")
@@ -625,7 +471,7 @@ class HttpConnection(asyncio.Protocol):
             )
             self._begin_close()
 
-    # Limits
+    # The principal of the current request
 
     def _count_toward_principal(self) -> None:
         """Count the connection toward the principal of a request that has not finished at once."""
@@ -648,77 +494,6 @@ class HttpConnection(asyncio.Protocol):
         info.address, info.is_exposed = self._peer
         self.note_activity()
 
-    def _check_head(self, received: int) -> None:
-        """Limit the size of an unfinished head or of trailers, and the time to receive a head."""
-        parser = self._parser
-        parser.unfinished_bytes += received
-        is_too_long = parser.unfinished_bytes > _UNFINISHED_HEAD_BYTES_MAX
-        if is_too_long or parser.header_count > HEADER_FIELDS_MAX:
-            self._refuse(
-                431,
-                f"The request headers exceed the limit of {HEAD_BYTES_MAX} bytes or "
-                f"{HEADER_FIELDS_MAX} fields. Send fewer headers.",
-            )
-        elif self._receiving is None and self._head_timer is None:
-            self._head_timer = self._loop.call_later(HEAD_TIMEOUT_S, self._head_timed_out)
-
-    def _head_timed_out(self) -> None:
-        is_server_delaying = self._requests or self._unparsed or self.output.is_full
-        if is_server_delaying:  # The client may have sent the rest, so give it more time.
-            self._head_timer = self._loop.call_later(HEAD_TIMEOUT_S, self._head_timed_out)
-        else:
-            self._refuse(408, f"The request headers did not arrive within {HEAD_TIMEOUT_S:g} s.")
-
-    def _stop_head_timer(self) -> None:
-        if self._head_timer is not None:
-            self._head_timer.cancel()
-            self._head_timer = None
-
-    def _count_input(self) -> None:
-        """Count the requests that are unfinished or waiting toward the client's limit."""
-        size = 0
-        if self._head_timer is not None:  # A head is incomplete.
-            size = self._parser.unfinished_bytes + HEADER_BYTES * self._parser.header_count
-        if self._requests:
-            first = self._requests[0]
-            size += max(first.held_bytes - _UNCOUNTED_BYTES, 0)
-
-            # The input behind the first request only counts if that request is blocking it. If it
-            # merely waits for a time slice, the client is not at fault.
-            is_blocked = first.task is not None or self.output.is_full
-            has_backlog = len(self._requests) > 1
-            if is_blocked and has_backlog:
-                size += _QUEUED_BYTES * len(self._requests) + self._requests[1].held_bytes
-            if is_blocked and (has_backlog or first.is_full):
-                size += _PARSED_AT_ONCE * len(self._unparsed)
-
-        if size == self._held_bytes or self._is_discarding or self._operator is not None:
-            return
-        try:
-            self._set_held_bytes(size)
-        except Overloaded as error:
-            self._refuse_input(error.message)
-
-    def _set_held_bytes(self, size: int) -> None:
-        """Set the bytes that count toward the client's limit, or raise ``Overloaded``."""
-        self._client.info.hold(UNFINISHED, size)
-        self._held_bytes = size
-
-    def _refuse_input(self, why: str = _DISPLACED) -> bool:
-        """Refuse the input that is unfinished or waiting, and close the connection.
-
-        Return True if the connection is closing. It stays open if its only input is a request that
-        may already have had an effect, such as a running write, which needs its response.
-        """
-        if self._is_discarding:
-            return True
-
-        has_only_one_request = len(self._requests) == 1 and not self._head_timer
-        must_finish = has_only_one_request and not self._requests[0].can_be_refused
-        if not must_finish:
-            self._refuse(429, why)
-        return self._is_discarding
-
     # Flow control
 
     def pause_writing(self) -> None:
@@ -733,43 +508,91 @@ class HttpConnection(asyncio.Protocol):
         if was_full and not is_handling:
             self._forget_principal()  # ``completed`` has postponed this.
 
-        self._process_pending()
+        self.process_pending()
         if len(self._requests) < 2:
             self.resume_reading()
 
     def pause_reading(self) -> None:
         """Stop reading from the socket."""
-        if self._transport is not None:
-            self._is_reading_paused = True
-            self._transport.pause_reading()
+        self._input.pause_reading()
 
     def resume_reading(self) -> None:
         """Continue with the unparsed input, or read from the socket if there is none."""
-        if self._unparsed:
+        if self._input.chunks:
             self._defer()
-        elif (
-            self._is_reading_paused
-            and self._transport is not None
-            and not self._transport.is_closing()
-        ):
-            self._is_reading_paused = False
-            self._transport.resume_reading()
+        elif self._input.is_reading_paused:
+            self._input.resume_reading()
 
-    # Errors and closing
+    # Closing
+    #
+    # ``close`` and ``evict`` end a connection that is not in use, and ``refuse`` and
+    # ``_refuse_input`` end one with an error response. The transport itself is closed gracefully by
+    # ``_begin_close``, or at once by ``abort``.
 
-    def _refuse(self, status: int, why: str) -> None:
+    def close(self) -> None:
+        """Close the connection unless a request is in progress."""
+        self._take_arrived()
+        self.output.flush()
+
+        if self._transport is None or self._requests:
+            return
+        if self._agent is None:
+            self._transport.close()
+        elif not self._input.is_discarding:
+            self.output.send_now([_RETRY_RESPONSE])
+            self._begin_close(may_be_sending=True)
+
+    def evict(self) -> None:
+        """Close an idle connection, and free its file without waiting for the client."""
+        self._connections.remove(self)
+        if self._agent is not None and not self._requests:
+            self.close()  # An agent closes its side at once.
+            return
+
+        if self._requests or self._input.chunks:
+            self._refuse_input()
+        self._input.is_discarding = True
+        self.abort()
+
+    def _refuse_input(self, why: str = _DISPLACED) -> bool:
+        """Refuse the input that is unfinished or waiting, and close the connection.
+
+        Return True if the connection is closing. It stays open if its only input is a request that
+        may already have had an effect, such as a running write, which needs its response.
+        """
+        if self._input.is_discarding:
+            return True
+
+        has_only_one_request = len(self._requests) == 1 and not self._reader.has_unfinished_head
+        must_finish = has_only_one_request and not self._requests[0].can_be_refused
+        if not must_finish:
+            self.refuse(429, why)
+        return self._input.is_discarding
+
+    def refuse(self, status: int, why: str) -> None:
         """Send a plain-text error response and close the connection.
 
         The error is omitted if the client could mistake it for the outcome of an earlier write, or
         if a response has already begun.
         """
-        # A client takes the next response as that of its oldest pending request. The error is only
-        # about that request if there is no other, and if a limit refuses it (429) or its body is
-        # still arriving.
-        is_about_first = len(self._requests) == 1 and (status == 429 or self._receiving is not None)
-        if not self._requests or (is_about_first and self._requests[0].can_be_refused):
+        if self._may_send_error(status):
             self._send_error(status, why)
         self._begin_close()
+
+    def _may_send_error(self, status: int) -> bool:
+        """Return True unless the client would misunderstand an error response.
+
+        A client takes the next response as that of its oldest pending request.
+        """
+        if not self._requests:
+            return True
+        if len(self._requests) > 1:
+            return False
+
+        # The error concerns the pending request if a limit refuses it, or if its body is still
+        # arriving. Otherwise, the error concerns the input that follows the request.
+        concerns_pending_request = status == 429 or self._reader.receiving is not None
+        return concerns_pending_request and self._requests[0].can_be_refused
 
     def _send_error(self, status: int, why: str) -> None:
         body = why.encode("ascii", "replace")
@@ -786,12 +609,11 @@ class HttpConnection(asyncio.Protocol):
         """
         assert self._transport is not None
         self.output.flush()
-        expects_input = self._parser.is_in_request or may_be_sending
+        expects_input = self._reader.is_in_request or may_be_sending
 
-        self._is_discarding = True
+        self._input.is_discarding = True
         self.note_activity()
-        self._parser.forget_head()
-        self._stop_head_timer()
+        self._reader.forget_head()
         for request in self._requests:
             request.leave()
 
@@ -803,3 +625,9 @@ class HttpConnection(asyncio.Protocol):
                 self._transport.write_eof()
             self.resume_reading()
             self._loop.call_later(LINGER_S, self._transport.close)
+
+    def abort(self) -> None:
+        """Close the connection at once, even if the client has not read all responses."""
+        self.output.flush()
+        if self._transport is not None:
+            self._transport.abort()

@@ -11,59 +11,27 @@ other requests go to ``serve``.
 import logging
 from collections.abc import Mapping, Sequence
 from time import perf_counter
-from typing import Any, Final
-
-import msgspec
 
 from waypost._protocol.access.credentials import AuthMode
 from waypost._protocol.access.identities import Grants
-from waypost._server.api.http_server.app import AtOnce, HttpApi
+from waypost._server.api.http_server.app import AtOnce
+from waypost._server.api.http_server.authenticator import (
+    HEALTH_PATHS,
+    Access,
+    AnyApi,
+    Authenticator,
+)
 from waypost._server.api.http_server.browsers import CONSOLE_HEADER, refusal_page
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.proxies import Proxies
 from waypost._server.api.http_server.request import ClientGone, Request
-from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.responses import TEXT, BufferedResponse
-from waypost._server.api.http_server.tokens import TOKEN_HEADER, query_token, sent_token
-from waypost._server.registry.auth.principals import (
-    PRINCIPAL,
-    PROTOCOL,
-    Principal,
-    identity_account,
-)
-from waypost._server.registry.namespaces import NO_AGENT, default_namespace
+from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost.errors import Unauthenticated, WaypostError
 
 log = logging.getLogger("waypost.api.http")
-
-AnyApi = HttpApi[Any]
-_HEALTH_PATHS: Final = ("/healthz", "/readyz")
-FILTERED_APIS_MAX: Final = 2_048
-"""The maximum number of cached API objects that are filtered for a specific identity.
-
-The cache is cleared when it is full, so memory use does not grow with the number of identities.
-"""
-
-
-class _Access(msgspec.Struct, frozen=True):
-    """The result of authenticating a request."""
-
-    principal: Principal | None
-    grants: Grants | None
-    """The principal's grants at the time of authentication."""
-    account: str
-    """The name under which the scheduler shares out time to the request's work."""
-    namespace: str
-    api: AnyApi
-    """The API, filtered by the grants."""
-    reader: Principal | None
-    """The principal whose grants filter ``api``, or None if ``api`` is not filtered.
-
-    All requests of an identity share one filtered API, so that API has its own copy of the
-    principal.
-    """
 
 
 class ApiDispatcher:
@@ -86,16 +54,12 @@ class ApiDispatcher:
         self._main = main
         self.mounted = mounted
         self._hosts = hosts
+        self._authenticator = Authenticator(registry, hosts)
         self._proxies = proxies or Proxies()
         self.connection_tracker = registry.connection_tracker
 
-        self._in_progress: dict[Request, _Access] = {}
+        self._in_progress: dict[Request, Access] = {}
         """The requests in progress, which are authorized again if an identity changes."""
-        self._filtered: dict[tuple[str, AnyApi], tuple[AnyApi, Principal]] = {}
-        """Filtered copies of the APIs, keyed by identity name and unfiltered API."""
-        self._access_version = 0
-        """A number that changes with the mode and with any identity."""
-        self.mode: AuthMode = "open"
 
     def account_of(self, token: str, address: str) -> str:
         """Return the name under which a request that is not yet authenticated is scheduled."""
@@ -111,18 +75,18 @@ class ApiDispatcher:
 
         api = self._api_for(request)
         try:
-            if self.mode == "open":
+            if self._authenticator.mode == "open":
                 self._hosts.check(request.headers)
-                request.namespace = self._namespace_of(request, None)
+                request.namespace = self._authenticator.namespace_of(request, None)
                 return api.at_once(request)
 
             # Checking a login is asynchronous, and health probes have their own rules.
             has_login = api.has_login or CONSOLE_HEADER in request.headers
-            if has_login or request.path in _HEALTH_PATHS:
+            if has_login or request.path in HEALTH_PATHS:
                 return None
             if self._proxies.networks:
                 self._use_forwarded_address(request)
-            access = self._authenticate(request, api)
+            access = self._authenticator.authenticate(request, api)
             return access.api.at_once(request)
         except Exception as error:  # ``serve`` tries again, and sends the error if it recurs.
             if not isinstance(error, WaypostError):
@@ -135,15 +99,16 @@ class ApiDispatcher:
         if self._proxies.networks:
             self._use_forwarded_address(request)
 
+        authenticator = self._authenticator
         info = request.client.info
         try:
             # A client may have logged in instead of sending a token, as the web console does.
             token_hashes: Sequence[bytes] = ()
             has_login = api.has_login or CONSOLE_HEADER in request.headers
-            if has_login and self.mode != "open":
+            if has_login and authenticator.mode != "open":
                 token_hashes = await api.token_hashes_of(request)
 
-            access = self._authenticate(request, api, token_hashes)
+            access = authenticator.authenticate(request, api, token_hashes)
             principal = access.principal
             info.count_toward(principal)
         except WaypostError as error:
@@ -151,7 +116,7 @@ class ApiDispatcher:
             return
 
         # In this mode, only a health probe gets this far without a principal.
-        if principal is None and self.mode == "enforced":
+        if principal is None and authenticator.mode == "enforced":
             request.respond(self._health_response(request.path))
             return
 
@@ -161,21 +126,21 @@ class ApiDispatcher:
         PROTOCOL.set(api.name)
         ACCOUNT.set(access.account)
 
-        api = access.api
+        filtered_api = access.api
         started_s = request.awaited_since or perf_counter()
         resource = None
         try:
             try:
-                resource, parameters = api.find(request)
-                response = await api.start(request, resource, parameters)
+                resource, parameters = filtered_api.find(request)
+                response = await filtered_api.start(request, resource, parameters)
             except ClientGone:
                 raise
             except Exception as error:
                 if not isinstance(error, WaypostError):
                     log.error("A request failed with an unexpected error.", exc_info=error)
-                response = api.error_response(error)
+                response = filtered_api.error_response(error)
 
-            api.observe(resource, request.method, response.status_code, started_s)
+            filtered_api.observe(resource, request.method, response.status_code, started_s)
             if response.status_code == 403 and principal is not None:
                 info.note("denied", f"{request.method} {request.path}")
 
@@ -190,7 +155,7 @@ class ApiDispatcher:
         self, request: Request, api: AnyApi, error: WaypostError
     ) -> BufferedResponse:
         """Return the response to a request that failed authentication or exceeded a limit."""
-        if self.mode != "open":
+        if self._authenticator.mode != "open":
             # Schedule the rest of the work as that of an anonymous client.
             request.client.info.forget()
             ACCOUNT.set(request.client.info.account)
@@ -208,91 +173,6 @@ class ApiDispatcher:
             client.info.address = client.address
             client.info.is_exposed = client.is_exposed
 
-    def _authenticate(
-        self, request: Request, api: AnyApi, token_hashes: Sequence[bytes] = ()
-    ) -> _Access:
-        """Authenticate a request, and set its namespace.
-
-        A connection caches the result for its latest token until an identity changes.
-        Raise an error if the credentials or the Host header are rejected.
-        """
-        client = request.client
-        headers = request.headers
-        query = request.query_string
-
-        # The cache key has everything that the result depends on, if only the headers matter.
-        key = (
-            self._access_version,
-            api,
-            headers.get("authorization"),
-            headers.get(TOKEN_HEADER),
-            CONSOLE_HEADER in headers,
-            None if client.agent is None else client.agent.default,
-        )
-        only_headers_matter = not (
-            token_hashes
-            or client.is_forwarded
-            or request.path in _HEALTH_PATHS
-            or (query and query_token(query))
-        )
-
-        cached_key, cached_access = client.cached
-        if only_headers_matter and key == cached_key:
-            access: _Access = cached_access
-            client.info.principal = access.principal
-            request.namespace = access.namespace
-            return access
-
-        principal = self._principal_of(request, api, token_hashes)
-        request.namespace = self._namespace_of(request, principal)
-        grants = None if principal is None else principal.identity.grants
-        account = identity_account(principal)
-        filtered_api, reader = self._filtered_for(principal, api)
-        access = _Access(principal, grants, account, request.namespace, filtered_api, reader)
-
-        # Do not cache the subclass for operators. An operator's token depends on the cluster
-        # secret, whose changes ``_access_version`` does not track.
-        is_cacheable = type(principal) is Principal and principal.has_token
-        if is_cacheable and only_headers_matter and not client.info.insecure_reason:
-            client.cached = key, access
-        return access
-
-    def _principal_of(
-        self, request: Request, api: AnyApi, token_hashes: Sequence[bytes]
-    ) -> Principal | None:
-        """Check the credentials and the Host header. Return None if no principal is needed."""
-        client = request.client
-        headers = request.headers
-        principal = client.operator
-        info = client.info
-
-        if principal is None and self.mode != "open" and request.path not in _HEALTH_PATHS:
-            # A relayed request must not get permissions because of the address that it comes from.
-            is_direct = sender_of(client.address, headers) and self._hosts.is_fixed(headers)
-            info.is_relayed = client.agent is not None or not is_direct
-            token = api.token_of(request, is_enforced=self.mode == "enforced")
-            principal = info.authenticate(token, token_hashes)
-
-        # The Host check prevents DNS rebinding attacks. Skip the check for requests with a valid
-        # token, because an attacker's web page cannot obtain a token.
-        if principal is None or not principal.has_token:
-            self._hosts.check(headers)
-        return principal
-
-    def _namespace_of(self, request: Request, principal: Principal | None) -> str:
-        """Return the default namespace of a request. The console uses only full names."""
-        agent = request.client.agent
-        identities = self._registry.node.catalog.identities
-        if CONSOLE_HEADER in request.headers:
-            return ""
-
-        token = ""
-        if principal is None and identities.by_token_hash:
-            # Without authentication, a token still selects its namespace. It grants nothing here,
-            # so it is accepted in the query as well as in the headers.
-            token = query_token(request.query_string) or sent_token(request.headers)
-        return default_namespace(identities, principal, token, agent.default if agent else NO_AGENT)
-
     def _health_response(self, path: str) -> BufferedResponse:
         """Return a one-word response for a liveness or readiness probe.
 
@@ -306,60 +186,32 @@ class ApiDispatcher:
             return BufferedResponse.of(b"ready\n", 200, TEXT)
         return BufferedResponse.of(b"busy\n", 503, TEXT)
 
-    def _filtered_for(
-        self, principal: Principal | None, api: AnyApi
-    ) -> tuple[AnyApi, Principal | None]:
-        """Return the API as a principal may see it, and the copy of the principal that filters it.
-
-        The result is cached per identity. If nothing must be hidden, return ``api`` and None.
-        """
-        if principal is None or not principal.is_limited:
-            return api, None
-
-        key = principal.identity.name, api
-        filtered = self._filtered.get(key)
-        if filtered is None:
-            if len(self._filtered) >= FILTERED_APIS_MAX:
-                self._filtered.clear()
-            reader = principal.copy()
-            filtered = api.filtered_for(self._registry.view(reader)), reader
-            self._filtered[key] = filtered
-        return filtered
-
     def set_auth_mode(self, mode: AuthMode) -> None:
         """Apply a change to the authentication mode or the identities, also to open requests."""
-        self.mode = mode
-        self._access_version += 1
-        self._filtered.clear()
+        self._authenticator.set_mode(mode)
         for request, access in self._in_progress.items():
             if not self._reauthorize(request, access):
                 request.cancel(is_revoked=True)
 
-    def _reauthorize(self, request: Request, access: _Access) -> bool:
-        """Give a request its identity's current grants. Return False if its handler must end."""
+    def _reauthorize(self, request: Request, access: Access) -> bool:
+        """Give a request its identity's current grants. Return False if its handler must end.
+
+        A request whose credentials have become invalid always ends. See ``_may_continue`` for the
+        others.
+        """
         principal = access.principal
-        before = access.grants
-        if principal is None or before is None:  # The request was not authenticated.
-            return self.mode != "enforced"
+        old_grants = access.grants
+        if principal is None or old_grants is None:  # The request was not authenticated.
+            return self._authenticator.mode != "enforced"
 
         try:
             principal.refresh()
         except Unauthenticated:
             return False
 
-        if access.reader is not None:
-            access.reader.identity = principal.identity
-
-        grants = principal.identity.grants
-        if request.can_be_repeated:  # The connection restarts the handler with the new grants.
-            return grants == before
-        is_running_write = not (request.is_responding or request.can_be_refused)
-        if is_running_write:
-            return True  # A write is authorized again when it is applied.
-
-        # A handler checks the namespace and the admin grant only at its start.
-        has_lost_admin = before.admin and not grants.admin
-        return grants.namespace == before.namespace and not has_lost_admin
+        if access.api_principal is not None:
+            access.api_principal.identity = principal.identity
+        return _may_continue(request, old_grants, principal.identity.grants)
 
     def close(self) -> None:
         """Complete the long-polling requests and close the event streams of every API."""
@@ -374,3 +226,22 @@ class ApiDispatcher:
     def _api_for(self, request: Request) -> AnyApi:
         first_segment, _, _ = request.path.lstrip("/").partition("/")
         return self.mounted.get(first_segment, self._main)
+
+
+def _may_continue(request: Request, old: Grants, new: Grants) -> bool:
+    """Return True if a handler that started with the ``old`` grants may go on with the ``new``."""
+    # A request without a body, an effect or a response, such as a blocking query, is restarted by
+    # its connection if the handler ends. The client does not notice, so any change ends it.
+    if request.can_be_repeated:
+        return new == old
+
+    # A write that may already have had an effect needs its response. The write is authorized again
+    # when it is applied.
+    is_running_write = not request.is_responding and not request.can_be_refused
+    if is_running_write:
+        return True
+
+    # Other requests, such as event streams and uploads, would fail if their handler ended. They
+    # end only for a change to something that a handler checks just once, at its start.
+    has_lost_admin = old.admin and not new.admin
+    return new.namespace == old.namespace and not has_lost_admin

@@ -35,8 +35,8 @@ PRIVATE_DOMAINS: Final = ("localhost", "local", "internal", "svc", "home.arpa", 
 The sources are RFC 6761, 6762 and 8375, and ICANN's 2024 resolution on ``internal``. Kubernetes
 uses ``svc`` in short service names.
 """
-_NO_TOP_LEVEL: Final = re.compile(r"(?!xn--)[a-z]*[0-9_-][a-z0-9_-]*")
-"""Matches a label that cannot be a top-level domain. See ``_is_public``."""
+_PRIVATE_LABEL: Final = re.compile(r"[a-z]*[0-9_-][a-z0-9_-]*")
+"""Matches a label that has a digit, "_" or "-", such as "1" or "shop_default"."""
 _SIOCGIFADDR: Final = 0x8915
 """The ioctl that returns an interface's IPv4 address. See netdevice(7)."""
 _IFREQ_BYTES: Final = 40
@@ -177,4 +177,5 @@ def _is_public(name: str) -> bool:
     public.
     """
     _, dot, last = name.rpartition(".")
-    return bool(dot) and not _NO_TOP_LEVEL.fullmatch(last)
+    may_be_top_level = last.startswith("xn--") or not _PRIVATE_LABEL.fullmatch(last)
+    return bool(dot) and may_be_top_level

@@ -17,11 +17,8 @@ CONNECTIONS_MAX: Final = 32_768
 This limit bounds memory use on systems where the open-file limit is very high. It is twice the
 connections that a tenant may have by default.
 """
-IDLE_FILES_SHARE: Final = 4
-"""The divisor of the open-file limit that gives the maximum number of idle connections.
-
-A tenant's requests in progress may use half of the files, so some remain for the other tenants.
-"""
+IDLE_FILES_DIVISOR: Final = 4
+"""The divisor of the open-file limit that gives the maximum number of idle connections."""
 CHANGED_MAX: Final = 256
 """The number of changed connections at which the eviction order is updated.
 
@@ -122,4 +119,4 @@ class HttpConnections:
         return len(self.open) < CONNECTIONS_MAX and self._files.admit("http")
 
     def _has_too_many_idle(self) -> bool:
-        return len(self._idle) >= self._files.max // IDLE_FILES_SHARE
+        return len(self._idle) >= self._files.max // IDLE_FILES_DIVISOR

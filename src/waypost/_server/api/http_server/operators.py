@@ -90,6 +90,8 @@ class _FirstBytes(asyncio.Protocol):
         uid = operator_at(transport.get_extra_info("socket"))
 
         if uid is not None and data.startswith(CONNECTION_STRING_REQUEST):
+            # A client that came through a symlink sends its name. A name other than this node's
+            # means that the link is stale, so the client gets no token.
             link_name = os.fsdecode(data.removeprefix(CONNECTION_STRING_REQUEST))
             if link_name in ("", server.link_name):
                 transport.write(server.connection_string(uid).encode())

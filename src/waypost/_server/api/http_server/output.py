@@ -117,7 +117,8 @@ class Output:
             return
 
         # Use a high-water mark of 1 instead of 0. With a mark of 0, a TLS transport never resumes
-        # writing.
+        # writing. If the buffer is above the mark, this call leads to ``pause`` before it returns,
+        # which creates ``_drained``.
         self._transport.set_write_buffer_limits(1, 0)
         if self._drained is not None:
             if size:

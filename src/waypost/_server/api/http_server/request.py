@@ -46,7 +46,7 @@ class HttpClient(msgspec.Struct, kw_only=True):
     is_forwarded: bool = False
     """True if this is a copy for one request from a trusted proxy."""
     cached: tuple[object, Any] = None, None
-    """The latest valid credentials and their authentication result, cached by ``ApiDispatcher``."""
+    """The latest valid credentials and their authentication result, cached by ``Authenticator``."""
 
 
 class RequestHead(msgspec.Struct, frozen=True, gc=False):
@@ -97,7 +97,14 @@ class Request(msgspec.Struct, eq=False):
       of the response sets ``is_responding``, and its end sets ``is_over``.
 
     A request can end early through ``leave`` (the client has disconnected) or ``cancel``. Both set
-    ``_is_gone``, after which nothing more is sent.
+    ``_is_gone``, after which nothing more is sent. If the client is still there, what happens next
+    depends on whether the request may have had an effect:
+
+    - A GET has no effect, and neither has a write whose body is still arriving or whose handler
+      waits in ``held_back``. Until its response begins, such a request ``can_be_refused``.
+    - If it also has no body, it ``can_be_repeated``. After a cancellation because of changed
+      permissions (``is_revoked``), the connection replaces it with a new request, which has
+      ``is_repeated`` set.
     """
 
     _connection: Stream
@@ -119,11 +126,21 @@ class Request(msgspec.Struct, eq=False):
     _received_bytes: int
     """The number of body bytes that have arrived."""
     namespace: str = ""
-    """The client's default namespace, which the dispatcher sets."""
+    """The client's default namespace, which authentication sets for the handler."""
+
+    # The response
     is_responding: bool = False
     """True once the response's head has been written."""
     is_over: bool = False
     """True once the whole response has been written."""
+    _is_chunked: bool = False
+    _retained_bytes: int = 0
+    """The size of the body that stays in memory while it is sent. See ``start_response``."""
+    _retained_key: Hashable = None
+
+    # Ending early
+    _is_gone: bool = False
+    """True if the client has disconnected or the handler was canceled."""
     is_held_back: bool = False
     """True while the handler waits before it has any effect. See ``held_back``."""
     is_revoked: bool = False
@@ -133,32 +150,42 @@ class Request(msgspec.Struct, eq=False):
 
     A blocking query must not wait for its full time again, which would exceed the client's timeout.
     """
+
+    # The progress of the handler. The connection sets these fields.
     task: "EagerTask | asyncio.Future[None] | None" = None
-    """The task that handles the request, or the future that the request is waiting for."""
+    """The work in progress, which ``cancel`` cancels: the handler's task, or ``awaited``."""
     awaited: "asyncio.Future[None] | None" = None
-    """The future that ``HttpApi.at_once`` has asked the connection to wait for, if any."""
+    """The future that ``HttpApi.at_once`` has returned in order to be called again later, if any.
+
+    Unlike ``task``, it stays set once it is done, so that the API can read its result.
+    """
     awaited_since: float = 0.0
-    """The ``perf_counter`` time at which the wait for that future began, or 0."""
-    _is_gone: bool = False
-    """True if the client has disconnected or the handler was canceled."""
-    _is_chunked: bool = False
+    """The ``perf_counter`` time at which the wait for that future began, or 0. Metrics use it."""
+
+    # The handler's waits for the client
     _body_waiter: "asyncio.Future[None] | None" = None
     """The future on which ``read_chunk`` waits for more of the body."""
+    _has_waited_for_body: bool = False
     _gone_future: "asyncio.Future[None] | None" = None
     """The future that ``disconnected`` has returned."""
-    _retained_bytes: int = 0
-    """The size of the body that stays in memory while it is sent. See ``start_response``."""
-    _retained_key: Hashable = None
+    _discards_body: bool = False
+    """True once the handler has called ``disconnected``, after which it reads no more."""
 
     @staticmethod
     def of(
         connection: Stream, client: HttpClient, head: RequestHead, body: bytes | None = None
     ) -> "Request":
-        """Create a request. ``body`` is None unless the whole request has arrived."""
-        known_body = body if head.has_body else b""
+        """Create a request. ``body`` is None unless the whole request has arrived.
+
+        The parser reports the end of a request separately from its head, even if there is no body.
+        Such a request is briefly incomplete, although its body is already known to be empty.
+        """
         is_complete = body is not None
+        known_body = body if head.has_body else b""
         buffer = body or b""
         received_bytes = len(body) if body else 0
+
+        # The arguments follow the order of the fields. Keywords would slow down every request.
         return Request(
             connection,
             client,
@@ -211,12 +238,12 @@ class Request(msgspec.Struct, eq=False):
 
     def feed(self, body: bytes) -> None:
         """Add a part of the body that has arrived."""
-        if self._gone_future is not None:
-            return  # The handler has called ``disconnected``, so it does not need the body.
+        if self._discards_body:
+            return
 
         self._buffer += body
         self._received_bytes += len(body)
-        if self._received_bytes > BODY_BYTES_HELD and self.is_full:
+        if len(self._buffer) > BODY_BYTES_HELD:
             self._connection.pause_reading()
 
         if self._body_waiter is not None:
@@ -266,11 +293,12 @@ class Request(msgspec.Struct, eq=False):
 
     async def read_chunk(self) -> bytes:
         """Return the next part of the body, or b"" at its end. It may raise ``ClientGone``."""
-        is_first = self._body_waiter is None and not (self._received_bytes or self.is_complete)
-        if is_first and self._expects_continue():
+        has_body_begun = self._received_bytes or self.is_complete
+        if not has_body_begun and not self._has_waited_for_body and self._expects_continue():
             self._connection.output.write([b"HTTP/1.1 100 Continue\r\n\r\n"])
 
         while not (self._buffer or self.is_complete or self._is_gone):
+            self._has_waited_for_body = True
             self._body_waiter = asyncio.get_running_loop().create_future()
             await self._body_waiter
         if self._is_gone:
@@ -289,6 +317,7 @@ class Request(msgspec.Struct, eq=False):
 
     def disconnected(self) -> "asyncio.Future[None]":
         """Discard the rest of the body, and return a future for the client's disconnection."""
+        self._discards_body = True
         if self._gone_future is None or self._gone_future.cancelled():
             self._gone_future = asyncio.get_running_loop().create_future()
         if self._is_gone:

@@ -13,7 +13,7 @@ _PERCENT: Final = ord("%")
 
 
 class Receiver(Protocol):
-    """The methods of ``HttpConnection`` that receive the parts of each request."""
+    """The methods of ``RequestReader`` that receive the parts of each request."""
 
     def head_received(self, head: RequestHead) -> None: ...
 
@@ -23,7 +23,19 @@ class Receiver(Protocol):
 
 
 class RequestParser(BaseRequestParser):
-    """The parser of one connection. ``httptools`` calls the methods that start with ``on_``."""
+    """The parser of one connection. ``httptools`` calls the methods that start with ``on_``.
+
+    The base class has the ``feed`` method, and these attributes that are also used here:
+
+    - ``_parser`` is the ``httptools`` parser, and ``_url`` is the URL of the current request.
+    - ``is_in_request`` and ``_parsed_count`` track where requests begin and end.
+    - ``unknown_method`` is the request's real method, if ``httptools`` does not know that method
+      and was given a substitute.
+
+    A request that offers a protocol upgrade is parsed twice, because ``httptools`` would skip its
+    body. The first pass delivers no head. The base class then rebuilds the request without the
+    ``Upgrade`` header, and the second pass treats it as an ordinary request.
+    """
 
     def __init__(self, receiver: Receiver) -> None:
         super().__init__()
@@ -35,7 +47,7 @@ class RequestParser(BaseRequestParser):
         self.unfinished_bytes = 0
         """The approximate size of the unfinished head, chunk header or trailers.
 
-        The connection adds to it, and the parser resets it.
+        The receiver adds to it, and the parser resets it.
         """
 
     def forget_head(self) -> None:
@@ -62,16 +74,18 @@ class RequestParser(BaseRequestParser):
 
         key = name.decode().lower()
         text = value.rstrip(b" \t").decode("latin-1")
+        # Join the values of a repeated header (RFC 9110, section 5.3), unless they are identical.
         stored = self._headers.setdefault(key, text)
-        if stored != text:  # Join the values of a repeated header (RFC 9110, section 5.3).
+        if stored != text:
             separator = "; " if key == "cookie" else ", "
             self._headers[key] = f"{stored}{separator}{text}"
 
     def on_headers_complete(self) -> None:
         self.unfinished_bytes = 0
-        if not self._parser.should_upgrade():
-            self._is_in_body = True
-            self._receiver.head_received(self._head())
+        if self._parser.should_upgrade():
+            return  # The head is delivered in the second pass, without the offer.
+        self._is_in_body = True
+        self._receiver.head_received(self._take_head())
 
     def on_body(self, body: bytes) -> None:
         self.unfinished_bytes = 0
@@ -84,13 +98,18 @@ class RequestParser(BaseRequestParser):
         self._receiver.message_ended()
 
     def _take_lines_without_upgrade(self) -> list[bytes]:
+        """Return the header lines for the second pass over a request that offers an upgrade."""
         headers = self._headers
-        if headers.pop("upgrade", None) is None:  # The offer was in the trailers.
+        upgrade_header = headers.pop("upgrade", None)
+        if upgrade_header is None:
+            # The offer came in the trailers, so the head has been delivered and cannot be parsed
+            # again. Refuse the request like CONNECT, the other attempt to switch protocols.
             raise ProxyRequest("This server is not a proxy.")
         self.forget_head()
         return [f"{name}: {value}".encode("latin-1") for name, value in headers.items()]
 
-    def _head(self) -> RequestHead:
+    def _take_head(self) -> RequestHead:
+        """Return the head that has been parsed, and prepare for the next one."""
         url = self._url
         headers = self._headers
         parser = self._parser

@@ -36,8 +36,8 @@ _RELAYED: Final = frozenset(
 )
 """Headers that show that a request came from a proxy, a browser, a call by name or a probe.
 
-The last two go to the address and the ``Host`` that some client has registered, so they may reach
-this node from its own machine on that client's behalf.
+Calls by name and probes go to the address and the ``Host`` that some client has registered, so they
+may reach this node from its own machine on that client's behalf.
 """
 _PERCENT: Final = ord("%")
 _BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
