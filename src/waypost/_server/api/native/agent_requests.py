@@ -20,9 +20,9 @@ def report(requester: Requester, frame_id: int, body: bytes) -> None:
     request = within_limits(agent_wire.decode_agent_report(body))
 
     work: Work
-    if request.is_stopping:
+    if request.is_stopping:  # The agent's process stops, but its machine stays in the catalog.
         work = partial(agents.machines.note_stop, request)
-    elif request.is_leaving:
+    elif request.is_leaving:  # The machine is removed from the catalog.
         work = partial(agents.machines.leave, request)
     else:
         work = partial(agents.report, request)
@@ -72,7 +72,8 @@ def _respond_to_anyone(requester: Requester, frame_id: int, work: Work, body: by
     """Respond to a request that an agent sends on behalf of an unauthenticated client.
 
     Anyone who can reach the agent can cause such requests, so they must not use up the agent's
-    limits. Their memory counts toward a temporary anonymous client at the agent's address.
+    limits. Their memory counts toward a temporary anonymous client at the agent's address. That
+    client is tracked under the protocol "dns", even for the lookup of a JWT.
     """
     sender = requester.features.registry.connection_tracker.enter("dns", requester.address)
     try:

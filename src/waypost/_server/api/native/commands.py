@@ -51,8 +51,10 @@ def prepare_commands(
 ) -> bool:
     """Validate the commands and convert them in place to the form stored in the log.
 
-    Return True if at least one command is not a deregistration. ``checks_from`` authorizes the
-    client's checks, and records its address in them.
+    ``checks_from`` authorizes the client's checks, and records its address in them.
+
+    Return True if all commands are deregistrations, which the node admits under a separate rule.
+    This is determined here to save a second pass over the commands.
     """
     # A single command skips this limit. Its own validation gives a better error, which names the
     # field that is too large.
@@ -65,11 +67,11 @@ def prepare_commands(
                 field="commands",
             )
 
-    is_registering = False
+    is_only_deregistering = True
     catalog = node.catalog
     for index, command in enumerate(commands):
         if not isinstance(command, Deregister):
-            is_registering = True
+            is_only_deregistering = False
 
         if isinstance(command, Register):
             commands[index] = prepare_takeover(catalog, _registration(command, session))
@@ -94,7 +96,7 @@ def prepare_commands(
 
         validate_fields(commands[index])
 
-    return is_registering
+    return is_only_deregistering
 
 
 def _validate(command: ServiceCommand, node: Node, session: ConnectionSession) -> None:
@@ -151,7 +153,7 @@ def _session_id(name: str, session: ConnectionSession) -> str:
     if session.principal is None:
         session_id = name  # The sessions of anonymous clients are stored under their names.
     elif session.id and name == session.name:
-        session_id = session.id
+        session_id = session.id  # This usual case saves computing the id again.
     else:
         session_id = session.id_of(name)
 

@@ -53,7 +53,14 @@ class NativeConnection(FramedConnection):
     """The server side of one native-protocol connection.
 
     Frames are handled only during a *time slice*, the share of an event loop iteration that the
-    scheduler grants to clients. Frames that do not fit wait in ``_held_back`` for a later slice.
+    scheduler grants to clients. The base class has the state of the flow control. The connection
+    is in one of three states:
+
+    - Normally, ``data_received`` passes the frames to ``_take``, which handles them at once.
+    - If the time slice ends, the remaining frames wait in ``_held_back``. ``_resume_soon`` sets
+      ``_is_resuming``, and has them passed to ``_take`` in a later slice.
+    - While reading is paused (``_is_reading`` is false), frames also wait in ``_held_back``. The
+      base class pauses it if the client causes too much work, and later resumes in the same way.
     """
 
     __slots__ = (
@@ -150,22 +157,24 @@ class NativeConnection(FramedConnection):
         self.handler.catch_up()
 
     def eof_received(self) -> bool:
-        """Return False to let asyncio close the transport now, or True to close it later.
-
-        Closing is deferred if the time slice is used up, or if frames are waiting for the next one.
-        """
-        if self.transport is None or self.is_tls:
-            return False  # A TLS transport always closes itself.
-        has_waiting_frames = self._held_back and self._is_resuming
-        if self._scheduler.has_time() and not has_waiting_frames:
+        """Return False to let asyncio close the transport now, or True to close it later."""
+        if not self._must_defer_close():
             return False
         self._scheduler.defer(self._close_when_handled, Priority.INPUT)
         return True
 
     def _close_when_handled(self) -> None:
-        is_deferred_again = self.eof_received()
-        if not is_deferred_again:
+        if self._must_defer_close():
+            self._scheduler.defer(self._close_when_handled, Priority.INPUT)
+        else:
             self.close()
+
+    def _must_defer_close(self) -> bool:
+        """Return True if the time slice is used up, or if frames are waiting for the next one."""
+        if self.transport is None or self.is_tls:
+            return False  # A TLS transport always closes itself.
+        has_waiting_frames = bool(self._held_back) and self._is_resuming
+        return not self._scheduler.has_time() or has_waiting_frames
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_open = False
@@ -192,7 +201,8 @@ class NativeConnection(FramedConnection):
     # Receiving
 
     def _take(self, frames: list[Frame]) -> None:
-        self._is_pipelining = len(frames) > 1
+        """Handle frames until reading is paused or the time slice ends, and hold back the rest."""
+        self._is_pipelining = len(frames) > 1  # The responses to several frames share one write.
         remaining = iter(frames)
         take = self.handler.take
         has_time = self._scheduler.has_time
@@ -204,10 +214,10 @@ class NativeConnection(FramedConnection):
                     self._resume_soon()
                     return
                 take(*frame)
-                if not self._is_reading:
-                    # This exhausts the iterator, ending the loop.
+                if not self._is_reading:  # Handling the frame has paused reading.
                     self._held_back.extend(remaining)
-                    self._count_unread()
+                    self._count_unread()  # Waiting frames count toward a slow client's limit.
+                    return
         except ProtocolViolation as violation:
             self.hang_up(violation)
 
@@ -334,9 +344,8 @@ class NativeConnection(FramedConnection):
         A connection with a session stays open until the session's lease expires.
         """
         if not self.handler.is_handshake_done:
-            is_awaiting_hello = self._check_before_handshake(now_ns)
-            if not is_awaiting_hello:
-                return
+            self._check_before_handshake(now_ns)
+            return
 
         if not self._is_reading:
             self._extend_idle_deadline()
@@ -346,31 +355,34 @@ class NativeConnection(FramedConnection):
         if is_unresponsive and not self.handler.session.id:
             log.info("Closing a connection that has been idle for %.1f s.", silent_ns / 1e9)
             self.abort()
-        elif silent_ns > SILENT_MS * 1_000_000 and self.handler.is_handshake_done:
+        elif silent_ns > SILENT_MS * 1_000_000:
             self.ping()
 
-    def _check_before_handshake(self, now_ns: int) -> bool:
-        """Apply the limits for a connection without HELLO. Return True if it is still expected."""
+    def _check_before_handshake(self, now_ns: int) -> None:
+        """Close a connection without HELLO if the node is full or the client takes too long."""
         if self._reject_if_full():
-            return False
+            return
 
         asked_ns = self.handler.standing_asked_ns
-        if asked_ns is not None:  # A program that polls with STANDING needs no HELLO.
-            if now_ns - asked_ns > _STANDING_IDLE_NS:
-                self.abort()
-            return False
+        if asked_ns is None:
+            self._check_wait_for_hello(now_ns)
+        elif now_ns - asked_ns > _STANDING_IDLE_NS:
+            self.abort()  # A program that polls with STANDING needs no HELLO, but must keep asking.
 
+    def _check_wait_for_hello(self, now_ns: int) -> None:
         try:
             # A cluster node would have sent its first frame by now, so count this connection as
             # an unauthenticated client.
             self.client_info.count_as_unauthenticated()
         except Overloaded as error:
-            self.hang_up(error)
+            self.hang_up(error)  # This only half-closes the connection, so the deadline applies.
 
         if now_ns - self._opened_ns > wire.DEADLINE_MS * 1_000_000:
             self.abort()
-            return False
-        return True
+        elif not self._is_reading:
+            self._extend_idle_deadline()
+
+    # Moving to other nodes
 
     def send_addresses(self, addresses: tuple[str, ...]) -> None:
         """Replace the client's list of nodes."""
@@ -386,7 +398,7 @@ class NativeConnection(FramedConnection):
         """
         return not self.is_going_away and self.handler.standing_asked_ns is None
 
-    def going(self, *, is_stopping: bool, to: str = "") -> None:
+    def ask_to_move(self, *, is_stopping: bool, to: str = "") -> None:
         """Ask the client to reconnect to another node, preferably at the address ``to``.
 
         Pass ``is_stopping=True`` if this node is shutting down. The session's grace period then
@@ -401,4 +413,4 @@ class NativeConnection(FramedConnection):
         elif self.handler.standing_asked_ns is not None:
             self.close()  # The program already asks all other nodes.
         else:
-            self.unsent_going = body
+            self.unsent_going = body  # The handler sends it after the handshake.

@@ -3,6 +3,9 @@
 The connection stops reading while the client is not reading its responses or has too many writes in
 flight, which bounds the memory that one client can use. Such a pause does not count as client
 inactivity.
+
+A write *in flight* is a client's request to change the registry that has no result yet. It has
+nothing to do with the socket's write buffer.
 """
 
 import asyncio
@@ -36,9 +39,8 @@ many writes.
 SILENT_MS: Final = 2_500
 """The idle time after which the server pings a client, or repeats an unanswered ping.
 
-Connections are checked once a second, so an idle client receives a ping every three seconds. A
-longer time would let the client's own timer or the timer of the default lease start the ping, which
-costs more.
+Connections are checked once a second, so an idle client receives a ping every three seconds. With a
+longer time, the client or the timer of its lease would send a ping first, which costs more.
 """
 _FRAME_BYTES: Final = 128
 """The approximate memory that a small request uses while it waits to be handled."""
@@ -208,13 +210,13 @@ class FramedConnection(asyncio.Protocol, ABC):
         task.add_done_callback(resume)
 
     def write_began(self) -> None:
-        """Increment the number of in-flight writes, and pause reading if there are too many."""
+        """Count a registry write as in flight, and pause reading if there are too many."""
         self._writes_in_flight += 1
         if self._writes_in_flight > WRITES_UNDER_WAY_MAX:
             self._update_reading()
 
     def write_ended(self) -> None:
-        """Decrement the number of in-flight writes, and resume reading if possible."""
+        """Record that a registry write has its result, and resume reading if possible."""
         self._writes_in_flight -= 1
         assert self._writes_in_flight >= 0, "A write must complete only once."
         if not self._is_reading:
@@ -272,7 +274,7 @@ class FramedConnection(asyncio.Protocol, ABC):
                 self._count_unread()
             return
 
-        # Buffer the frame so that several frames are sent in one write. Writing to the transport is
+        # Buffer the frame so that several frames are sent together. Writing to the transport is
         # more expensive than building a typical response, especially with TLS.
         if not self._outbox:
             self._scheduler.call_together(self.flush)

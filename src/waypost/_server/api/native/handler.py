@@ -108,7 +108,10 @@ class RequestHandler:
         self._logs = admin_requests.LogReader(features)
         self.is_handshake_done = False
         self.standing_asked_ns: int | None = None
-        """The time of the latest STANDING request before HELLO, if any. See ``_standing``."""
+        """The time of the latest STANDING request before HELLO, if any.
+
+        A connection without HELLO stays open as long as such requests keep arriving.
+        """
         self.client = ""
         """The client id from the HELLO frame, if any.
 
@@ -136,7 +139,8 @@ class RequestHandler:
             elif kind == wire.PING:
                 self._connection.send(wire.PONG, frame_id)
             elif kind == wire.PONG:
-                if frame_id:  # An ordinary ping has the id 0.
+                # An ordinary ping has the id 0. The sender of a numbered ping waits for its echo.
+                if frame_id:
                     self._connection.echoed = frame_id
             else:
                 self._dispatch(kind, frame_id, body)
@@ -203,8 +207,8 @@ class RequestHandler:
             )
 
         commands = provider_wire.decode_write(body)
-        is_registering = prepare_commands(commands, node, session, self._checks_from)
-        node.admit("register" if is_registering else "deregister")
+        is_only_deregistering = prepare_commands(commands, node, session, self._checks_from)
+        node.admit("deregister" if is_only_deregistering else "register")
         write: list[Command] = [*commands]
         if principal is not None:
             principal.require(write)
@@ -361,6 +365,7 @@ class RequestHandler:
         connection.addresses = self._node.client_addresses
         connection.send(wire.WELCOME, frame_id, wire.encode(handshake.welcome(requester, hello)))
 
+        # Send a request to move to another node (GOING) that had to wait for the handshake.
         going = connection.unsent_going
         connection.unsent_going = None
         if going is not None:
@@ -373,6 +378,7 @@ class RequestHandler:
             issued = await self._features.workload_logins.log_in(jwt, self._connection.client_info)
             principal = self._requester.principal
             if principal is not None and principal.identity.name == issued.identity:
+                # From now on, the connection's access depends on the new token.
                 principal.sha256 = sha256_of(issued.token)
                 self.reconsider()
             return issued

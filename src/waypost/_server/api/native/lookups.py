@@ -44,7 +44,9 @@ def resolve(requester: Requester, frame_id: int, request: wire.Resolve) -> None:
     task = requester.respond_later(
         frame_id, wire.RESOLVED, lambda: _resolve_later(requester, request), size=size
     )
-    if needs_no_wait:  # The task only has to build the response, which may be large.
+    if needs_no_wait:
+        # The task only has to build the response, which may be large. Have the connection hold
+        # back its later requests until that response has been sent.
         requester.connection.wait_for(task)
 
 

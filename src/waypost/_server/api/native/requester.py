@@ -99,8 +99,9 @@ class Requester:
         principal = self.principal
         self.connection.client_info.require_tls(principal)
         if principal is None:
-            # An empty token gives no principal only while authentication is not enforced.
-            if principal_of(self.node, "") is not None:
+            # Once authentication is enforced, even a client without a token gets a principal.
+            is_enforced = principal_of(self.node, "") is not None
+            if is_enforced:
                 raise Unavailable(
                     "This registry now requires authentication. Reconnect with a token."
                 )
@@ -134,7 +135,8 @@ class Requester:
             frame_id: The id of the request's frame.
             kind: The kind of the response's frame.
             work: The function that returns the body of the response.
-            size: The bytes of memory that the request holds until the response is sent.
+            size: The bytes of memory that the request holds until the response is sent. The
+                default, the size of the longest string field, stands for a small request.
             is_urgent: Whether to start the task ahead of waiting reads, and to exempt its memory
                 from the client's limit while few tasks are running.
             holder: The client whose limit the memory counts toward, by default this client.

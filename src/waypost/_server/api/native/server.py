@@ -97,7 +97,7 @@ class NativeServer:
         """The open connections. The dict serves as an ordered set."""
         self._all_left = asyncio.Event()
         self._to_notify: list[NativeConnection] = []
-        """The connections that have yet to be asked to move to another node."""
+        """While all clients are being moved, the connections that have yet to be asked."""
         self._sent: deque[list[NativeConnection]] = deque()
         """The connections that were asked to move in each of the recent rebalancing rounds."""
         self._is_stopping = False
@@ -123,8 +123,9 @@ class NativeServer:
             port = NativePort(*address)
             port.enter(self._create_connection)
             address = await port.open()
+        else:
+            port.enter(self._create_connection)
 
-        port.enter(self._create_connection)
         self._native_port = port
         self._node.on_new_access.append(self._reconsider_all)
         self._idle_checker = loop.create_task(self._check_idle_connections())
@@ -175,7 +176,7 @@ class NativeServer:
         chosen = random.sample(staying, min(len(staying), wanted))
 
         for connection, address in zip(chosen, addresses, strict=False):
-            connection.going(is_stopping=False, to=address)
+            connection.ask_to_move(is_stopping=False, to=address)
         self._sent.append(chosen)
 
     async def stop(self) -> None:
@@ -233,7 +234,7 @@ class NativeServer:
         while count > 0 and self._to_notify:
             connection = self._to_notify.pop()
             if connection in self._connections:
-                connection.going(is_stopping=self._is_stopping)
+                connection.ask_to_move(is_stopping=self._is_stopping)
                 count -= 1
 
     def shut(self) -> None:

@@ -147,6 +147,8 @@ def sign_certificate(requester: Requester, frame_id: int, body: bytes) -> None:
     """Respond with a signed certificate for mutual TLS between services."""
     _validate_tls_request_size(body)
     principal = requester.principal
+    # A new stamp revokes an identity's certificates. ``Requester.refresh_access`` compares this
+    # one, and makes the client reconnect for a new certificate if it has changed.
     requester.signed_stamp = principal.identity.stamp if principal else None
     work = partial(sign, requester.node, within_limits(decode_sign_request(body)))
     requester.respond_later(frame_id, wire.PIECE, work, size=len(body))

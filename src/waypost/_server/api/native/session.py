@@ -3,6 +3,9 @@
 A *session* keeps a client's instances registered without separate renewals. It ends if the client
 is silent for the session's TTL (its *lease*), or if the connection closes and the client does not
 attach the session again within the *grace period*.
+
+The client chooses the session's *name*. The catalog stores the session under an *id*, which
+``id_of`` derives from the name and the client's identity.
 """
 
 from functools import partial

@@ -5,22 +5,20 @@ the instances unless it can resume, and continues with changes. A *bookmark* rep
 without changes. The client *confirms* the revisions that it has applied, which drains wait for.
 """
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
 import msgspec
 
 from waypost._protocol.access.identities import Grants
-from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS
 from waypost._protocol.native import wire
-from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.native.framed_connection import FramedConnection
+from waypost._server.api.native.watch_rules import AllRulesSender, ServiceRuleSender
 from waypost._server.catalog.rows import Records, Row
 from waypost._server.registry.consumers import Consumer
 from waypost._server.registry.reads.watcher import ALL, ChangeBatch, Watcher
 from waypost._server.registry.views.interface import ReadView
-from waypost.model import ServiceName
 
 SNAPSHOT_PART_BYTES: Final = 1 << 20
 """The size at which a snapshot frame ends, even if it has room for more records.
@@ -28,8 +26,6 @@ SNAPSHOT_PART_BYTES: Final = 1 << 20
 A full frame of very large instances would exceed the frame limit of clients. One service could then
 break every watch of all services, such as a site link or a sync.
 """
-RULES_PER_FRAME: Final = 256
-"""The number of services per ``RULES`` frame. Even the largest rules then fit the frame limit."""
 
 
 class _UnsentRows(NamedTuple):
@@ -45,23 +41,23 @@ class NativeWatch:
 
     It receives updates from a ``ReadView`` and sends them to the client as frames.
 
-    A snapshot may need many frames, so ``send_next_part`` sends one at a time: first the routing
-    rules (``_unsent_rules``), then the rows (``_unsent_rows``), and then any request for
-    confirmation that came up meanwhile (``_unsent_request``).
+    If the client has asked for routing rules, they are sent ahead of the instances: by
+    ``_service_rule`` in a watch of one service, and by ``_all_rules`` in a watch of all services.
+
+    A snapshot may need many frames, so ``send_next_part`` sends one at a time: first the rules of
+    all services, then the rows, and then any request for confirmation that came up meanwhile.
     """
 
     __slots__ = (
-        "_call_settings",
+        "_all_rules",
         "_catch_up_soon",
         "_connection",
         "_id",
-        "_rule_service",
-        "_sent_rule",
-        "_unsent_request",
+        "_service_rule",
+        "_unsent_confirmation",
         "_unsent_rows",
-        "_unsent_rules",
         "consumer",
-        "grants",
+        "filtering_grants",
         "reads",
         "size",
         "watcher",
@@ -72,38 +68,39 @@ class NativeWatch:
         connection: FramedConnection,
         watch_id: int,
         reads: ReadView,
-        rule_service: str | None,
+        service: str,
         catch_up_soon: Callable[[], None],
         *,
+        wants_rules: bool,
         is_resumed: bool,
     ) -> None:
-        """Create a watch.
-
-        ``rule_service`` is the service whose routing rule the client wants, ``ALL`` for every rule,
-        or None. ``catch_up_soon`` schedules the next call of ``send_next_part``.
-        """
+        """Create a watch. ``catch_up_soon`` schedules the next call of ``send_next_part``."""
         self._catch_up_soon = catch_up_soon
         self._connection = connection
-        self._rule_service = rule_service
-        self._sent_rule: RoutingRule | msgspec.UnsetType | None = msgspec.UNSET
-        """The rule that was sent last, None for "no rule", or UNSET if nothing was sent yet."""
-        self._call_settings = None if is_resumed else NO_CALL_SETTINGS
-        """The call settings that the client has, or None if they are unknown."""
         self.reads = reads
         self._id = watch_id
+
+        self._all_rules: AllRulesSender | None = None
+        self._service_rule: ServiceRuleSender | None = None
+        if wants_rules and service == ALL:
+            self._all_rules = AllRulesSender(connection, watch_id, reads)
+        elif wants_rules:
+            self._service_rule = ServiceRuleSender(
+                connection, watch_id, reads, service, is_resumed=is_resumed
+            )
+
         self._unsent_rows: _UnsentRows | None = None
         """The snapshot that is being sent, if any."""
-        self._unsent_rules: Iterator[ServiceName] | None = None
-        """The services whose rules must precede the rows of that snapshot."""
-        self._unsent_request = 0
+        self._unsent_confirmation = 0
         """The revision that the client is asked to confirm after that snapshot, or 0."""
+
         self.watcher: Watcher
         """The registry's side of the watch, which ``NativeWatches.begin`` sets."""
         self.size = 0
         """The number of bytes that the watch counts toward its client's limit."""
         self.consumer: Consumer | None = None
         """The entry that lists the client as a caller of the service, if it is one."""
-        self.grants: Grants | None = None
+        self.filtering_grants: Grants | None = None
         """The client's grants at the time when the watch started.
 
         This is None unless the watch covers all services and is filtered by those grants.
@@ -121,9 +118,11 @@ class NativeWatch:
 
     def send_snapshot(self, revision: int, records: Records) -> None:
         """Start sending a snapshot of the watched instances."""
-        self._send_rule_and_settings(revision)
+        if self._service_rule is not None:
+            self._service_rule.send_if_changed(revision)
         self._unsent_rows = _UnsentRows(revision, len(records), records.rows())
-        self._unsent_rules = records.services() if self._rule_service == ALL else None
+        if self._all_rules is not None:
+            self._all_rules.begin_snapshot(records.services())
         self.send_next_part()
 
     def send_next_part(self) -> None:
@@ -133,13 +132,13 @@ class NativeWatch:
         """
         if self._unsent_rows is None:
             return
-        if self._unsent_rules is not None:
-            has_more_rules = self._send_rules(self._unsent_rules)
+        if self._all_rules is not None:
+            has_more_rules = self._all_rules.send_snapshot_part()
             if has_more_rules:
                 self._catch_up_soon()
                 return
 
-        revision, left, rows = self._unsent_rows
+        revision, remaining, rows = self._unsent_rows
         part: list[msgspec.Raw] = []
         size = 0
         for row in islice(rows, wire.RECORDS_PER_SNAPSHOT_MAX):
@@ -148,44 +147,42 @@ class NativeWatch:
             if size >= SNAPSHOT_PART_BYTES:
                 break
 
-        left -= len(part)
-        has_more = left > 0
-        self._unsent_rows = _UnsentRows(revision, left, rows) if left else None
+        remaining -= len(part)
+        has_more = remaining > 0
+        self._unsent_rows = _UnsentRows(revision, remaining, rows) if has_more else None
         self._connection.send(wire.SNAPSHOT, self._id, wire.encode((revision, part, has_more)))
 
-        if left:
+        if has_more:
             self._catch_up_soon()
-        elif self._unsent_request:
-            self.send_request(self._unsent_request)
+        elif self._unsent_confirmation:
+            self.request_confirmation(self._unsent_confirmation)
 
-    def send_request(self, revision: int) -> None:
+    def request_confirmation(self, revision: int) -> None:
         """Ask the client to confirm a revision, as soon as all of it has been sent."""
         if self._unsent_rows is None:
-            self._unsent_request = 0
+            self._unsent_confirmation = 0
             self._connection.send(wire.CONFIRM, self._id, wire.encode(revision))
         else:
-            self._unsent_request = revision
+            self._unsent_confirmation = revision
 
     def send_changes(self, batch: ChangeBatch) -> None:
         """Send a batch of changes to the client.
 
         The encoded batch is cached and shared by all connections.
         """
-        if self._rule_service == ALL:
-            # A service that is new to the client may have a rule that has not changed recently.
-            # Therefore send the rule of every changed service, not only the changed rules.
-            changed = {change.record.instance.service for change in batch.changes}
-            names = iter(changed.union(batch.rerouted))
-            has_more = True
-            while has_more:
-                has_more = self._send_rules(names, batch.rerouted)
+        if self._all_rules is not None:
+            self._all_rules.send_for_changes(batch)
 
         if not batch.changes:
             self.send_bookmark(batch.revision)
             return
 
-        if batch.rerouted or self._sent_rule is msgspec.UNSET:
-            self._send_rule_and_settings(batch.revision)
+        # ``rerouted`` names the services whose rule or call settings may have changed. A resumed
+        # watch has had no snapshot, so it may have yet to send the rule for the first time.
+        service_rule = self._service_rule
+        if service_rule is not None and (batch.rerouted or not service_rule.has_sent):
+            service_rule.send_if_changed(batch.revision)
+
         body = batch.encoded.get("native")
         if body is None:
             body = wire.encode((batch.revision, batch.changes))
@@ -194,50 +191,9 @@ class NativeWatch:
 
     def send_bookmark(self, revision: int) -> None:
         """Tell the client that its instances are still current at a revision."""
-        self._send_rule_and_settings(revision)
+        if self._service_rule is not None:
+            self._service_rule.send_if_changed(revision)
         self._connection.send(wire.BOOKMARK, self._id, wire.encode(revision))
-
-    def _send_rule_and_settings(self, revision: int) -> None:
-        """Send any new rule and call settings ahead of the event for ``revision``.
-
-        A client that is ahead of this node keeps its own rule and settings, which may be newer.
-        """
-        if not self._rule_service:  # The client wants no rule (None), or all rules (``ALL``).
-            return
-
-        catalog = self.reads.catalog
-        is_shown = catalog.shows(self._rule_service)
-        is_client_ahead = revision > self.reads.revision
-        if not is_client_ahead:
-            rule = catalog.routing(self._rule_service) if is_shown else None
-            if rule != self._sent_rule:
-                self._sent_rule = rule
-                self._connection.send(wire.RULE, self._id, wire.encode(_for_consumers(rule)))
-
-            calls = catalog.call_settings(self._rule_service) if is_shown else NO_CALL_SETTINGS
-            if calls != self._call_settings:
-                self._call_settings = calls
-                self._connection.send(wire.CALLS, self._id, wire.encode(calls))
-
-    def _send_rules(
-        self, names: Iterator[ServiceName], rerouted: Collection[ServiceName] = ()
-    ) -> bool:
-        """Send one frame with the rules of the next services. Return True if more may remain.
-
-        A service without a rule is only included if it is in ``rerouted``, which lists the services
-        whose rule has just changed. The client then learns that the rule was removed.
-        """
-        catalog = self.reads.catalog
-        frame_names = list(islice(names, RULES_PER_FRAME))
-        rules: dict[ServiceName, dict[str, object] | None] = {}
-        for name in filter(catalog.shows, frame_names):
-            rule = catalog.routing(name)
-            if rule or name in rerouted:
-                rules[name] = _for_consumers(rule)
-
-        if rules:
-            self._connection.send(wire.RULES, self._id, wire.encode(rules))
-        return len(frame_names) == RULES_PER_FRAME
 
     def request_sample(self) -> None:
         """Ask the client for a sample of its load balancing decisions, for diagnostics."""
@@ -247,21 +203,3 @@ class NativeWatch:
         """Send load-based weights for the instances, unless the watch is slow."""
         if not self.is_slow:
             self._connection.send(wire.WEIGHTS, self._id, body)
-
-
-def _for_consumers(rule: RoutingRule | None) -> dict[str, object] | None:
-    """Return the fields of a rule that consumers use. The others decode to their defaults.
-
-    Every watch receives the rule, and a rollout's plan and verdict would be most of its size.
-    """
-    if rule is None:
-        return None
-
-    rollout = None
-    if rule.rollout is not None:
-        rollout = {
-            "version": rule.rollout.version,
-            "limit": rule.rollout.limit,
-            "state": rule.rollout.state,
-        }
-    return {**msgspec.structs.asdict(rule), "rollout": rollout, "accepted": ()}

@@ -7,6 +7,7 @@ A principal is *limited* if its grants restrict what it may read.
 
 from functools import partial
 
+from waypost._protocol.access.identities import Grants
 from waypost._protocol.native import wire
 from waypost._protocol.reports.traffic import CONSUMER_CHARS_MAX
 from waypost._server.api.native.framed_connection import FramedConnection
@@ -33,7 +34,11 @@ from waypost.model import validate_service
 
 
 class NativeWatches:
-    """The open watches of one connection, keyed by watch id."""
+    """The open watches of one connection, keyed by watch id.
+
+    A client's *request* (``wire.Watch``) opens a *watch* (``NativeWatch``), which sends the frames.
+    The watch's ``watcher`` is its entry in the registry, which supplies the changes.
+    """
 
     __slots__ = (
         "_connection",
@@ -69,92 +74,93 @@ class NativeWatches:
 
     def poll_confirmations(self) -> bool:
         """Ask the client to confirm all updates that were sent. Return True if it has done so."""
-        for native in self._open.values():
-            native.watcher.request_confirmation()
-        return all(native.watcher.seen >= native.watcher.sent for native in self._open.values())
+        for watch in self._open.values():
+            watch.watcher.request_confirmation()
+        return all(watch.watcher.seen >= watch.watcher.sent for watch in self._open.values())
 
     def reconsider(self, principal: Principal, reads: ReadView) -> None:
         """Recheck the open watches after the client's permissions may have changed.
 
         Raise ``Denied`` or ``Unavailable`` if any watch is affected.
         """
+        # With other sites, the service that a name such as "orders.b" means can change during a
+        # watch. Whether the grants are then checked again was decided when the watch began.
         has_watches_across_sites = self._open and reads.site_names
         if has_watches_across_sites and self._was_limited != principal.is_limited:
             raise Unavailable(
                 "The registry's authentication mode has changed. Reconnect to continue watching."
             )
 
-        for native in self._open.values():
-            if native.grants is None:
-                _require_watching(reads, principal, native.watcher.service)
-            elif native.grants != principal.identity.grants or not principal.is_limited:
+        for watch in self._open.values():
+            is_filtered = watch.filtering_grants is not None
+            if not is_filtered:
+                _require_watching(reads, principal, watch.watcher.service)
+            elif watch.filtering_grants != principal.identity.grants or not principal.is_limited:
                 # The watch is filtered by grants that no longer apply, so it must restart.
                 raise Unavailable(
                     "The grants of this client have changed. Reconnect to continue watching."
                 )
-            native.watcher.sees_by = principal.sees_authors(native.watcher.service)
+            watch.watcher.sees_by = principal.sees_authors(watch.watcher.service)
 
     def begin(
-        self, watch_id: int, watch: wire.Watch, principal: Principal | None, reads: ReadView
+        self, watch_id: int, request: wire.Watch, principal: Principal | None, reads: ReadView
     ) -> None:
         """Open a watch, and send either a snapshot or the changes that the client has missed."""
-        service = watch.service if watch.service == ALL else validate_service(watch.service)
-        limited = principal if principal is not None and principal.is_limited else None
-        self._was_limited = limited is not None
-
-        # A partial watch gets those services that the client may see, instead of being denied.
-        is_partial = service == ALL and (watch.partial or _sees_own_namespace(limited))
-        if not is_partial:
-            _require_watching(reads, principal, service)
-
+        service = request.service if request.service == ALL else validate_service(request.service)
+        self._was_limited = principal is not None and principal.is_limited
+        filtering_grants = _authorize(request, service, principal, reads)
         self._node.admit("watch")
-        since = self._resume_at(watch)
-
-        # If this node lacks the data of another site, a new client would start without that site's
-        # instances, and a client that already has such instances would drop them.
-        needs_all_sites = watch.holds_other_sites or not watch.since
-        if service != ALL and needs_all_sites:
-            _require_sites(reads.across_sites(), service, watch)
-
+        since = self._resume_at(request)
+        if service != ALL:
+            _require_sites(request, service, reads)
         self._require_room(watch_id)
 
-        usage = identity_usage(principal)
-        self._usage = usage
-        size = len(service.encode())
-        self._connection.client_info.hold_watch(usage, size)
-
-        rule_service = service if watch.rule else None
-        # A watch of all services has only local instances, so it needs the local rules.
-        watched = reads if service == ALL else reads.across_sites()
-        native = NativeWatch(
-            self._connection,
-            watch_id,
-            watched,
-            rule_service,
-            self._catch_up_soon,
-            is_resumed=watch.since > 0,
-        )
-        self._open[watch_id] = native
-        native.size = size
-        if limited is not None and is_partial:
-            native.grants = limited.identity.grants
-
+        watch = self._add_watch(watch_id, request, service, principal, reads)
+        watch.filtering_grants = filtering_grants
         options = WatchOptions(
             confirms=True,
-            send_request=native.send_request,
+            send_request=watch.request_confirmation,
             sees_by=principal is not None and principal.sees_authors(service),
             may_be_ahead=bool(self._node.native_addresses),
-            holds_other_sites=watch.holds_other_sites,
+            holds_other_sites=request.holds_other_sites,
         )
-        native.watcher = native.reads.begin_watch(service, native, since, options)
+        watch.watcher = watch.reads.begin_watch(service, watch, since, options)
 
-        if watch.weights:
-            self._send_weights_if_allowed(native, service, limited)
-        if watch.consumer and service != ALL:
-            self._add_consumer(native, service, principal, watch.consumer)
+        if request.weights:
+            self._send_weights_if_allowed(watch, service, principal)
+        if request.consumer and service != ALL:
+            self._add_consumer(watch, service, principal, request.consumer)
+
+    def _add_watch(
+        self,
+        watch_id: int,
+        request: wire.Watch,
+        service: str,
+        principal: Principal | None,
+        reads: ReadView,
+    ) -> NativeWatch:
+        """Create a watch that is not started yet, and count it toward the client's limits."""
+        self._usage = identity_usage(principal)
+        size = len(service.encode())
+        self._connection.client_info.hold_watch(self._usage, size)
+
+        # A watch of all services has only local instances, so it needs the local rules.
+        view = reads if service == ALL else reads.across_sites()
+        watch = NativeWatch(
+            self._connection,
+            watch_id,
+            view,
+            service,
+            self._catch_up_soon,
+            wants_rules=request.rule,
+            is_resumed=request.since > 0,
+        )
+        watch.size = size
+        self._open[watch_id] = watch
+        return watch
 
     def _send_weights_if_allowed(
-        self, native: NativeWatch, service: str, limited: Principal | None
+        self, watch: NativeWatch, service: str, principal: Principal | None
     ) -> None:
         """Subscribe a watch to the weights that are computed from the load of the instances.
 
@@ -162,16 +168,21 @@ class NativeWatches:
         site b or the unrelated service 'orders.b'. A grant for 'orders' allows watching that name,
         but must not expose the load data of 'orders.b'.
         """
-        if limited is None or may_request(limited.identity, wire.WATCH, service):
-            self._features.load_rounds.listen(service, native.send_weights)
+        is_allowed = (
+            principal is None
+            or not principal.is_limited
+            or may_request(principal.identity, wire.WATCH, service)
+        )
+        if is_allowed:
+            self._features.load_rounds.listen(service, watch.send_weights)
 
     def _add_consumer(
-        self, native: NativeWatch, service: str, principal: Principal | None, claimed_name: str
+        self, watch: NativeWatch, service: str, principal: Principal | None, claimed_name: str
     ) -> None:
         """List the client as a caller of the service, for diagnostics."""
         get_name = partial(self.consumer_name, principal, claimed_name[:CONSUMER_CHARS_MAX])
-        native.consumer = Consumer(identity_name(principal), get_name, native.request_sample)
-        self._node.observers.consumers.add(service, native.consumer)
+        watch.consumer = Consumer(identity_name(principal), get_name, watch.request_sample)
+        self._node.observers.consumers.add(service, watch.consumer)
 
     def _require_room(self, watch_id: int) -> None:
         """Raise an error if the id is in use, or if the connection has too many watches."""
@@ -185,7 +196,7 @@ class NativeWatches:
                 "a single watch for all services, or open another connection."
             )
 
-    def _resume_at(self, watch: wire.Watch) -> int:
+    def _resume_at(self, request: wire.Watch) -> int:
         """Return the revision after which a watch can resume, or 0 if it needs a snapshot.
 
         A watch cannot resume if the client saw its revision before this node started, but the node
@@ -194,11 +205,11 @@ class NativeWatches:
         """
         startup = self._node.startup
         uptime_at_connect_ns = self._opened_ns - startup.started_ns
-        was_seen_before_start = watch.since_age_ms * 1_000_000 > uptime_at_connect_ns
-        if was_seen_before_start and watch.since > startup.revision:
-            self._features.registry.rollback.note_client_revision(watch.since)
+        was_seen_before_start = request.since_age_ms * 1_000_000 > uptime_at_connect_ns
+        if was_seen_before_start and request.since > startup.revision:
+            self._features.registry.rollback.note_client_revision(request.since)
             return 0
-        return watch.since
+        return request.since
 
     def consumer_name(self, principal: Principal | None, claimed: str) -> str:
         """Return the client's first registered service, or else its identity or its own name."""
@@ -210,21 +221,21 @@ class NativeWatches:
 
     def on_choice(self, watch_id: int, body: bytes) -> None:
         """Pass on the client's response to ``NativeWatch.request_sample``."""
-        native = self._open.get(watch_id)
-        if native is not None and native.consumer is not None:
-            native.consumer.on_sample(body)
+        watch = self._open.get(watch_id)
+        if watch is not None and watch.consumer is not None:
+            watch.consumer.on_sample(body)
 
     def end(self, watch_id: int) -> None:
         """Close a watch. Unknown ids are ignored."""
-        native = self._open.pop(watch_id, None)
-        if native is not None:
-            native.reads.end_watch(native.watcher)
-            if native.consumer is not None:
-                self._node.observers.consumers.remove(native.watcher.service, native.consumer)
-            self._features.load_rounds.forget(native.watcher.service, native.send_weights)
-            self._connection.client_info.release_watch(self._usage, native.size)
+        watch = self._open.pop(watch_id, None)
+        if watch is not None:
+            watch.reads.end_watch(watch.watcher)
+            if watch.consumer is not None:
+                self._node.observers.consumers.remove(watch.watcher.service, watch.consumer)
+            self._features.load_rounds.forget(watch.watcher.service, watch.send_weights)
+            self._connection.client_info.release_watch(self._usage, watch.size)
             # Both refer to the watch, and the cycles would delay freeing them.
-            del native.watcher, native.consumer
+            del watch.watcher, watch.consumer
 
     def on_seen(self, watch_id: int, body: bytes) -> None:
         """Record that the client has applied the watch's updates up to a revision.
@@ -239,24 +250,26 @@ class NativeWatches:
         else:
             revision, connections = seen
 
-        native = self._open.get(watch_id)
-        if native is not None:
-            native.reads.confirm_watch(
-                native.watcher, min(revision, native.watcher.sent), connections
-            )
+        watch = self._open.get(watch_id)
+        if watch is not None:
+            watch.reads.confirm_watch(watch.watcher, min(revision, watch.watcher.sent), connections)
 
     def catch_up(self) -> None:
         """Send pending updates for each watch until none are left or the write buffer is full."""
         self._is_catching_up = False
-        for native in list(self._open.values()):
-            if self._connection.is_slow:
+        for watch in list(self._open.values()):
+            is_write_buffer_full = self._connection.is_slow
+            if is_write_buffer_full:
                 break
-            if native.is_behind and not scheduler().has_time():
+            has_unsent_updates = watch.is_behind
+            if has_unsent_updates and not scheduler().has_time():
                 self._catch_up_soon()
                 break
-            native.send_next_part()
-            if not native.is_slow:
-                native.reads.resume_watch(native.watcher)
+
+            watch.send_next_part()
+            # The changes follow once the snapshot is complete and the write buffer has room.
+            if not watch.is_slow:
+                watch.reads.resume_watch(watch.watcher)
 
     def _catch_up_soon(self) -> None:
         """Schedule ``catch_up`` for a later time slice."""
@@ -270,15 +283,36 @@ class NativeWatches:
         If this node dropped the connection, the client may still be running and using its cached
         instances. A drain then keeps waiting for these watches.
         """
-        for watch_id, native in list(self._open.items()):
-            native.watcher.is_dropped = self._connection.client_info.is_dropped
+        for watch_id, watch in list(self._open.items()):
+            watch.watcher.is_dropped = self._connection.client_info.is_dropped
             self.end(watch_id)
 
 
-def _require_sites(reads: ReadView, name: str, watch: wire.Watch) -> None:
-    """Raise ``MissingSites`` if the first snapshot would lack the instances of a missing site."""
-    if watch.holds_other_sites or reads.catalog.service(name) is None:
-        reads.require_sites(name, ages_ms=watch.site_ages_ms)
+def _authorize(
+    request: wire.Watch, service: str, principal: Principal | None, reads: ReadView
+) -> Grants | None:
+    """Check that a watch is allowed. Return the grants that filter it, or None if none do.
+
+    A *partial* watch of all services is never denied. It gets the services that the client may see.
+    """
+    limited = principal if principal is not None and principal.is_limited else None
+    is_partial = service == ALL and (request.partial or _sees_own_namespace(limited))
+    if not is_partial:
+        _require_watching(reads, principal, service)
+        return None
+    return None if limited is None else limited.identity.grants
+
+
+def _require_sites(request: wire.Watch, service: str, reads: ReadView) -> None:
+    """Raise ``MissingSites`` if a watch needs the data of another site that this node lacks.
+
+    A client that has instances of other sites would drop them, and a new client would wrongly learn
+    that the service does not exist.
+    """
+    all_sites = reads.across_sites()
+    is_new = not request.since
+    if request.holds_other_sites or (is_new and all_sites.catalog.service(service) is None):
+        all_sites.require_sites(service, ages_ms=request.site_ages_ms)
 
 
 def _sees_own_namespace(principal: Principal | None) -> bool:
