@@ -108,7 +108,9 @@ class DnsApi:
     def send(self, data: bytes, *, over_tcp: bool = False) -> bytes | None:
         reply = self.replies.reply(data, over_tcp)
         if isinstance(reply, LargeQuery):
-            reply = self.replies.reply_with(reply, at_once(self.replies.look_up(reply)))
+            reply = self.replies.finish_large_query(
+                reply, at_once(self.replies.look_up_large(reply))
+            )
         return self.replies.refuse(data, reply) if isinstance(reply, Question) else reply
 
 

@@ -1,7 +1,7 @@
 """The tunnels that report the outcome of their call when their connections end.
 
-A tunnel copies bytes between a caller (the client) and an instance (the server). Its ``attempt`` is
-the balancer's record of the call, which stays open until the tunnel ends it.
+A tunnel copies bytes between the calling program (``client``) and an instance (``server``). Its
+``open_body`` is the balancer's record of the call, which stays open until the tunnel ends it.
 """
 
 from waypost._calls.open_body import OpenBody
@@ -11,11 +11,11 @@ from waypost._protocol.reports.statuses import RESET
 
 
 class CallTunnel(Tunnel):
-    """A tunnel that has failed if the instance resets it while the caller still sends."""
+    """A tunnel that has failed if the server resets it while the client still sends."""
 
-    def __init__(self, caller: TunnelEnd, instance: TunnelEnd, attempt: OpenBody) -> None:
-        super().__init__(caller, instance)
-        self.open_body = attempt
+    def __init__(self, client: TunnelEnd, server: TunnelEnd, open_body: OpenBody) -> None:
+        super().__init__(client, server)
+        self.open_body = open_body
 
     def reset(self, _why: str, /) -> None:
         """Reset both connections, which does not count against the instance."""
@@ -32,9 +32,9 @@ class CallTunnel(Tunnel):
 class WebSocketTunnel(CallTunnel):
     """A tunnel whose first close frame decides the outcome."""
 
-    def __init__(self, caller: TunnelEnd, instance: TunnelEnd, attempt: OpenBody) -> None:
-        super().__init__(caller, instance, attempt)
-        self._websocket = OpenWebSocket(attempt)
+    def __init__(self, client: TunnelEnd, server: TunnelEnd, open_body: OpenBody) -> None:
+        super().__init__(client, server, open_body)
+        self._websocket = OpenWebSocket(open_body)
 
     def observe(self, client: TunnelEnd, server: TunnelEnd, /) -> None:
         websocket = self._websocket

@@ -213,10 +213,11 @@ def loopback_exemptions(env: Mapping[str, str]) -> dict[str, str]:
     lower = env.get("no_proxy", "")
     upper = env.get("NO_PROXY", "")
     exempt = {"no_proxy": lower or upper, "NO_PROXY": upper or lower}
+    is_no_proxy_wildcard = exempt["no_proxy"] == "*"
     # A value of "*" already exempts every host, so it stays as it is.
     exempt = {name: hosts for name, hosts in exempt.items() if hosts != "*"}
     # gRPC reads no_grpc_proxy instead of no_proxy if it is set, and does not understand "*".
-    if "no_grpc_proxy" in env or "no_proxy" not in exempt:
+    if "no_grpc_proxy" in env or is_no_proxy_wildcard:
         exempt["no_grpc_proxy"] = env.get("no_grpc_proxy", "")
     return {name: f"{hosts},{LOOPBACK},localhost".lstrip(",") for name, hosts in exempt.items()}
 
@@ -229,8 +230,8 @@ def validate_host(host: str) -> str:
             f"{host} names a machine. Name a service, as in orders.waypost.", field="upstream"
         )
 
-    # The long form "primary.db.service.waypost" has several readings. Use the second one, in which
-    # the first label is a tag and the service is "db".
+    # The long form "primary.db.service.waypost" has several readings. The first is the service
+    # "primary.db", and the second is the service "db" with the tag "primary". Prefer the second.
     candidate = candidates[1] if len(candidates) > 1 else candidates[0]
     return validate_service(candidate.service)
 

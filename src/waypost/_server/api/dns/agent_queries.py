@@ -24,8 +24,8 @@ from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.replies import (
     Alias,
     LargeQuery,
+    QueryResult,
     Replies,
-    Reply,
 )
 from waypost._server.api.dns.upstream import Upstream
 from waypost._server.registry.namespaces import DnsScope
@@ -63,6 +63,7 @@ class AgentQueries:
         reply: bytes | None
         if isinstance(lookup, Question | Alias):
             if not request.may_forward and self._upstream.forwarder_for(lookup, sender):
+                # The agent must repeat the query with ``may_forward`` set.
                 owner = self._upstream.owner_of_target(lookup)
                 return AgentReply(b"", owner=owner, needs_upstream=True)
             reply = await self._resolve_upstream(request, lookup, sender)
@@ -79,25 +80,26 @@ class AgentQueries:
             return AgentReply(reply, revision)
         answer, digest = source
         if digest == request.digest:  # The agent's copy is up to date.
-            return AgentReply(reply, revision, digest)
+            return AgentReply(reply, revision, digest=digest)
 
         targets: dict[bytes, list[bytes]] = {}
         if isinstance(lookup, Alias):
             # The copy also needs the addresses to which its CNAME records point.
             targets = await self._upstream.resolve_targets(lookup, sender)
             if not targets:
-                return AgentReply(reply, revision, digest)
+                return AgentReply(reply, revision, digest=digest)
 
+        owner = self._owner_of(answer.services)
         copy = msgspec.msgpack.encode(AnswerCopy(answer, self._replies.recursion, targets))
-        return AgentReply(reply, revision, digest, copy, self._owner_of(answer.services))
+        return AgentReply(reply, revision, digest=digest, copy=copy, owner=owner)
 
-    async def _look_up(self, request: AgentQuery, scope: DnsScope | None) -> Reply:
+    async def _look_up(self, request: AgentQuery, scope: DnsScope | None) -> QueryResult:
         """Return the encoded reply, a name to resolve upstream, or None to ignore the query."""
         lookup = self._replies.reply(request.query, request.over_tcp, scope)
         if not isinstance(lookup, LargeQuery):
             return lookup
 
-        built = asyncio.Queue[Reply]()
+        built = asyncio.Queue[QueryResult]()
         self._large.add(lookup, built.put_nowait)
         return await built.get()
 
@@ -111,7 +113,7 @@ class AgentQueries:
         return await replies.get()
 
     def _source_of(
-        self, reply: bytes, lookup: Reply, request: AgentQuery, scope: DnsScope | None
+        self, reply: bytes, lookup: QueryResult, request: AgentQuery, scope: DnsScope | None
     ) -> tuple[ZoneAnswer, bytes] | None:
         """Return the answer behind a reply and its digest, or None if an agent may not keep it."""
         was_forwarded = isinstance(lookup, Question)

@@ -22,7 +22,7 @@ More orders spread the traffic more evenly across instances but use more memory.
 _RESHUFFLE_EVERY: Final = 8
 """The number of times a cached reply is served before one of its record orders is replaced."""
 _RESHUFFLE_EVERY_IF_COSTLY: Final = 64
-"""The number of times a large cached reply, which is slow to shuffle, is served in between."""
+"""The number of times a reply that is slow to shuffle is served before an order is replaced."""
 MANY: Final = 256
 """The instance count above which an answer is too expensive to rebuild on every change."""
 _SMALL_REPLY_BYTES: Final = 512
@@ -76,9 +76,10 @@ class CachedReply:
         items = answer.items
         self._cumulative_weights: list[float] = []
         """The running total of the weights if the records are sampled, or else an empty list."""
-        if len(items) > MANY and 2 * self._records_that_fit() < len(items):
+        is_sampled = len(items) > MANY and 2 * self._records_that_fit() < len(items)
+        if is_sampled:
             self._cumulative_weights = list(itertools.accumulate(item.weight for item in items))
-        self._is_cheap_to_shuffle = len(items) <= MANY or bool(self._cumulative_weights)
+        self._is_cheap_to_shuffle = len(items) <= MANY or is_sampled
         self._reshuffle_every = (
             _RESHUFFLE_EVERY if self._is_cheap_to_shuffle else _RESHUFFLE_EVERY_IF_COSTLY
         )

@@ -6,6 +6,8 @@ are disabled.
 
 A *member* is a node of the registry's cluster, and a *node* is a member or a machine in the
 catalog. A ``scope`` limits a lookup to what its identity may see, and None means no limit.
+
+The built-in service ``consul`` (``OWN_SERVICE``) lists the members, and is not in the catalog.
 """
 
 from collections.abc import Collection, Mapping
@@ -37,8 +39,9 @@ class CatalogView:
         """Create a view. ``address`` is this node's native API address."""
         self._address = address
         self._reads = reads
+        """The view of this site, for lookups of nodes and addresses, which are always local."""
         self._all_sites = reads.across_sites()
-        """The view that also includes the services of remote sites."""
+        """The view for lookups by service name, which also includes remote sites."""
         self._by_address = InstanceIndex(reads, _address_of)
         self._own_revision = 0
         """A synthetic revision for the built-in ``consul`` service.
@@ -190,6 +193,7 @@ class CatalogView:
         if self._reads.catalog.services.instance_count > INDEXED_MAX:
             self.close()  # Free the index.
             return []
+        # ``find_at_once`` does not wait for the index, so it may miss instances at first.
         usable = filter(is_resolvable, self._by_address.find_at_once(address))
         return list(dict.fromkeys(record.instance.service for record in usable))
 

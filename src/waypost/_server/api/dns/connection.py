@@ -134,6 +134,7 @@ class DnsConnection(asyncio.Protocol):
 
         del data[:at]
         try:
+            # Count the unanswered input toward the client's memory limit.
             self._client_info.hold(UNFINISHED, len(data))
         except Overloaded:
             self.abort()

@@ -21,7 +21,9 @@ def fit(
 ) -> tuple[bytes, bytes]:
     """Encode as much of an answer as fits in a reply of ``limit`` bytes.
 
-    ``items`` are the answer's records in the order to send. ``recursion`` is the RA flag, or 0.
+    ``items`` are the answer's records in the order to send, or only a sample of them if they cannot
+    all fit. ``recursion`` is the RA flag, or 0.
+
     Return the header without the query id, and the bytes that follow the question section.
     """
     opt = write_opt(NOERROR) if question.has_edns else b""

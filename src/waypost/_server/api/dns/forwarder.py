@@ -77,10 +77,11 @@ class Forwarder:
         network. An owner whose names resolve slowly then cannot use up the room of the others.
         """
         network = network_of(sender)
-        account = account_at(network, is_tenant=True)
         if owner:
             tenant = tenant_of(owner).replace("@", "+")  # "@" separates the parts of an account.
             account = f"{tenant}@{network}"
+        else:  # The network is a tenant of its own.
+            account = account_at(network, is_tenant=True)
 
         if not self._waiting.take(account):
             return None

@@ -11,7 +11,7 @@ from contextvars import Context
 from typing import Final
 
 from waypost._server.api.dns.message import SERVFAIL
-from waypost._server.api.dns.replies import Alias, DatedAnswer, LargeQuery, Replies, Reply
+from waypost._server.api.dns.replies import Alias, DatedAnswer, LargeQuery, QueryResult, Replies
 from waypost._server.runtime.chunking import cooperatively, in_slices
 
 log = logging.getLogger("waypost.api.dns")
@@ -23,7 +23,7 @@ BYTES_MAX: Final = 8 << 20
 _QUERY_BYTES: Final = 1_024
 """The approximate memory that a waiting query uses in addition to its message."""
 
-Deliver = Callable[[Reply], None]
+Deliver = Callable[[QueryResult], None]
 
 
 class LargeQueries:
@@ -35,6 +35,7 @@ class LargeQueries:
         self._tasks = tasks
         self._waiting: dict[Hashable, list[tuple[LargeQuery, Deliver]]] = {}
         self._bytes = 0
+        """The memory of the waiting queries, including those that the task is answering."""
 
     def add(self, query: LargeQuery, deliver: Deliver) -> None:
         """Pass a query's reply to ``deliver``. The reply is SERVFAIL if too many queries wait."""
@@ -43,9 +44,10 @@ class LargeQueries:
             deliver(self._failure(query))
             return
 
-        is_task_running = self._bytes > 0
+        is_task_running = self._bytes > 0  # The task ends when it has answered all queries.
         if not is_task_running:
-            # The task must not count toward the account of the first query.
+            # The task works for all clients. With an empty context, the scheduler does not charge
+            # its time to the client whose query happens to start it.
             task = asyncio.create_task(self._answer_all(), context=Context())
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
@@ -61,18 +63,18 @@ class LargeQueries:
             self._bytes -= sum(_size_of(query) for query, _ in queries)
 
     async def _answer_together(self, queries: list[tuple[LargeQuery, Deliver]]) -> None:
-        """Reply to queries that have the same answer, which is looked up at most once."""
+        """QueryResult to queries that have the same answer, which is looked up at most once."""
         answer: DatedAnswer | None = None
         has_looked_up = False
         async for query, deliver in cooperatively(queries):
             reply: bytes | Alias | None = None
             with _logging_errors():
-                reply = self._replies.cached_reply(query)
+                reply = self._replies.cached_large_reply(query)
                 if reply is None and not has_looked_up:
                     has_looked_up = True
-                    answer = await in_slices(self._replies.look_up(query))
+                    answer = await in_slices(self._replies.look_up_large(query))
                 if reply is None and answer is not None:
-                    reply = self._replies.reply_with(query, answer)
+                    reply = self._replies.finish_large_query(query, answer)
 
             with _logging_errors():
                 deliver(reply or self._failure(query))

@@ -162,7 +162,7 @@ class Names:
         """The registry's domains in wire format, for suffix matching."""
         return tuple(map(write_name, self._domains))
 
-    def below(self, labels: Labels) -> int:
+    def count_domain_labels(self, labels: Labels) -> int:
         """Return the number of labels in the registry domain that the name belongs to.
 
         If several domains match, use the longest. Return 0 if the name is outside the registry's
@@ -173,7 +173,7 @@ class Names:
 
     def meaning_of(self, labels: Labels) -> Meaning:
         """Return the kind of lookup that a lowercase name represents."""
-        size = self.below(labels)
+        size = self.count_domain_labels(labels)
         return self._ours(labels[:-size]) if size else _reverse(labels)
 
     def _ours(self, parts: Labels) -> Meaning:
@@ -183,15 +183,7 @@ class Names:
         if parts == (b"ns",):
             return OfServer()
 
-        # The name may end in "SITE" or "SITE.dc". Otherwise, it refers to this site.
-        # ``rest`` is the part of the name before the site.
-        has_dc_label = len(parts) > 1 and parts[-1] == b"dc"
-        rest = list(parts[:-1] if has_dc_label else parts)
-        site = rest.pop()
-        if not self._is_site(site):
-            rest = list(parts)
-            site = self._datacenter
-
+        rest, site = self._split_site(parts)
         match rest:
             # These names have no records, but are the ends of longer names: "service" of
             # "NAME.service", and "NAMESPACE.ns" of "NAME.service.NAMESPACE.ns".
@@ -205,8 +197,19 @@ class Names:
                 return OfNode(b".".join(name).decode("latin-1")) if is_here else Unsupported()
             case [label, b"addr"] if _HEX.fullmatch(label):
                 return OfAddress(bytes.fromhex(label.decode()))
-            case _:
+            case _:  # ``_service`` parses the site itself, so it gets the whole name.
                 return self._service(b".".join(parts).decode(errors="replace"))
+
+    def _split_site(self, parts: Labels) -> tuple[Labels, bytes]:
+        """Return the labels before a final "SITE" or "SITE.dc", and that site.
+
+        A name without such an ending refers to this site.
+        """
+        has_dc_label = len(parts) > 1 and parts[-1] == b"dc"
+        without_dc = parts[:-1] if has_dc_label else parts
+        if self._is_site(without_dc[-1]):
+            return without_dc[:-1], without_dc[-1]
+        return parts, self._datacenter
 
     def _is_site(self, label: bytes) -> bool:
         return label == self._datacenter or label in self._sites

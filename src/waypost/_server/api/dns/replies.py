@@ -13,6 +13,7 @@ import msgspec
 from waypost._server.api.dns.answers import DnsRecord, LargeAnswer, ZoneAnswer, digest_of
 from waypost._server.api.dns.cached_reply import MANY, CachedReply
 from waypost._server.api.dns.encoding import ID_BYTES, TCP_BYTES_MAX, fit
+from waypost._server.api.dns.lookup_log import LookupLog
 from waypost._server.api.dns.message import (
     AAAA,
     NOERROR,
@@ -29,7 +30,6 @@ from waypost._server.api.dns.record_order import put_in_order
 from waypost._server.api.dns.reply_cache import STALE_PER_INSTANCE_S, ReplyCache, Stamp
 from waypost._server.api.dns.zone import Zone
 from waypost._server.api.dns.zone_data import ZoneData
-from waypost._server.registry.auth.needs import NEEDS_MAX
 from waypost._server.registry.namespaces import DnsScope
 from waypost._server.runtime.chunking import Steps
 
@@ -54,8 +54,8 @@ class Alias(msgspec.Struct, frozen=True, gc=False):
         return self.record[_ALIAS_DATA_AT:]
 
 
-Reply = bytes | Question | Alias | None
-"""An encoded reply, a name to resolve upstream, or None if the message should be ignored."""
+QueryResult = bytes | Question | Alias | None
+"""The encoded reply, a name to resolve upstream first, or None if the query should be ignored."""
 
 
 class LargeQuery(msgspec.Struct, frozen=True, gc=False):
@@ -80,7 +80,16 @@ class DatedAnswer(NamedTuple):
 
 
 class Replies:
-    """Builds and caches the DNS replies of one node."""
+    """Builds and caches the DNS replies of one node.
+
+    Every query goes to ``reply``, which usually returns the encoded reply. Otherwise, its result
+    tells the caller what to do:
+
+    - None: ignore the message.
+    - ``Question``: forward the query to an upstream server.
+    - ``Alias``: resolve the target upstream, and then call ``finish_alias``.
+    - ``LargeQuery``: run the steps of ``look_up_large``, and then call ``finish_large_query``.
+    """
 
     def __init__(
         self,
@@ -90,21 +99,13 @@ class Replies:
         now_s: Callable[[], float],
         *,
         forwards: bool = False,
-        on_unknown: Callable[[tuple[str, ...]], None] = lambda _: None,
-        lookups: dict[tuple[str, ...], str] | None = None,
+        lookup_log: LookupLog | None = None,
     ) -> None:
         """Create an empty cache. ``random`` must return numbers in the range [0, 1).
 
         ``forwards`` is True if the node has upstream servers for external names.
-
-        ``on_unknown`` is called if a query finds no registered service. It receives the names of
-        all services that the DNS name can mean.
-
-        ``lookups`` is filled with the services that clients have found. A key has the services that
-        one DNS name can mean, and its value is the client's namespace.
         """
-        self._lookups = {} if lookups is None else lookups
-        self._on_unknown = on_unknown
+        self._lookup_log = lookup_log or LookupLog()
         self._now_s = now_s
         self._zone = zone
         self._own_domains = zone.names.ends
@@ -117,18 +118,13 @@ class Replies:
 
     def reply(
         self, data: bytes, over_tcp: bool = False, scope: DnsScope | None = None
-    ) -> Reply | LargeQuery:
-        """Return the encoded reply to a query, or None if the message should be ignored.
-
-        If the result is a ``Question``, the caller must forward the query upstream. If the result
-        is an ``Alias``, the caller must resolve the alias target and then call ``with_alias``. If
-        the result is a ``LargeQuery``, the caller must call ``look_up`` and ``reply_with``.
-        """
+    ) -> QueryResult | LargeQuery:
+        """Return the encoded reply to a query, or one of the other results listed above."""
         cached = self.cache.find(data, over_tcp, scope)
         if cached is not None:
-            if cached.answer.services not in self._lookups:
-                self._record_lookup(cached.answer, scope)
-            return self._serve(data, cached)
+            if cached.answer.services not in self._lookup_log.found:
+                self._lookup_log.record(cached.answer, scope)
+            return self._encode_cached(data, cached)
 
         question = read_query(data)
         if question is None:
@@ -139,41 +135,12 @@ class Replies:
         answer = self._zone.answer(question, scope)
         if answer is None:  # The name is outside the zone.
             return question
-        self._record_lookup(answer, scope)
+        self._lookup_log.record(answer, scope)
 
         if isinstance(answer, LargeAnswer):
             return LargeQuery(data, question, over_tcp, scope)
         dated = DatedAnswer(answer, self.cache.stamp(answer.services))
         return self._build_reply(data, question, over_tcp, scope, dated)
-
-    def _record_lookup(self, answer: ZoneAnswer | LargeAnswer, scope: DnsScope | None) -> None:
-        """Record that a client has looked up the services of an answer."""
-        is_positive = isinstance(answer, LargeAnswer) or not answer.is_negative
-        # The dict deliberately grows to one entry above the limit. That tells its reader,
-        # ``Needs``, that some lookups may be missing.
-        if is_positive and len(self._lookups) <= NEEDS_MAX:
-            self._lookups[answer.services] = "" if scope is None else scope.namespace
-
-    def look_up(self, query: LargeQuery) -> Steps[DatedAnswer]:
-        """Look up the answer in steps, between which the catalog may change."""
-        answer = self._zone.answer(query.question, query.scope)
-        assert answer is not None, "The name of a service is inside the zone."
-
-        # Take the stamp first, so that a change during the steps makes the answer stale.
-        stamp = self.cache.stamp(answer.services)
-        if isinstance(answer, LargeAnswer):
-            answer = yield from answer.steps
-            yield  # Let the caller pause before it encodes the reply.
-        return DatedAnswer(answer, stamp)
-
-    def cached_reply(self, query: LargeQuery) -> bytes | None:
-        """Return the reply to a query if it has been cached meanwhile."""
-        cached = self.cache.find(query.data, query.over_tcp, query.scope)
-        return None if cached is None else self._serve(query.data, cached)
-
-    def reply_with(self, query: LargeQuery, answer: DatedAnswer) -> bytes | Alias:
-        """Return the reply to a query, given the answer for any query with the same key."""
-        return self._build_reply(query.data, query.question, query.over_tcp, query.scope, answer)
 
     def source_of(
         self, data: bytes, over_tcp: bool, scope: DnsScope | None
@@ -187,24 +154,34 @@ class Replies:
 
     def refuse(self, data: bytes, question: Question, code: int = REFUSED) -> bytes:
         """Return an error reply without records."""
-        return self._render(data, question, ZoneAnswer(code, is_ours=False))
+        return self._encode_uncached(data, question, ZoneAnswer(code, is_ours=False))
 
-    def _serve(self, data: bytes, cached: CachedReply) -> bytes:
-        """Return the cached reply to a query, using the next permutation of its records."""
-        # The query was about a service, but the lookup found no instance to examine.
-        is_unknown_service = cached.answer.services and not cached.answer.considered
-        if is_unknown_service:
-            self._on_unknown(cached.answer.services)
+    # Queries for large services
 
-        cached.served_count += 1
-        if cached.wants_order:
-            cached.add_order(self._random, self.recursion)
-        orders = cached.orders
-        head, tail = orders[cached.served_count % len(orders)]
-        # The id and the question come from this query, which preserves the case of its name.
-        return data[:ID_BYTES] + head + data[QUESTION_AT : cached.question_end] + tail
+    def look_up_large(self, query: LargeQuery) -> Steps[DatedAnswer]:
+        """Look up the answer in steps, between which the catalog may change."""
+        answer = self._zone.answer(query.question, query.scope)
+        assert answer is not None, "The name of a service is inside the zone."
 
-    def with_alias(
+        # Take the stamp first, so that a change during the steps makes the answer stale.
+        stamp = self.cache.stamp(answer.services)
+        if isinstance(answer, LargeAnswer):
+            answer = yield from answer.steps
+            yield  # Let the caller pause before it encodes the reply.
+        return DatedAnswer(answer, stamp)
+
+    def cached_large_reply(self, query: LargeQuery) -> bytes | None:
+        """Return the reply to a query if it has been cached meanwhile."""
+        cached = self.cache.find(query.data, query.over_tcp, query.scope)
+        return None if cached is None else self._encode_cached(query.data, cached)
+
+    def finish_large_query(self, query: LargeQuery, answer: DatedAnswer) -> bytes | Alias:
+        """Return the reply to a query, given the answer for any query with the same key."""
+        return self._build_reply(query.data, query.question, query.over_tcp, query.scope, answer)
+
+    # Queries that need an upstream server
+
+    def finish_alias(
         self,
         data: bytes,
         alias: Alias,
@@ -216,7 +193,9 @@ class Replies:
         """Return a reply with the CNAME followed by the records of its target."""
         items = tuple(map(DnsRecord, (alias.record, *records)))
         answer = ZoneAnswer(NOERROR, items, is_cut=is_cut)
-        return self._render(data, alias.question, answer, over_tcp=over_tcp)
+        return self._encode_uncached(data, alias.question, answer, over_tcp=over_tcp)
+
+    # Encoding
 
     def _build_reply(
         self,
@@ -229,11 +208,12 @@ class Replies:
         """Encode and cache the reply, or return an ``Alias`` if it needs an upstream query."""
         answer = dated.answer
         if not answer.is_ours:  # The answer is REFUSED or SERVFAIL, which is never cached.
-            return self._render(data, question, answer)
+            return self._encode_uncached(data, question, answer)
 
-        # The client wants an address, but the answer has CNAME records. Choose one of them. If its
-        # target is external, the upstream servers can supply the address.
-        if answer.takes_one and self._forwards and question.kind in (A, AAAA):
+        # If the client wants an address but the answer has CNAME records, choose one of them. If
+        # its target is external, the upstream servers can supply the address.
+        has_cname_records = answer.takes_one  # Only CNAME records are limited to one per reply.
+        if has_cname_records and self._forwards and question.kind in (A, AAAA):
             chosen = put_in_order(answer.items, self._random)[0]
             alias = Alias(question, chosen.record, answer)
             if question.wants_recursion and not alias.target.endswith(self._own_domains):
@@ -243,13 +223,29 @@ class Replies:
         stamp = dated.stamp
         cached = CachedReply(data, question, answer, limit, stamp.revision, stamp.service_revisions)
         if answer.considered > MANY:
+            # An answer from many instances is costly to rebuild, so it may be served stale briefly.
             cached.good_until_s = self._now_s() + answer.considered * STALE_PER_INSTANCE_S
         cached.add_order(self._random, self.recursion)
 
         self.cache.store(data, over_tcp, scope, cached, stamp)
-        return self._serve(data, cached)
+        return self._encode_cached(data, cached)
 
-    def _render(
+    def _encode_cached(self, data: bytes, cached: CachedReply) -> bytes:
+        """Return the cached reply to a query, using the next permutation of its records."""
+        # The query was about a service, but the lookup found no instance to examine.
+        is_unknown_service = cached.answer.services and not cached.answer.considered
+        if is_unknown_service:
+            self._lookup_log.on_unknown(cached.answer.services)
+
+        cached.served_count += 1
+        if cached.wants_order:
+            cached.add_order(self._random, self.recursion)
+        orders = cached.orders
+        head, tail = orders[cached.served_count % len(orders)]
+        # The id and the question come from this query, which preserves the case of its name.
+        return data[:ID_BYTES] + head + data[QUESTION_AT : cached.question_end] + tail
+
+    def _encode_uncached(
         self, data: bytes, question: Question, answer: ZoneAnswer, *, over_tcp: bool = False
     ) -> bytes:
         """Encode a reply without shuffling or caching it."""

@@ -22,6 +22,7 @@ from waypost._server.api.dns.forwarder import (
     Forwarder,
 )
 from waypost._server.api.dns.large_queries import LargeQueries
+from waypost._server.api.dns.lookup_log import LookupLog
 from waypost._server.api.dns.message import (
     Question,
 )
@@ -30,8 +31,8 @@ from waypost._server.api.dns.names import read_host
 from waypost._server.api.dns.replies import (
     Alias,
     LargeQuery,
+    QueryResult,
     Replies,
-    Reply,
 )
 from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DnsSettings
@@ -84,8 +85,9 @@ class DnsServer:
             random,
             time.monotonic,
             forwards=forwarder is not None,
-            on_unknown=self._note_unknown,
-            lookups=registry.connection_tracker.clients.dns_lookups,
+            lookup_log=LookupLog(
+                registry.connection_tracker.clients.dns_lookups, self._note_unknown
+            ),
         )
 
         self._scope: DnsScope | None = None
@@ -126,6 +128,7 @@ class DnsServer:
         """Start listening and return the bound host and port."""
         address = await self._bind()
 
+        # Local programs look for the registry on 127.0.0.1, so listen there too if necessary.
         for listener in listen_on_loopback(*address):
             try:
                 self._open_udp(listener.family, listener.getsockname())
@@ -177,7 +180,7 @@ class DnsServer:
             Datagrams(family, address, self._reply, self._finish, self._counts, self._reply_rate)
         )
 
-    def _reply(self, data: bytes, over_tcp: bool = False) -> Reply | LargeQuery:
+    def _reply(self, data: bytes, over_tcp: bool = False) -> QueryResult | LargeQuery:
         return self._replies.reply(data, over_tcp, self._scope)
 
     def _close_datagrams(self) -> None:
@@ -236,7 +239,7 @@ class DnsServer:
             self._finish(data, reply, connection.peer, connection.send, over_tcp=True)
             return
 
-        def deliver(built: Reply) -> None:
+        def deliver(built: QueryResult) -> None:
             connection.release()
             self._finish(data, built, connection.peer, connection.send, over_tcp=True)
 
@@ -247,7 +250,7 @@ class DnsServer:
     def _finish(
         self,
         data: bytes,
-        reply: Reply | LargeQuery,
+        reply: QueryResult | LargeQuery,
         sender: Address,
         send: Send,
         *,
@@ -260,15 +263,20 @@ class DnsServer:
             self._large.add(
                 reply, lambda built: self._finish(data, built, sender, send, over_tcp=over_tcp)
             )
-        elif reply is not None:
+        elif reply is not None:  # A ``Question`` or an ``Alias`` needs an upstream server.
             self._upstream.answer(data, reply, sender[0], send, over_tcp=over_tcp)
         else:
             self._counts.ignored += 1
 
     def _owner_of(self, services: tuple[str, ...]) -> str:
-        """Return the owner of the first instance of these services, or "" if it has none."""
+        """Return the identity that registered the first instance of these services, or "".
+
+        Upstream queries for the host names of the instances count toward that identity's limit.
+        """
         catalog = self._registry.node.catalog
         for name in services:
-            for instance_id in catalog.service(name) or ():
-                return catalog.owners.owner_of((name, instance_id))
+            instances = catalog.service(name)
+            if instances:
+                first_id = next(iter(instances))
+                return catalog.owners.owner_of((name, first_id))
         return ""

@@ -55,7 +55,7 @@ class Upstream:
         """Create the client. ``forwarder`` is None if no upstream server is configured.
 
         Each forwarded query is in ``tasks`` while it runs. ``owner_of`` returns the identity that
-        has registered some services, toward whose limit the queries for their targets count.
+        has registered some services. The queries for their targets count toward its limit.
         """
         self._forwarder = forwarder
         self._replies = replies
@@ -82,7 +82,7 @@ class Upstream:
         forwarder = self.forwarder_for(lookup, sender)
         if forwarder is None:
             if isinstance(lookup, Alias):  # Send only the CNAME record.
-                send(self._replies.with_alias(data, lookup, (), over_tcp=over_tcp))
+                send(self._replies.finish_alias(data, lookup, (), over_tcp=over_tcp))
             else:
                 send(self._replies.refuse(data, question, REFUSED))
             return
@@ -128,11 +128,15 @@ class Upstream:
 
         records = read_records(reply, len(query))
         send(
-            self._replies.with_alias(data, alias, records, over_tcp=over_tcp, is_cut=is_cut(reply))
+            self._replies.finish_alias(
+                data, alias, records, over_tcp=over_tcp, is_cut=is_cut(reply)
+            )
         )
 
     async def resolve_targets(self, chosen: Alias, sender: str) -> dict[bytes, list[bytes]]:
         """Resolve a weighted sample of all CNAME records in the answer that ``chosen`` is from.
+
+        An agent stores the result with its copy of the answer, to serve it during an outage.
 
         Return the upstream records of each target, keyed by the encoded CNAME record. Targets that
         cannot be resolved in time are omitted.

@@ -12,6 +12,11 @@ regardless of their age, because stale instances are more useful than no answer.
 A client's ``scope`` is its namespace and its grants, or None if it sees everything. The methods
 that return ``Steps`` are generators, which let the caller pause the work for a large service.
 
+Some fields of a ``ZoneAnswer`` control its later handling. It is authoritative and may be cached
+only if ``is_ours``. A cached answer expires with a change to its ``services``, or with any change
+if ``depends_on_all``. A reply has only one of the records if ``takes_one``. ``considered`` is the
+number of instances that were examined, which shows the cost of rebuilding the answer.
+
 This module does no I/O. ``records`` encodes the records of instances, and ``replies`` turns an
 answer into a message.
 """
@@ -270,17 +275,17 @@ class Zone:
         """Build the answer from the instances that were selected."""
         # An offer is an instance's weight under the routing rule. Compute the offers from these
         # records alone, even if they are a sample, because the client will call no others.
-        candidates = list(map(candidate_of, records))
-        offers = yield from offers_for(rule, candidates)
+        routable = list(map(candidate_of, records))
+        offers = yield from offers_for(rule, routable)
 
         if question.kind == SRV:
-            domain_labels = self.names.below(question.labels)
+            domain_label_count = self.names.count_domain_labels(question.labels)
             items = yield from srv_records(
-                question, domain_labels, records, offers.rounded(candidates), ttl_s
+                question, domain_label_count, records, offers.rounded(routable), ttl_s
             )
             return self._positive(question, items)
 
-        by_address, by_name = yield from shares_by_host(records, candidates, offers)
+        by_address, by_name = yield from shares_by_host(records, routable, offers)
         if by_address:
             return self._positive(question, address_records(question, by_address, ttl_s))
 
@@ -311,11 +316,12 @@ class Zone:
         depends_on_all: bool = False,
     ) -> ZoneAnswer:
         """Return an answer without records. ``code`` is NXDOMAIN, or NOERROR if the name exists."""
-        domain_labels = self.names.below(question.labels)
-        if not domain_labels:  # Reverse lookup names are outside the zone, so omit the SOA record.
+        domain_label_count = self.names.count_domain_labels(question.labels)
+        if not domain_label_count:
+            # Reverse lookup names are outside the zone, so omit the SOA record.
             return ZoneAnswer(code, services=services, depends_on_all=depends_on_all)
 
-        owner = pointer_to(question.offset_of(domain_labels))
+        owner = pointer_to(question.offset_of(domain_label_count))
         return ZoneAnswer(
             code,
             authority=self._soa(owner),

@@ -11,7 +11,7 @@ from tests.support.dns_fakes import DnsApi, answer_texts, code, instance, with_i
 from waypost._protocol.native.agent_wire import AgentQuery
 from waypost._server.api.dns import large_queries, records, zone
 from waypost._server.api.dns.large_queries import LargeQueries
-from waypost._server.api.dns.replies import LargeQuery, Reply
+from waypost._server.api.dns.replies import LargeQuery, QueryResult
 from waypost._server.listeners import DnsListener
 from waypost._server.runtime.chunking import at_once
 
@@ -31,7 +31,7 @@ def large_query(api: DnsApi, name: str = NAME, kind: str = "A") -> LargeQuery:
 
 async def replies_to(api: DnsApi, queries: list[LargeQuery]) -> list[DNSRecord]:
     tasks: set[asyncio.Task[None]] = set()
-    waiting, replies = LargeQueries(api.replies, tasks), list[Reply]()
+    waiting, replies = LargeQueries(api.replies, tasks), list[QueryResult]()
     for query in queries:
         waiting.add(query, replies.append)
     await asyncio.gather(*tasks)
@@ -81,11 +81,11 @@ def test_reply_is_not_reused_after_a_change_during_its_lookup(
 ) -> None:
     api = with_instances(2)
     query = large_query(api)
-    steps = api.replies.look_up(query)
+    steps = api.replies.look_up_large(query)
     next(steps)
 
     change(api)
-    api.replies.reply_with(query, at_once(steps))
+    api.replies.finish_large_query(query, at_once(steps))
 
     assert api.replies.reply(query.data) == query
 
