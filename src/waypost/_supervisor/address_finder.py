@@ -1,29 +1,32 @@
-"""Decides which address of a program ``waypost run`` registers.
+"""Finds the address on which the program of ``waypost run`` listens.
 
-A *hook* is Waypost's code inside the program's server library. It *states* the server's address in
-a message. The user may have put the hook into the program's code, the command may have added it, or
-there may be none. A *scan* lists the listening sockets of all the program's processes.
+There are two sources. A *hook*, which is Waypost's code inside the program's server library,
+*states* the address in a message. Not every program has a hook. A *scan* lists the listening
+sockets of all the program's processes.
 
-A *chosen* port comes from ``--port`` or from the application's file, whose programs always have
-one. It is always the registered port. If the program listens on another one, the chosen port
-belongs to a proxy or a port mapping in front of the program.
+A port may have been *chosen* in advance: with ``--port``, or for a program in an application's
+file, with the key ``port`` or else with ``$PORT``. The instance is then registered with that port.
+The program may still listen on another one, behind a proxy or a port mapping, and this module
+returns the address on which it really listens.
 
-Without a chosen port, the first of these addresses is used:
+If no port is chosen, the address is guessed, in this order:
 
-1. The address from a hook in the program's code.
-2. ``$PORT``, once the program opens it.
-3. The address from a hook that the command has added.
-4. The program's only open port.
+1. The address from a hook that the user has put into the program's code.
+2. The port in an inherited ``$PORT``, once the program opens it.
+3. The address from a hook that ``waypost run`` has added.
+4. The previous address, if the server has restarted there.
+5. The program's only open port.
 """
 
 import asyncio
 from collections.abc import Callable
 from time import monotonic
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from waypost._client.provider.own_host import may_be_local
 from waypost._lifecycle.connections import is_closed
 from waypost._lifecycle.observed import UNIX_ONLY, ObservedServer
+from waypost._lifecycle.observed_worker import Worker
 from waypost._lifecycle.settings import WARN_S
 from waypost._lifecycle.sockets import Listening, preferred
 from waypost._net.host_names import server_names
@@ -48,15 +51,19 @@ _PORT_FIXES: Final[dict[PortSource, str]] = {
 }
 
 
+class Found(NamedTuple):
+    """The address on which the program listens."""
+
+    address: Listening
+    is_hidden: bool = False
+    """Whether the port is open although scans do not find its socket, as with a container."""
+
+
 class AddressFinder:
     """Makes single attempts to find the program's address.
 
     In all methods, ``stated`` is the address from a hook and ``port`` is the chosen port. Either is
-    None if there is none.
-
-    Attributes:
-        is_hidden: Whether the latest result is a port that is open although scans do not find its
-            socket, as with a program in a container.
+    None if there is none. A method that finds no address returns a text that says why.
     """
 
     def __init__(
@@ -69,9 +76,8 @@ class AddressFinder:
         self._server = server
         self._began_s = began_s
         self._has_address = has_address
-        self._was_port_open: bool | None = None
-        """Whether the chosen port accepted connections at its first test, or None before it."""
-        self.is_hidden = False
+        self._was_open_at_first: bool | None = None
+        """Whether a TCP socket served the chosen port at its first test. None before that test."""
 
     @property
     def is_late(self) -> bool:
@@ -80,17 +86,18 @@ class AddressFinder:
 
     async def find(
         self, stated: Listening | None, port: int | None, source: PortSource
-    ) -> Listening | str:
-        """Return the program's address, or a text that says why there is none yet."""
-        self.is_hidden = False
+    ) -> Found | str:
+        """Return the program's address, or the reason why there is none yet."""
         if port:
-            return await self._find_port(stated, port, source)
+            return await self._find_chosen(stated, port, source)
         return await self._guess(stated)
 
-    async def _guess(self, stated: Listening | None) -> Listening | str:
-        """Return the program's address if no port is chosen, or the reason why there is none."""
+    # Without a chosen port
+
+    async def _guess(self, stated: Listening | None) -> Found | str:
+        """Apply the five rules in the module's docstring."""
         if stated is not None and stated.port:
-            return await self._stated_or_port_variable(stated)
+            return Found(await self._stated_or_port_variable(stated))
 
         # A program opens its sockets one by one, so compare two scans.
         before = await self.open_addresses(stated)
@@ -114,7 +121,7 @@ class AddressFinder:
         if candidates:
             best = preferred(candidates)
             if await accepts(best):
-                return best
+                return Found(best)
 
         # A stated address without a port is a Unix socket.
         return UNIX_ONLY if stated else f"{_NO_PORT} {_NO_PORT_FIX}"
@@ -129,77 +136,105 @@ class AddressFinder:
         is_serving = best.port == port and await accepts(best)
         return best if is_serving else stated
 
-    async def _find_port(
+    # With a chosen port
+
+    async def _find_chosen(
         self, stated: Listening | None, port: int, source: PortSource
-    ) -> Listening | str:
-        """Return the address that serves the chosen port, or the reason why there is none.
-
-        The result has another port if the program is behind a proxy or a port mapping. A host is
-        *published* if it is registered but is not an address of this machine, as in a container.
-        """
+    ) -> Found | str:
+        """Return the address of the socket that serves the chosen port, directly or not."""
         if stated is not None and stated.port == port:
-            return stated
+            return Found(stated)
 
+        # Test the port. If the host to register is not this machine, test it on localhost instead.
         host = self._server.settings.get("host", "")
-        is_published = bool(host) and not await _is_here(host)
-        local = Listening("" if is_published else host, port)
-        is_open = await accepts(local)
-        if self._was_port_open is None:
-            # ``accepts`` is also true for a UDP port, but only a TCP port suggests a proxy.
-            self._was_port_open = is_open and not is_closed(local)
+        is_remote_host = bool(host) and not await _is_here(host)
+        chosen = Listening("" if is_remote_host else host, port)
+        is_open = await self._test_chosen(chosen)
 
         addresses = await self.open_addresses(stated)
         scanned = preferred(addresses, port) if addresses else None
+
+        # The program itself listens on the port.
         if scanned is not None and scanned.port == port:
-            is_serving = is_open or await accepts(scanned)
-            return scanned if is_serving else _closed_port_text(local, source, others=set())
+            if is_open or await accepts(scanned):
+                return Found(scanned)
+            return _closed_port_text(chosen, source, others=set())
 
-        # The program does not listen on the chosen port, so a proxy or a mapping must lead to it.
-        # A mapping on another host cannot be tested from here. It needs a port that is known in
-        # advance, so none is assumed for $PORT.
-        may_be_mapped = is_published and source != "$PORT"
-        if not is_open and not may_be_mapped:
-            return _closed_port_text(local, source, others=addresses)
+        # Something else listens on the port, and presumably forwards to the program.
+        if is_open:
+            behind_proxy = await _forwarding_target(stated, scanned)
+            return behind_proxy or self._hidden_socket(port) or _NO_PORT
 
-        # Find the socket behind that proxy or mapping.
-        if stated is not None:
-            return stated
-        if scanned is not None and await accepts(scanned):
-            return scanned
+        # A remote host may map the port to the program, as the host of a container does. That
+        # cannot be tested from here. A mapping needs a fixed port, so none is assumed for $PORT.
+        if is_remote_host and source != "$PORT":
+            return await _forwarding_target(stated, scanned) or _NO_PORT
 
-        if is_open and self._may_have_hidden_socket():
-            self.is_hidden = True
-            return Listening("", port)
-        return _NO_PORT
+        return _closed_port_text(chosen, source, others=addresses)
 
-    def _may_have_hidden_socket(self) -> bool:
-        """Return True if the open port may be the program's, although no scan finds its socket."""
-        # The socket may be hidden from us, as that of a container is. A port that was open from the
-        # beginning more likely belongs to a proxy, whose server is still starting.
-        is_likely_proxy = self._was_port_open and not self.is_late
-        return not is_likely_proxy and not self._server.in_phase("starting")
+    async def _test_chosen(self, chosen: Listening) -> bool:
+        """Return True if the chosen port is open for TCP or UDP, and remember the first test."""
+        is_open = await accepts(chosen)
+        if self._was_open_at_first is None:
+            self._was_open_at_first = is_open and _may_be_tcp(chosen)
+        return is_open
+
+    def _hidden_socket(self, port: int) -> Found | None:
+        """Assume that an open port is the program's own, unless a scan may still find a socket."""
+        # A port that was open from the beginning more likely belongs to a proxy, behind which the
+        # program is still starting.
+        is_likely_proxy = self._was_open_at_first and not self.is_late
+        if is_likely_proxy or self._starting_worker() is not None:
+            return None
+        return Found(Listening("", port), is_hidden=True)
+
+    # In both cases
+
+    def _starting_worker(self) -> Worker | None:
+        """Return a process whose hook has reported that its server is starting, if there is one."""
+        workers = self._server.in_phase("starting")
+        return workers[0] if workers else None
 
     async def open_addresses(self, stated: Listening | None) -> set[Listening]:
         """Return the program's addresses, or only the expected ones while a server is starting."""
         addresses = await program_addresses()
 
-        starting = self._server.in_phase("starting")
-        has_no_address = stated is None and not self._has_address()
-        if has_no_address and starting:
-            expected = {*starting[0].ports, self._server.settings.get("port")}
-            return {address for address in addresses if address.port in expected}
-        return addresses
+        worker = self._starting_worker()
+        has_address = stated is not None or self._has_address()
+        if worker is None or has_address:
+            return addresses
+
+        # The application may open other ports before its server does, such as one for metrics.
+        expected_ports = {*worker.ports, self._server.settings.get("port")}
+        return {address for address in addresses if address.port in expected_ports}
 
     def is_certain(self, current: Listening, stated: Listening | None, port: int | None) -> bool:
         """Return True if no socket that the program opens later can be a better choice."""
         if port:
             return current.port == port
-        if current.port in (PLACEHOLDER_PORT, port_variable()):
+
+        serves_no_port = current.port == PLACEHOLDER_PORT  # For example, a Celery worker
+        if serves_no_port or current.port == port_variable():
             return True
 
-        # A hook that the command has added may belong to a helper, such as a metrics exporter.
-        workers = self._server.selected
-        return current == stated and any(worker.state.is_in_code for worker in workers)
+        # Trust only a hook in the program's code. One that ``waypost run`` has added may belong to
+        # a helper, such as a metrics exporter.
+        server_processes = self._server.selected
+        return current == stated and any(worker.state.is_in_code for worker in server_processes)
+
+
+async def _forwarding_target(stated: Listening | None, scanned: Listening | None) -> Found | None:
+    """Return the program's socket behind a proxy or a port mapping, if it has one yet."""
+    if stated is not None:
+        return Found(stated)
+    if scanned is not None and await accepts(scanned):
+        return Found(scanned)
+    return None
+
+
+def _may_be_tcp(address: Listening) -> bool:
+    """Return False if the kernel reports no listening TCP socket at an address."""
+    return not is_closed(address)
 
 
 async def _is_here(host: str) -> bool:

@@ -7,7 +7,7 @@ import asyncio
 import os
 import re
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import waypost
 from waypost._lifecycle.connections import Connections
@@ -47,6 +47,15 @@ def open_requests(metrics: str) -> float | None:
     return sum(float(value) for value in values)
 
 
+class _Reading(NamedTuple):
+    """The result of one request for the metrics."""
+
+    in_flight: float | None
+    """The number of requests in flight, or None if it could not be read."""
+    status: int | None
+    """The HTTP status, or None if there was no response."""
+
+
 class ModelMetrics:
     """The metrics of a model server.
 
@@ -59,8 +68,6 @@ class ModelMetrics:
         self._url = url
         self._address = address
         self.last_count: float | None = None
-        self._status = 0
-        """The HTTP status of the latest reading, or 0 if it had no response."""
         self._problem = ""
         """The latest problem that was printed."""
 
@@ -68,9 +75,8 @@ class ModelMetrics:
         """Wait while the metrics have status 503, which llama.cpp sends until it has its model."""
         async with _client() as client:
             while True:
-                count = await self._scrape(client, is_starting=True)
-                is_loading = count is None and self._status == 503
-                if not is_loading:
+                reading = await self._scrape(client, is_starting=True)
+                if reading.status != 503:
                     return
                 await asyncio.sleep(SCRAPE_S)
 
@@ -80,7 +86,7 @@ class ModelMetrics:
         async with asyncio.TaskGroup() as tasks, _client() as client:
             tasks.create_task(registry.report_load(lambda: latest))
             while True:
-                count = await self._scrape(client)
+                count, _ = await self._scrape(client)
                 if count is None:
                     # Estimate the load from the server's connections and the previous reading.
                     requests = Connections().requests(self._address()) or ()
@@ -93,30 +99,28 @@ class ModelMetrics:
     async def count(self) -> float | None:
         """Return the number of requests in flight, or None if it cannot be read."""
         async with _client() as client:  # Close the connection, so that it is not counted.
-            return await self._scrape(client)
+            reading = await self._scrape(client)
+            return reading.in_flight
 
-    async def _scrape(
-        self, client: "httpx2.AsyncClient", is_starting: bool = False
-    ) -> float | None:
-        """Return the count from the metrics, or print the problem once and return None."""
+    async def _scrape(self, client: "httpx2.AsyncClient", is_starting: bool = False) -> _Reading:
+        """Read the metrics, and print any problem. During the start, print only a status 503."""
         import httpx2
 
-        self._status = 0
         url = self._full_url()
         try:
             response = await client.get(url)
         except (httpx2.HTTPError, httpx2.InvalidURL) as error:
-            self._warn_once(f"Cannot read the load from {url} ({error!r}).", is_starting)
-            return None
+            if not is_starting:
+                self._warn_once(f"Cannot read the load from {url} ({error!r}).")
+            return _Reading(in_flight=None, status=None)
 
-        self._status = response.status_code
+        status = response.status_code
         count = open_requests(response.text) if response.is_success else None
-        if count is None:
-            self._warn_once(_response_problem(url, self._status, is_starting), is_starting)
-            return None
-
-        self.last_count = count
-        return count
+        if count is not None:
+            self.last_count = count
+        elif status == 503 or not is_starting:
+            self._warn_once(_response_problem(url, status, is_starting))
+        return _Reading(count, status)
 
     def _full_url(self) -> str:
         """Return the URL of the metrics, with the server's address in front of a mere path."""
@@ -126,10 +130,8 @@ class ModelMetrics:
         address = self._address()
         return f"http://{join_host_port(address.host or 'localhost', address.port)}{self._url}"
 
-    def _warn_once(self, problem: str, is_starting: bool) -> None:
-        """Print a new problem. During the start, print only that the model is loading."""
-        is_relevant = self._status == 503 or not is_starting
-        if is_relevant and problem != self._problem:
+    def _warn_once(self, problem: str) -> None:
+        if problem != self._problem:
             warn(problem)
             self._problem = problem
 

@@ -65,7 +65,8 @@ async def route_to(program: Listening, local: str, towards_registry: str) -> Loc
     """Return the route from an inbound proxy at ``local``, or None if the program is unreachable.
 
     A program may trust connections from loopback. A proxy that remote callers can reach therefore
-    connects from ``local``, or else from another address of this machine that is not loopback.
+    connects from ``local``, or else from another address of this machine that is not loopback. The
+    first such address to try is ``towards_registry``, from which this machine reaches the registry.
 
     Raises:
         Invalid: Remote callers could reach the program only from a loopback address.
@@ -87,9 +88,13 @@ async def route_to(program: Listening, local: str, towards_registry: str) -> Loc
     hosts += await _other_hosts(program, loopback)
     own_hosts = (towards_registry, *own_addresses())
     other_sources = [host for host in own_hosts if not is_loopback(host)]
+    return await _route_from_any(local, other_sources, hosts, port, loopback)
 
-    # The error below needs a route from loopback both before and after the other sources have
-    # failed. Otherwise, a program that starts or stops between the attempts could cause it.
+
+async def _route_from_any(
+    local: str, other_sources: list[str], hosts: list[str], port: int, loopback: str
+) -> LocalRoute | None:
+    """Return a route from ``local`` or another source. Raise ``Invalid`` if only loopback works."""
     loopback_route = await find_route([_ANY_SOURCE], hosts, port)
     route = await find_route([local, *other_sources], hosts, port)
     if route is not None:
@@ -99,6 +104,8 @@ async def route_to(program: Listening, local: str, towards_registry: str) -> Loc
             )
         return route
 
+    # Loopback must work both before and after the failed attempt. Otherwise, that attempt may have
+    # failed only because the program was starting or stopping.
     if loopback_route is not None and await find_route([_ANY_SOURCE], hosts, port):
         raise Invalid(
             f"The inbound proxy at {local} can reach the program at "

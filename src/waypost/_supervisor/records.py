@@ -269,6 +269,8 @@ class Recorder:
         request = wire.encode(wire.Inspect("programs", self._run.service))
         body = wire.decode_bytes(await connection.request(wire.INSPECT, request))
 
+        # The list is empty until 'waypost apply' has declared the program. The registry would
+        # refuse the record until then, so the result is False.
         for program in msgspec.json.decode(body, type=ProgramList).programs:
             running_ids = [run.id for run in program.runs if run.state == "running"]
             has_room = program.running < REPLICAS_MAX

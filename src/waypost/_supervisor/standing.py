@@ -45,7 +45,10 @@ START_WAIT_S: Final = 5.0
 CONNECT_S: Final = 2.0
 """How long a node may take to accept a connection. TCP repeats its attempt once in that time."""
 RESPONSE_S: Final = 3.0
-"""How long a handshake or a response may take. After that, TCP retransmits too rarely."""
+"""How long a handshake or a response may take.
+
+After that time, TCP retransmits so rarely that a new connection is faster than waiting.
+"""
 RETRY_S: Final = 0.5
 """The pause before an unreachable or stale node is asked again. Such an attempt is cheap."""
 REFUSED_S: Final = 2.0
@@ -103,7 +106,10 @@ class _Inquiry:
             task.cancel()
 
     async def wait(self, timeout_s: float) -> None:
-        """Wait until any node says "stop", or a fresh node says "go", or the time is over."""
+        """Wait until any node says "stop", or a fresh node says "go", or the time is over.
+
+        Afterwards, the inquiry no longer needs a fresh node, and asks the nodes less often.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._decided.wait()

@@ -46,8 +46,9 @@ def fork_supervisor(
 ) -> socket.socket:
     """Fork a supervisor that starts the program, and return a socket connected to the supervisor.
 
-    Call this function while the process has only one thread. All of its signals then stay blocked,
-    until it is able to pass them on. The supervisor closes the ``unused`` sockets.
+    Call this function while the process has only one thread. It returns with all signals blocked,
+    and the caller must unblock them once it has handlers that forward them. The supervisor closes
+    the ``unused`` sockets.
     """
     ours, theirs = socket.socketpair()
 
@@ -65,7 +66,10 @@ def fork_supervisor(
 
 
 def check_in_child(check: Callable[[], bool]) -> bool:
-    """Run a check in a forked process, so that its threads do not remain for ``fork_supervisor``.
+    """Run a function that decides whether the program may start, in a forked process.
+
+    The function may start threads, for example to ask the registry. They end with that process, so
+    this one still has only one thread, as ``fork_supervisor`` requires.
 
     Return False if the check does, or at once if a stop signal arrives. A check that crashes does
     not prevent the program's start.
