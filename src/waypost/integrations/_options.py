@@ -25,8 +25,8 @@ class ServeOptions(TypedDict, total=False):
         registry: The address or connection string of the registry. Defaults to ``$WAYPOST``.
         drain: How long a stop waits for the requests in flight, in seconds. Defaults to 25, and to
             7 for a response that is streaming.
-        linger: How long to keep serving after the drain, in seconds. Defaults to 0.5. The last
-            usable instance of a service skips the wait for consumers and this default.
+        linger: How long to keep serving after the drain, in seconds. Defaults to 0.5, or to 0 for
+            the last usable instance of a service, which does not wait for consumers either.
         ready_port: A port on which to report readiness over HTTP. Defaults to
             ``$WAYPOST_READY_PORT``, or else to none.
         host: The address that consumers connect to. Defaults to ``$WAYPOST_INSTANCE_HOST``, then to
@@ -76,8 +76,8 @@ class HookOptions(ServeOptions, total=False):
 
     Attributes:
         port: The port to register. Defaults to the port that the server listens on. It may belong
-            to a proxy or a port mapping. Without ``waypost run``, a server that has no patch needs
-            this option.
+            to a proxy or a port mapping. Without ``waypost run``, this option is needed for a
+            server whose address Waypost cannot detect.
     """
 
     port: int
@@ -91,7 +91,7 @@ def conceal_registry(options: ServeOptions) -> None:
 
 def validate_hook_options(options: HookOptions) -> None:
     """Raise an error for a wrong option now, because a hook's thread could only log it."""
-    check_options(options, HookOptions.__annotations__)
+    reject_unknown_options(options, HookOptions.__annotations__)
 
     details: dict[str, Any] = {key: value for key, value in options.items() if value is not None}
     details.pop("registry", None)
@@ -110,7 +110,7 @@ def validate_hook_options(options: HookOptions) -> None:
         raise Invalid(REASONS["circular"], field="checks")
 
 
-def checked_options(name: str, options: HookOptions) -> dict[str, Any]:
+def effective_options(name: str, options: HookOptions) -> dict[str, Any]:
     """Validate a hook's options, and add those of ``waypost.instrument`` that it does not set."""
     validate_service(name)
     validate_hook_options(options)
@@ -121,7 +121,7 @@ def checked_options(name: str, options: HookOptions) -> dict[str, Any]:
     return given(options)
 
 
-def check_options(options: Iterable[str], known: Collection[str]) -> None:
+def reject_unknown_options(options: Iterable[str], known: Collection[str]) -> None:
     """Raise ``TypeError`` for an unknown keyword argument, as Python does for a plain function."""
     for name in options:
         if name not in known:

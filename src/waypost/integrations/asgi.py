@@ -14,7 +14,7 @@ from waypost._lifecycle.hook import hooks_in
 from waypost._lifecycle.lifespan import follow_lifespan
 from waypost._lifecycle.measured_apps import AppWrapper, is_callable_with
 from waypost._lifecycle.measured_asgi import MeasuredAsgi
-from waypost.integrations._options import HookOptions, check_options, conceal_registry
+from waypost.integrations._options import HookOptions, conceal_registry, reject_unknown_options
 from waypost.integrations._servers.other import AppHook, declare
 
 __all__ = ["HookOptions", "registered"]
@@ -43,7 +43,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         TypeError: ``app`` is not an ASGI application, or an option is unknown.
     """
     conceal_registry(options)
-    check_options(options, HookOptions.__annotations__)
+    reject_unknown_options(options, HookOptions.__annotations__)
     if not is_callable_with(app, "scope", "receive", "send"):
         raise TypeError(
             f"{app!r} is not an ASGI application. Pass the application itself instead of its "

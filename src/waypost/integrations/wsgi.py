@@ -11,7 +11,7 @@ from typing import Any, TypeVar, Unpack, cast
 from waypost._lifecycle.hook import hooks_in
 from waypost._lifecycle.measured_apps import is_callable_with
 from waypost._lifecycle.measured_wsgi import MeasuredWsgi
-from waypost.integrations._options import HookOptions, check_options, conceal_registry
+from waypost.integrations._options import HookOptions, conceal_registry, reject_unknown_options
 from waypost.integrations._servers.other import declare
 
 __all__ = ["HookOptions", "registered"]
@@ -42,7 +42,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         TypeError: ``app`` is not a WSGI application, or an option is unknown.
     """
     conceal_registry(options)
-    check_options(options, HookOptions.__annotations__)
+    reject_unknown_options(options, HookOptions.__annotations__)
     if inspect.iscoroutinefunction(app) or inspect.iscoroutinefunction(type(app).__call__):
         raise TypeError(f"{app!r} is not a WSGI application. Use waypost.asgi.registered.")
     if not is_callable_with(app, "environ", "start_response"):

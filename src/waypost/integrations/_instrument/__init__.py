@@ -16,8 +16,8 @@ from waypost.integrations._servers import patch_servers
 if TYPE_CHECKING:
     from waypost.integrations._options import HookOptions
 
-_names: list[str] = []
-"""The service names of all calls so far. Only the first one takes effect."""
+_name: str | None = None
+"""The first service name that was passed. A later call cannot change it."""
 _options: dict[str, Any] = {}
 """The options of all calls so far. The patches read them when a server starts."""
 
@@ -56,7 +56,7 @@ def instrument(name: str | None = None, **options: "Unpack[HookOptions]") -> Non
         from waypost._lifecycle.observer import stop_signal
 
         stop_signal.prepare()  # The server may run on another thread.
-        install_on_import("multiprocessing.process", "_instrument.spawned_workers", _names[0])
+        install_on_import("multiprocessing.process", "_instrument.spawned_workers", _name)
 
 
 def _reject_server_options(keys: KeysView[str]) -> None:
@@ -68,14 +68,14 @@ def _reject_server_options(keys: KeysView[str]) -> None:
 
 def install_patches(name: str | None, options: dict[str, Any]) -> None:
     """Install the patches for valid arguments of ``instrument``."""
-    # Only the version may change, because a gunicorn reload runs the configuration file again.
-    if "version" in options:
-        _options["version"] = options["version"]
+    global _name  # noqa: PLW0603
 
     ignored: list[str] = []
     for key, value in options.items():
-        first_value = _options.setdefault(key, value)
-        if first_value != value:
+        # Only the version may change, because a gunicorn reload runs the configuration file again.
+        if key not in _options or key == "version":
+            _options[key] = value
+        elif _options[key] != value:
             ignored.append(key)
 
     registry = _options.setdefault("registry", None)
@@ -83,9 +83,10 @@ def install_patches(name: str | None, options: dict[str, Any]) -> None:
         install_on_import(library, patch, registry)
 
     if name is not None:
-        _names.append(name)
-        automatic[_names[0]] = _options  # The server patches add a hook for this name.
-        if name != _names[0]:
+        if _name is None:
+            _name = name
+        automatic[_name] = _options  # The server patches add a hook for this name.
+        if name != _name:
             ignored.append("name")
         patch_servers()
 

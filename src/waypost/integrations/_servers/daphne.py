@@ -5,7 +5,7 @@ from typing import Any
 
 from waypost._lifecycle.measured_asgi import MeasuredAsgi
 from waypost._lifecycle.sockets import Listening
-from waypost.integrations._servers.hooking import Observed, wrap
+from waypost.integrations._servers.hooking import ObservedRun, wrap
 
 
 def install(module: Any) -> None:
@@ -20,7 +20,7 @@ def install(module: Any) -> None:
             addresses.append(Listening.at(port.socket.getsockname(), is_tls))
             plain_listen_success(port)
 
-        with closing(Observed("daphne", server.application, MeasuredAsgi)) as observed:
+        with closing(ObservedRun("daphne", server.application, MeasuredAsgi)) as observed:
             server.application = observed.app
             server.listen_success = record_address  # daphne calls it for each port that it opens.
             # Report the addresses as soon as the event loop runs.

@@ -9,7 +9,7 @@ from types import FrameType
 from typing import Any
 
 from waypost._lifecycle.measured_wsgi import MeasuredWsgi
-from waypost.integrations._servers.hooking import Observed, addresses_of, wrap
+from waypost.integrations._servers.hooking import ObservedRun, addresses_of, wrap
 
 
 def install(module: Any) -> None:
@@ -29,7 +29,7 @@ def _serve(framework: str, field: str, wrapped: Any, server: Any, args: Any, kwa
     library = f"{framework}'s development server"
     app = getattr(server, field)
     addresses = addresses_of([server.socket], getattr(server, "ssl_context", None))
-    with closing(Observed(library, app, MeasuredWsgi, addresses)) as observed:
+    with closing(ObservedRun(library, app, MeasuredWsgi, addresses)) as observed:
         setattr(server, field, observed.app)
         observed.serve(addresses, is_async=False)
         return wrapped(*args, **kwargs)

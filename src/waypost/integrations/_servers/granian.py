@@ -23,7 +23,7 @@ from waypost._lifecycle.measured_wsgi import MeasuredWsgi
 from waypost._lifecycle.observer import CallSoon
 from waypost._lifecycle.sockets import Listening
 from waypost.integrations._servers.hooking import (
-    Observed,
+    ObservedRun,
     announced,
     name_of_socket,
     running_loop,
@@ -45,11 +45,16 @@ _OLD_FACTORIES: Final = ("LifespanProtocol", "_asgi_call_wrap", "_wsgi_call_wrap
 
 
 def install(module: Any) -> None:
+    """Patch one of granian's modules. This runs for each of them when it is imported."""
     if module.__name__ == "granian.server.common":
         wrap(module, "AbstractServer.serve", _serve)
 
     names = set(dir(module))
-    factories = _FACTORIES.get(module.__name__) or names.intersection(_OLD_FACTORIES)
+    if module.__name__ in _FACTORIES:  # granian 3
+        factories = list(_FACTORIES[module.__name__])
+    else:  # granian 2
+        factories = list(names.intersection(_OLD_FACTORIES))
+
     for name in factories:
         wrap(module, name, partial(_call_factory, name))
     for name in names & {"ASGIWorker", "WSGIWorker"}:
@@ -68,7 +73,7 @@ class _Application:
     """The observed application of a worker, and the event loop that runs it."""
 
     def __init__(self, app: Any, *, is_wsgi: bool) -> None:
-        self.observed = Observed("granian", app, MeasuredWsgi if is_wsgi else MeasuredAsgi)
+        self.observed = ObservedRun("granian", app, MeasuredWsgi if is_wsgi else MeasuredAsgi)
         self.loop: CallSoon | None = None
         self._key = id(app)
         Finalize(None, self.observed.close, exitpriority=0)  # A forked worker skips ``atexit``.
@@ -138,5 +143,5 @@ def _socket_address(argument: Any) -> Any:
 
     specification, holder = argument
     if holder is None:
-        return specification.__getstate__()
+        return specification.__getstate__()  # Its state for pickling is (host, port, ...).
     return name_of_socket(holder.get_fd())

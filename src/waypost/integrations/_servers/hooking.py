@@ -1,9 +1,8 @@
-"""The steps that the patches of all servers share.
+"""The steps that Waypost's patches of all servers share.
 
-A *hook* holds the settings with which an application is registered. It is either written in the
-application's code (see ``declared``), or added to any server for a name in ``automatic``. An
-``Observer`` follows one run of a server for one hook. The *owner* of an instance is the process
-that registers it. For the services in ``parent_owners``, that is a parent such as ``waypost run``.
+A *hook* holds the settings with which an application is registered (see ``hook_choice``). For each
+hook, an ``Observer`` reports the server's address and requests to the process that registers the
+instance. For the services in ``parent_owners``, that is a parent process such as ``waypost run``.
 """
 
 import _socket
@@ -17,14 +16,13 @@ from functools import partial, wraps
 from typing import Any, Final, cast
 
 from waypost._lifecycle.channel import parent_owners
-from waypost._lifecycle.hook import Hook, hooks_in
+from waypost._lifecycle.hook import Hook
 from waypost._lifecycle.messages import State
-from waypost._lifecycle.observer import CallSoon, Link, Observer, leave_all, observers
+from waypost._lifecycle.observer import CallSoon, Link, Observer, leave_all
 from waypost._lifecycle.settings import InstanceSettings, hook_key
 from waypost._lifecycle.sockets import Listening
 from waypost._os.safe_logging import never_raises
-from waypost.errors import WaypostError
-from waypost.integrations._patches import automatic, warn
+from waypost.integrations._servers.hook_choice import choose_hooks
 
 _TEST_CLIENTS: Final = (
     "aiohttp.test_utils",
@@ -38,8 +36,6 @@ _TEST_CLIENTS: Final = (
     "starlette.testclient",
 )
 """Modules that start an application for a test, in some cases on a real port."""
-declared: Final[list[Hook]] = []
-"""The hooks in code of this process's HTTP applications."""
 
 
 def wrap(owner: Any, path: str, wrapper: Callable[..., Any]) -> None:
@@ -66,7 +62,7 @@ def wrap(owner: Any, path: str, wrapper: Callable[..., Any]) -> None:
     setattr(owner, name, wraps(original, updated=())(replacement))
 
 
-class Observed:
+class ObservedRun:
     """One run of a server, with an observer for each hook of its application.
 
     Attributes:
@@ -88,25 +84,11 @@ class Observed:
             add_hook: Returns an application with one more hook.
             addresses: The addresses that the server is configured with, if they are known.
         """
-        self.app = app
+        self.app, hooks = choose_hooks(library, app, add_hook)
+
         self.observers = list[Observer]()
-
-        hooks = _hooks_in_code(app)
-        for name in automatic:
-            if hook_key(name) in hooks:
-                continue
-            hook = _automatic_hook(name, library)
-            if hook is not None:
-                self.app = add_hook(self.app, hook)
-                hooks[hook_key(name)] = hook
-
-        # A hook in code stops looking for a server by itself once it is told that it has one.
-        for declared_hook in declared:
-            if hook_key(declared_hook.name) in hooks:
-                declared_hook.on_served()
-
         if not is_called_by_test_client():
-            self.observers = [Observer(hook, library, addresses) for hook in hooks.values()]
+            self.observers = [Observer(hook, library, addresses) for hook in hooks]
 
     @never_raises
     def serve(self, addresses: Sequence[Listening], *, is_async: bool = True) -> None:
@@ -124,39 +106,6 @@ class Observed:
     def close(self) -> None:
         for observer in self.observers:
             observer.close()
-
-
-def _hooks_in_code(app: Any) -> dict[str, Hook]:
-    """Return the hooks that an application already has, by the ``hook_key`` of their names."""
-    hooks = hooks_in(app) if declared or automatic else []
-    # The order is reversed so that the first of several hooks with one name wins.
-    return {hook_key(hook.name): hook for hook in reversed(hooks)}
-
-
-def _automatic_hook(name: str, library: str) -> Hook | None:
-    """Return a new hook, unless the name belongs to another server of this process."""
-    service = hook_key(name)
-    options = automatic[name]
-    in_code = [hook for hook in declared if hook_key(hook.name) == service]
-
-    # A process may run several servers. If the owner is a parent, or the option ``port`` is set,
-    # each server gets a hook, and the owner chooses among them. Otherwise, only one may have it.
-    if service not in parent_owners and "port" not in options:
-        if in_code:  # The user has put the hook on another application.
-            return None
-        if any(hook_key(observer.hook.name) == service for observer in observers):
-            warn(
-                f"{name} is registered for the server that started first, and not for {library}. "
-                "Select a server with port=."
-            )
-            return None
-
-    try:
-        options_in_code = in_code[-1].settings.options if in_code else {}
-        return Hook(name, options | options_in_code, is_in_code=False)
-    except WaypostError as error:
-        warn(f"{name} runs under {library}, but gets no hook. {error}")
-        return None
 
 
 @contextmanager
@@ -182,12 +131,18 @@ def announced(library: str, addresses: Sequence[Listening]) -> Generator[None]:
 
 def running_loop() -> CallSoon | None:
     """Return the function with which other threads reach the running asyncio or Trio loop."""
-    # A library that has not been imported cannot be running. Both raise outside of their loops.
-    asyncio = sys.modules.get("asyncio")
-    if asyncio:
-        with suppress(RuntimeError):
-            return cast("CallSoon", asyncio.get_running_loop().call_soon_threadsafe)
+    return _running_asyncio() or _running_trio()
 
+
+def _running_asyncio() -> CallSoon | None:
+    asyncio = sys.modules.get("asyncio")  # A library that has not been imported cannot be running.
+    if asyncio:
+        with suppress(RuntimeError):  # No loop runs in this thread.
+            return cast("CallSoon", asyncio.get_running_loop().call_soon_threadsafe)
+    return None
+
+
+def _running_trio() -> CallSoon | None:
     trio = sys.modules.get("trio.lowlevel")
     if trio:
         with suppress(RuntimeError):
@@ -204,7 +159,7 @@ async def leave_async(leaving: Iterable[Observer], *, drain: bool) -> None:
     if not owning:
         return
 
-    is_trio = getattr(running_loop(), "__name__", "") == "run_sync_soon"
+    is_trio = _running_asyncio() is None and _running_trio() is not None
     if is_trio:
         in_thread = sys.modules["trio"].to_thread.run_sync
     else:
@@ -218,6 +173,7 @@ def addresses_of(sockets: Iterable[Any], is_tls: object = False) -> list[Listeni
 
 def name_of_socket(descriptor: int) -> Any:
     """Return the address of a socket that belongs to C or Rust code."""
+    # gevent may have patched ``socket``, but it does not patch the C module ``_socket``.
     with closing(_socket.socket(fileno=_socket.dup(descriptor))) as copy:
         return copy.getsockname()
 

@@ -19,11 +19,11 @@ from typing import Any, Final, NamedTuple
 from waypost._lifecycle.measured_asgi import MeasuredAsgi
 from waypost._lifecycle.measured_wsgi import MeasuredWsgi
 from waypost._lifecycle.sockets import Listening
-from waypost.integrations._servers.hooking import Observed, addresses_of, announced, wrap
+from waypost.integrations._servers.hooking import ObservedRun, addresses_of, announced, wrap
 
 
 class _Server(NamedTuple):
-    observed: Observed
+    observed: ObservedRun
     addresses: list[Listening]
     """The addresses of the sockets, or an empty list until they have been created."""
 
@@ -72,7 +72,7 @@ async def _serve(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
     app_wrapper, config = args
     is_wsgi = isinstance(app_wrapper, import_module("hypercorn.app_wrappers").WSGIWrapper)
     add_hook = MeasuredWsgi if is_wsgi else MeasuredAsgi
-    observed = Observed("hypercorn", app_wrapper.app, add_hook, _configured(config))
+    observed = ObservedRun("hypercorn", app_wrapper.app, add_hook, _configured(config))
 
     trigger: Any = kwargs.get("shutdown_trigger")
     wait_for_parent = import_module("hypercorn.utils").check_multiprocess_shutdown_event

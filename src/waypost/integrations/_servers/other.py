@@ -23,11 +23,11 @@ from waypost._lifecycle.settings import WARN_S, given, hook_key, read_variables
 from waypost._lifecycle.sockets import Listening, listeners_of, own_listener
 from waypost._os.forks import running_uwsgi
 from waypost._os.threads import Flag, start_thread
-from waypost.integrations._options import HookOptions, checked_options
+from waypost.integrations._options import HookOptions, effective_options
 from waypost.integrations._patches import warn
 from waypost.integrations._servers import patch_servers
+from waypost.integrations._servers.hook_choice import declared_hooks
 from waypost.integrations._servers.hooking import (
-    declared,
     is_called_by_test_client,
     leave_async,
     running_loop,
@@ -46,9 +46,9 @@ def declare(name: str, options: HookOptions) -> "AppHook":
 
     An application factory may run many times, so an identical hook of this process is reused.
     """
-    set_options = given(checked_options(name, options))
+    set_options = given(effective_options(name, options))
     arguments = (name, set_options, read_variables())
-    for hook in declared:
+    for hook in declared_hooks:
         if isinstance(hook, AppHook) and hook.arguments == arguments and hook.pid == os.getpid():
             return hook
     return AppHook(name, set_options)
@@ -73,7 +73,7 @@ class AppHook(Hook):
         self._observer: Observer | None = None
         self._has_server = Flag()
         self._is_patched = False
-        declared.append(self)
+        declared_hooks.append(self)
 
         uwsgi = running_uwsgi()
         if uwsgi:

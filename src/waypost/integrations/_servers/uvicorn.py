@@ -4,7 +4,7 @@ from typing import Any
 
 from waypost._lifecycle.measured_asgi import MeasuredAsgi
 from waypost._lifecycle.sockets import Listening
-from waypost.integrations._servers.hooking import Observed, addresses_of, announced, wrap
+from waypost.integrations._servers.hooking import ObservedRun, addresses_of, announced, wrap
 
 
 def install(module: Any) -> None:
@@ -27,7 +27,7 @@ def _run(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
 async def _startup(wrapped: Any, server: Any, args: Any, kwargs: Any) -> None:
     config = server.config
     addresses = addresses_of(kwargs.get("sockets") or ()) or _configured(config.__dict__)
-    observed = Observed("uvicorn", config.loaded_app, MeasuredAsgi, addresses)
+    observed = ObservedRun("uvicorn", config.loaded_app, MeasuredAsgi, addresses)
     server._waypost = observed
     config.loaded_app = observed.app
 

@@ -4,7 +4,7 @@ from contextlib import closing
 from typing import Any
 
 from waypost._lifecycle.measured_wsgi import MeasuredWsgi
-from waypost.integrations._servers.hooking import Observed, addresses_of, wrap
+from waypost.integrations._servers.hooking import ObservedRun, addresses_of, wrap
 
 
 def install(module: Any) -> None:
@@ -14,7 +14,7 @@ def install(module: Any) -> None:
         addresses = addresses_of(listener.socket for listener in listeners)
         app = listeners[0].application
 
-        with closing(Observed("waitress", app, MeasuredWsgi, addresses)) as observed:
+        with closing(ObservedRun("waitress", app, MeasuredWsgi, addresses)) as observed:
             for listener in listeners:
                 listener.application = observed.app
             observed.serve(addresses, is_async=False)

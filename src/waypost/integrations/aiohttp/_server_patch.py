@@ -17,7 +17,7 @@ from waypost._lifecycle.target_check import (
 from waypost._lifecycle.websocket_close import measure_close
 from waypost._protocol.calls.call_target import MISDIRECTED, TARGET_HEADER
 from waypost._protocol.reports.statuses import EXCEPTION, status_of_http
-from waypost.integrations._servers.hooking import Observed, addresses_of, wrap
+from waypost.integrations._servers.hooking import ObservedRun, addresses_of, wrap
 
 
 def install(module: Any) -> None:
@@ -28,7 +28,7 @@ def install(module: Any) -> None:
 
 
 class _Runner(NamedTuple):
-    observed: Observed
+    observed: ObservedRun
     addresses: list[Listening]
     """The addresses of the runner's sites that have started so far."""
 
@@ -44,8 +44,8 @@ async def _setup(wrapped: Any, runner: Any, args: Any, kwargs: Any) -> None:
         if not app.frozen:
             measure(app, hook)
 
-    # ``Observed`` searches the middlewares for existing hooks. ``add_hook`` changes ``app`` itself.
-    observed = Observed("aiohttp", tuple(app.middlewares), add_hook)
+    # ``ObservedRun`` searches the middlewares for hooks. ``add_hook`` changes ``app`` itself.
+    observed = ObservedRun("aiohttp", tuple(app.middlewares), add_hook)
     try:
         await wrapped(*args, **kwargs)
     except BaseException:

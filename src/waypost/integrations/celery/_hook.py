@@ -3,7 +3,7 @@
 from typing import TypeVar, Unpack
 
 from waypost._lifecycle.hook import Hook
-from waypost.integrations._options import HookOptions, checked_options, conceal_registry
+from waypost.integrations._options import HookOptions, conceal_registry, effective_options
 from waypost.integrations.celery._server_patch import add_hook
 
 _App = TypeVar("_App")
@@ -31,5 +31,5 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         TypeError: An option is unknown.
     """
     conceal_registry(options)
-    add_hook(app, Hook(name, checked_options(name, options)))
+    add_hook(app, Hook(name, effective_options(name, options)))
     return app

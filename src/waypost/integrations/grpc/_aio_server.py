@@ -8,7 +8,7 @@ import grpc
 
 from waypost._lifecycle.hook import Hook
 from waypost._os import signals
-from waypost.integrations._options import ServeOptions, checked_options, conceal_registry
+from waypost.integrations._options import ServeOptions, conceal_registry, effective_options
 from waypost.integrations.grpc._call_meter import CallMeter
 from waypost.integrations.grpc._rejecter import Rejecter
 from waypost.integrations.grpc._server_setup import STOP_GRACE_S, add_hook, observe
@@ -43,7 +43,7 @@ async def serve(
         TypeError: An option is unknown.
     """
     conceal_registry(options)
-    hook = Hook(name, checked_options(name, {**options, "port": port}))
+    hook = Hook(name, effective_options(name, {**options, "port": port}))
     add_hook(server, hook, load, is_async=True)
 
     loop = asyncio.get_running_loop()

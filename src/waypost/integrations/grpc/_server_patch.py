@@ -7,7 +7,7 @@ from importlib import import_module
 from typing import Any
 
 from waypost.integrations._patches import automatic
-from waypost.integrations._servers.hooking import Observed, running_loop, wrap
+from waypost.integrations._servers.hooking import ObservedRun, running_loop, wrap
 
 
 def install(_module: Any) -> None:
@@ -40,7 +40,7 @@ def _starting(server: Any, *, is_async: bool) -> Generator[None]:
 
     from waypost.integrations.grpc._server_setup import add_hook, address_of
 
-    observed = Observed("grpcio", server, partial(add_hook, is_async=is_async))
+    observed = ObservedRun("grpcio", server, partial(add_hook, is_async=is_async))
     server._waypost = observed
     yield
 

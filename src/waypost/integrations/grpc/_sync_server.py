@@ -10,7 +10,7 @@ import grpc
 
 from waypost._lifecycle.hook import Hook
 from waypost._os import signals
-from waypost.integrations._options import ServeOptions, checked_options, conceal_registry
+from waypost.integrations._options import ServeOptions, conceal_registry, effective_options
 from waypost.integrations.grpc._call_meter import CallMeter
 from waypost.integrations.grpc._rejecter import Rejecter
 from waypost.integrations.grpc._server_setup import STOP_GRACE_S, add_hook, observe
@@ -51,7 +51,7 @@ def serve(
     if inspect.iscoroutinefunction(server.start):
         raise TypeError("This server uses asyncio. Use 'await waypost.grpc.aio.serve(...)'.")
 
-    hook = Hook(name, checked_options(name, {**options, "port": port}))
+    hook = Hook(name, effective_options(name, {**options, "port": port}))
     add_hook(server, hook, load, is_async=False)
 
     received_signals: list[int] = []

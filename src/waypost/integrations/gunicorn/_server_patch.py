@@ -29,7 +29,7 @@ from waypost._lifecycle.sockets import Listening
 from waypost._lifecycle.stop_signal import StopSignal
 from waypost._os.threads import start_thread
 from waypost.integrations._patches import automatic
-from waypost.integrations._servers.hooking import Observed, addresses_of, announced, wrap
+from waypost.integrations._servers.hooking import ObservedRun, addresses_of, announced, wrap
 
 _announcement: Final = ExitStack()
 """Holds the current announcement of the server's addresses to ``waypost run``."""
@@ -137,16 +137,16 @@ def _init_worker(user_hook: Any, worker: Any) -> None:
 
     addresses = addresses_of(worker.sockets, worker.cfg.is_ssl)
     if hasattr(worker, "asgi"):
-        observed = Observed("gunicorn", worker.asgi, MeasuredAsgi, addresses)
+        observed = ObservedRun("gunicorn", worker.asgi, MeasuredAsgi, addresses)
         on_started = partial(observed.serve, addresses)
         worker.asgi = follow_lifespan(observed.app, on_started, observed.leave)
         if getattr(worker.cfg, "asgi_lifespan", "") == "off":
             worker.loop.call_soon(on_started)
     elif is_callable_with(worker.wsgi, "environ", "start_response"):
-        observed = Observed("gunicorn", worker.wsgi, MeasuredWsgi, addresses)
+        observed = ObservedRun("gunicorn", worker.wsgi, MeasuredWsgi, addresses)
         worker.wsgi = observed.app
         observed.serve(addresses)
     else:
         # Some workers accept other objects, such as a Tornado application. Leave these unwrapped.
-        observed = Observed("gunicorn", worker.wsgi, lambda app, _hook: app, addresses)
+        observed = ObservedRun("gunicorn", worker.wsgi, lambda app, _hook: app, addresses)
         observed.serve(addresses)

@@ -10,7 +10,7 @@ from urllib3.poolmanager import PoolKey
 
 from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.instance_pools import InstancePools
-from waypost.integrations._options import check_options
+from waypost.integrations._options import reject_unknown_options
 from waypost.integrations.urllib3._connections import InstanceManager
 from waypost.integrations.urllib3._pool import NamedPool
 
@@ -77,7 +77,7 @@ class PoolManager(urllib3.PoolManager):
         # Validate the options now. urllib3 would not report an unknown option until the first
         # request.
         pool_options = [key.removeprefix("key_") for key in PoolKey._fields]
-        check_options(options, ["num_pools", *pool_options])
+        reject_unknown_options(options, ["num_pools", *pool_options])
 
         super().__init__(**options)
         self._router = router_of(balancer)
