@@ -169,7 +169,7 @@ async def longest_stall_ms(operation: Callable[[], object]) -> float:
     """Run an operation in a thread, and return the longest iteration of this thread's loop."""
     slices = scheduler()
     await asyncio.sleep(0)
-    slices.reset_stalls()
+    slices.stall_meter.reset()
     done = asyncio.ensure_future(asyncio.to_thread(operation))
     while not done.done():
         slices.has_time()  # This makes the scheduler measure, even if the server does not use it.
@@ -178,7 +178,7 @@ async def longest_stall_ms(operation: Callable[[], object]) -> float:
     slices.has_time()
     await asyncio.sleep(0)
     await done
-    return slices.longest_stall_s * 1000
+    return slices.stall_meter.longest_s * 1000
 
 
 async def stalls(

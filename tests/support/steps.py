@@ -15,7 +15,7 @@ from typing import Self
 
 import pytest
 
-from waypost._server.runtime import scheduler
+from waypost._server.runtime import scheduler, stall_meter
 
 STEP_S = 0.25e-6
 """The typical CPU time of a step in a node."""
@@ -63,8 +63,11 @@ def count_steps() -> Iterator[StallMeter]:
         return lambda: start_s + steps * STEP_S
 
     with pytest.MonkeyPatch.context() as patch, StallMeter(lambda: steps) as meter:
-        patch.setattr(scheduler, "thread_time", clock_from(time.thread_time()))
-        patch.setattr(scheduler, "perf_counter", clock_from(time.perf_counter()))
+        cpu_clock = clock_from(time.thread_time())
+        wall_clock = clock_from(time.perf_counter())
+        for module in (scheduler, stall_meter):
+            patch.setattr(module, "thread_time", cpu_clock)
+            patch.setattr(module, "perf_counter", wall_clock)
         sys.setprofile(count)
         try:
             yield meter

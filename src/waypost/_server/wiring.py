@@ -73,7 +73,7 @@ def build_features(
 
     probes = Probes(dialer, Scripts() if node.settings.runs_scripts else None)
     check_runner = CheckRunner(node, peers, probes, files=registry.files.max)
-    checks = CheckOperations(registry, check_runner, dialer.allowed)
+    checks = CheckOperations(registry, check_runner, dialer.policy)
     reachability = Reachability(dialer)
     # A feature that no other code calls needs no name. Its constructor adds its callbacks.
     SilentPorts(node, reachability)

@@ -398,7 +398,8 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
     asyncio.get_running_loop().set_exception_handler(server.node.problems.handle_loop_error)
     signals.on_signals(signals.STOP, stop)
     tune_gc()
-    scheduler().reset_stalls()  # Loading the data is not a stall, because no client was served.
+    # Loading the data is not a stall, because no client was served.
+    scheduler().stall_meter.reset()
 
     _warn_of_ignored_options(server, is_insecure=is_insecure)
     await _print_ready(server, data_dir)

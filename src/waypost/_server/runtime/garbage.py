@@ -113,7 +113,7 @@ class Collector:
         self._last_full = _FullCollection(
             blocks_left=sys.getallocatedblocks(), cpu_s=0.0, ended_at_s=monotonic()
         )
-        scheduler().on_measured = self._collect_if_due
+        scheduler().stall_meter.on_measured = self._collect_if_due
 
     def _collect_if_due(self, cpu_s: float) -> None:
         """Collect the young generations if it is time. ``cpu_s`` is the thread's CPU time."""

@@ -7,7 +7,7 @@ from importlib import import_module
 from waypost._installation import RestartNeededError
 from waypost.errors import Unavailable
 
-_started = dict[str, bool]()
+_has_ended = dict[str, bool]()
 """Whether each import has ended. ``sys.modules`` also lists a module while it is being imported."""
 
 
@@ -17,7 +17,7 @@ async def import_in_thread(module: str) -> None:
     Raises:
         Unavailable: Another build was installed after the node had started.
     """
-    is_imported = _started.setdefault(module, module in sys.modules)
+    is_imported = _has_ended.setdefault(module, module in sys.modules)
     if is_imported:
         return
 
@@ -27,4 +27,4 @@ async def import_in_thread(module: str) -> None:
         raise Unavailable(
             "Waypost was upgraded after this node had started. Restart the node."
         ) from None
-    _started[module] = True
+    _has_ended[module] = True

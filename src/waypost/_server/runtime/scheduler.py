@@ -1,17 +1,15 @@
 """Limit the time that one iteration of the event loop spends on clients.
 
-All work whose amount depends on clients shares one time budget, so the length of an iteration does
-not grow with the number of requests, waiters or watchers. Such work calls ``Scheduler.has_time``
-between steps, and queues its remaining steps when the budget is spent.
+Work whose amount depends on clients runs in *slices* of ``TIME_SLICE_S``. It calls
+``Scheduler.has_time`` between steps, and queues its remaining steps when the slice has ended. The
+length of an iteration therefore does not grow with the number of requests, waiters or watchers.
 
-The budget is divided into *slices* of ``TIME_SLICE_S``. Each iteration has one slice for the queue
-of each ``Priority``, and one for the work that sockets and timers start. A long queue therefore
-delays only the work in that queue.
+There is one queue for each ``Priority``. In every iteration, each queue gets one slice, so a long
+queue delays only its own work. One more slice is for the new work that sockets and timers start.
 
-Queued work belongs to the *account* of a client, and accounts are grouped into *tenants* (see
-``tenants``). The tenants in a queue take turns of up to one slice, however many connections each of
-them has. The account "" is shared by the node's own work, the clients without limits, and
-*fan-outs*, which deliver one change to many clients.
+Within a queue, groups of clients take turns (see ``FairQueue``). For that purpose, queued work
+names its client's *account*. The account "" is shared by the node's own work, by the clients
+without limits, and by the delivery of one change to many clients.
 
 Consensus messages, disk completions and timers are never queued, so they run in every iteration.
 """
@@ -27,6 +25,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from waypost._server.runtime.problems import report_to_loop
+from waypost._server.runtime.stall_meter import StallMeter
 from waypost._server.tenants import FairQueue
 
 TIME_SLICE_S: Final = 0.002
@@ -37,13 +36,11 @@ heartbeat interval. Slices are measured in CPU time, so a busy machine does not 
 be split.
 """
 _STEPS_MAX: Final = 256
-"""The maximum number of queued callbacks, or of steps of a fan-out, per slice.
+"""The maximum number of queued callbacks, or of steps in ``Scheduler.run``, per slice.
 
 uvloop postpones writing to a socket and closing it, so the slice does not include their cost. This
 many of them take a few milliseconds.
 """
-STALL_WINDOW_S: Final = 60.0
-"""The minimum time for which a stall is reported. It covers the usual scrape intervals."""
 
 Callback = Callable[[], object]
 ACCOUNT: Final = ContextVar("account", default="")
@@ -58,24 +55,28 @@ class Priority(IntEnum):
     INPUT = 1
     """Other requests that have not been started yet, and disconnections."""
     BULK = 2
-    """Fan-outs, woken waiters and long responses."""
+    """The delivery of changes to many clients, woken waiters and long responses."""
 
 
 class Scheduler:
     """The time budget and the queued work of one event loop. Use ``scheduler()`` to get it.
 
-    While there is queued work, ``_iterate`` runs once in every iteration of the event loop, and
-    begins the slices. Otherwise, the scheduler is idle until ``has_time`` begins a slice on demand.
+    An event loop does not announce its iterations, so the scheduler uses ``call_soon`` to have
+    ``_iterate`` called once in the next one. A burst of requests goes like this:
 
-    The scheduler also measures the longest iteration, which it calls a *stall*.
+    1. The scheduler is idle. The first call of ``has_time`` begins a slice and schedules
+       ``_iterate``. When that slice has ended, the remaining requests are queued.
+    2. In each following iteration, ``_iterate`` runs the queues, and schedules itself again.
+    3. When ``_iterate`` finds the queues empty, it does not schedule itself. The scheduler is idle.
     """
 
     def __init__(self) -> None:
+        self.stall_meter = StallMeter()
         self._queues = [FairQueue[Callback]() for _ in Priority]
         self._together: list[Callback] = []
         """The callbacks from ``call_together`` that have not run yet."""
         self._is_scheduled = False
-        """True if ``_iterate`` will run in the next iteration."""
+        """True if ``_iterate`` will run in the next iteration, and False while idle."""
 
         # The current slice
         self._is_spent = False
@@ -88,32 +89,10 @@ class Scheduler:
         Reading the CPU time is a system call, which is too slow to make for every request.
         """
 
-        # The measurement of stalls
-        self._measured_cpu_s: float | None = None
-        """The thread's CPU time at the last measurement, or None before the first one."""
-        self._stall_s = 0.0
-        """The longest iteration in the current window of ``STALL_WINDOW_S``."""
-        self._previous_stall_s = 0.0
-        """The longest iteration in the previous window."""
-        self._window_end_s = 0.0
-        self.on_measured: Callable[[float], None] | None = None
-        """A callback for the thread's CPU time, which runs often while the event loop is busy."""
-
-    @property
-    def longest_stall_s(self) -> float:
-        """An upper bound on the CPU time of any iteration in the last one to two minutes."""
-        return max(self._previous_stall_s, self._stall_s)
-
     @property
     def is_busy(self) -> bool:
         """True if work is queued, so that iterations take several milliseconds."""
         return any(self._queues)
-
-    def reset_stalls(self) -> None:
-        """Forget the stalls that have been measured so far."""
-        self._stall_s = 0.0
-        self._previous_stall_s = 0.0
-        self._measured_cpu_s = thread_time()
 
     def has_time(self) -> bool:
         """Return True if the caller may take another step in this iteration."""
@@ -128,6 +107,7 @@ class Scheduler:
             self._schedule()
             self._begin_slice()
 
+        # The thread may not have had the CPU all the time, so part of the slice may be left.
         left_s = self._until_cpu_s - thread_time()
         self._check_at_s = perf_counter() + left_s
         self._is_spent = left_s <= 0
@@ -152,7 +132,11 @@ class Scheduler:
             self.defer(callback, priority)
 
     def call_together(self, callback: Callback) -> None:
-        """Run a short callback in a batch with others, at the latest in the next iteration."""
+        """Run a short callback in a batch with others, at the latest in the next iteration.
+
+        Connections use this to parse or to write one after another, which makes better use of the
+        processor's caches. The batch is not limited to a slice.
+        """
         if not self._together:
             asyncio.get_running_loop().call_soon(self._run_together, context=Context())
         self._together.append(callback)
@@ -183,8 +167,7 @@ class Scheduler:
 
     def _iterate(self) -> None:
         """Give each queue with work one slice, and then begin the slice of sockets and timers."""
-        self.measure()
-        self._is_scheduled = False
+        self.stall_meter.measure()
         if self.is_busy:
             self._schedule()
             for queue in self._queues:
@@ -195,22 +178,11 @@ class Scheduler:
                     callback()
                     if not self.has_time():
                         break
+        else:
+            self._is_scheduled = False
+
+        # This slice is for the callbacks that the event loop runs after this method has returned.
         self._begin_slice()
-
-    def measure(self) -> None:
-        """Record the CPU time since the last call, which includes at least one whole iteration."""
-        now_s = perf_counter()
-        cpu_s = thread_time()
-        if now_s > self._window_end_s:
-            self._previous_stall_s = self._stall_s
-            self._stall_s = 0.0
-            self._window_end_s = now_s + STALL_WINDOW_S
-
-        if self._measured_cpu_s is not None:
-            self._stall_s = max(self._stall_s, cpu_s - self._measured_cpu_s)
-        self._measured_cpu_s = cpu_s
-        if self.on_measured is not None:
-            self.on_measured(cpu_s)
 
 
 _schedulers: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, Scheduler]()
@@ -229,18 +201,20 @@ def scheduler() -> Scheduler:
 class Wakeup(asyncio.Future[None]):
     """A future whose task resumes within a slice after ``wake`` is called or it is canceled.
 
-    Ordinary futures that complete together resume all of their tasks in the same iteration. This
-    future instead keeps the callback that the awaiting task passes to ``add_done_callback``, and
-    calls it from the scheduler's queue.
+    A task that awaits a future passes a callback to ``add_done_callback``, and resumes when that
+    callback is called. Ordinary futures leave the call to the event loop, so a thousand futures
+    that complete together resume a thousand tasks in one iteration. This future keeps the callback,
+    and calls it from the scheduler's queue.
 
-    Exactly one task must await a ``Wakeup``, and it must do so before the loop iterates.
+    Exactly one task must await a ``Wakeup``, and it must do so before the loop iterates. The future
+    could otherwise be done already, and the task would continue outside of the queue's slice.
     """
 
     __slots__ = ("_account", "_is_queued", "_priority", "_resume", "_scheduler")
 
-    def __init__(self, slices: Scheduler, priority: Priority = Priority.BULK) -> None:
+    def __init__(self, scheduler: Scheduler, priority: Priority = Priority.BULK) -> None:
         super().__init__()
-        self._scheduler = slices
+        self._scheduler = scheduler
         self._priority = priority
         self._account = ACCOUNT.get()
         self._is_queued = False

@@ -13,14 +13,19 @@ log = logging.getLogger("waypost.server")
 TICK_S: Final = 0.25
 """The interval of the periodic work, which is short enough for a person not to notice it."""
 STALL_S: Final = 0.5
-"""How long the event loop may be blocked before that counts as a stall.
+"""The longest gap between two ticks or lease checks that does not count as a stall.
 
-The node cannot receive renewals during a stall, so all leases are extended after the stall.
+The node cannot receive renewals during a stall, so all leases are extended after the stall. A stall
+is *long* if the gap exceeds this limit even without the normal sleep of ``TICK_S``. Only long
+stalls are counted and logged.
 """
 
 
 class Ticker:
-    """Calls ``tick`` periodically, and ``check_leases`` on request. They must not raise."""
+    """Calls ``tick`` periodically, and ``check_leases`` on request. They must not raise.
+
+    The timer is ``Wakeups``, which may run a callback up to ``EARLY_S`` early to save a wake-up.
+    """
 
     def __init__(
         self,
@@ -39,6 +44,7 @@ class Ticker:
         """The time of the last tick or lease check."""
         self.scheduler = scheduler()
         self.stalls = 0
+        """The number of long stalls so far."""
 
     def start(self) -> None:
         """Schedule the first tick."""
@@ -55,11 +61,16 @@ class Ticker:
     def check_leases_after(self, delay_s: float) -> None:
         """Request a lease check, which runs no earlier than after ``delay_s``.
 
-        Only the earliest request is kept, so each check must request the next one. A delay of two
-        ticks or more is ignored.
+        Only the earliest request is kept. The node therefore repeats its request for the next due
+        lease after every check, and on every tick.
         """
-        if self._is_running and delay_s < 2 * TICK_S:
-            self._wakeups.call_by(self._loop.time() + delay_s + EARLY_S, self._on_lease_due)
+        will_be_requested_again = delay_s >= 2 * TICK_S  # A tick comes well before that time.
+        if not self._is_running or will_be_requested_again:
+            return
+
+        # A check that ran early would find nothing due, so move the deadline by ``EARLY_S``.
+        deadline_s = self._loop.time() + delay_s + EARLY_S
+        self._wakeups.call_by(deadline_s, self._on_lease_due)
 
     def _on_tick(self) -> None:
         self._wakeups.call_within(TICK_S, self._on_tick)
@@ -71,19 +82,23 @@ class Ticker:
         self._check_leases()
 
     def _notice_stall(self) -> None:
+        """Call ``on_stall`` if too much time has passed since the last tick or lease check."""
         # Use the event loop's clock, because tests may fake the node's clock.
         now_s = self._loop.time()
         gap_s = now_s - self._awake_s
         self._awake_s = now_s
 
-        # A normal gap is up to ``TICK_S`` of sleep, and the stall may have begun at any time in it.
-        # For a long stall, assume the worst and report the whole gap. For a short one, subtract the
-        # sleep. Otherwise, a busy node would extend its leases as fast as time passes.
-        is_long = gap_s - TICK_S > STALL_S
-        if gap_s > STALL_S:
-            stall_s = gap_s if is_long else gap_s - TICK_S
-            self._on_stall(int(stall_s * 1e9))
-        if is_long:
+        if gap_s <= STALL_S:
+            return
+
+        blocked_s = gap_s - TICK_S
+        if blocked_s <= STALL_S:
+            # A short stall. Omit the normal sleep, because a busy node that reported whole gaps
+            # would extend its leases as fast as time passes.
+            self._on_stall(int(blocked_s * 1e9))
+        else:
+            # A long stall. It may have begun at any time during the sleep, so assume the worst.
+            self._on_stall(int(gap_s * 1e9))
             self.stalls += 1
             log.warning(
                 "The event loop stalled for %.1f s. All leases are extended by that time.", gap_s

@@ -84,7 +84,7 @@ class Wakeups:
             # The scheduler needs frequent measurements to detect long iterations. On a follower
             # without clients, it has no work that would trigger them.
             self._measured_s = now_s
-            self._scheduler.measure()
+            self._scheduler.stall_meter.measure()
 
     def _set_timer(self) -> None:
         """Set the timer for the earliest deadline."""
@@ -103,7 +103,7 @@ class Wakeups:
         self._timer = None
         self._next_s = _RUNNING
         until_s = asyncio.get_running_loop().time() + EARLY_S
-        self._scheduler.measure()
+        self._scheduler.stall_meter.measure()
 
         due = [callback for callback, at_s in self._deadlines_s.items() if at_s <= until_s]
         for callback in due:

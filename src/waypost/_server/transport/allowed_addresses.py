@@ -123,11 +123,16 @@ class AllowedAddresses:
         parsed = read_address(address)
         if parsed is None or _is_never_allowed(parsed):
             return "never"
+
+        listens_only_on_loopback = not self._own_host
         if self._networks is None:
-            return "registrant" if self._own_host else "always"
+            return "always" if listens_only_on_loopback else "registrant"
+        if not self._networks:  # --check-allow none
+            return "never"
+
         if any(parsed in network for network in self._networks):
             return "always"
-        return "registrant" if self._own_host and self._networks else "never"
+        return "never" if listens_only_on_loopback else "registrant"
 
 
 @name_cache(65_536)

@@ -1,28 +1,21 @@
 """Connect to registered addresses for health checks, reachability tests and webhooks.
 
-A host name is resolved once, its addresses are checked against ``allowed_addresses``, and the
-connection uses one of the checked addresses. This prevents DNS rebinding attacks. The owner of a
-name can change its addresses at any time, so even an admin's check does not follow an arbitrary
-name to this node's loopback interface.
+Clients choose these addresses, so the dialer protects against two kinds of abuse:
 
-The number of connections per address is limited, so that many checks with the same target cannot
-flood it. Loopback is exempt, because local programs could only flood their own machine. Tenants
-(groups of clients, see ``tenants``) share that limit, so that none can block the checks of another.
-The context variable ``ACCOUNT`` names the client on whose behalf the node connects.
+- Reaching an address that the client could not reach itself. The dialer resolves a host name once,
+  checks each IP address against its policy, and connects only to a checked address. A later change
+  of the DNS record therefore cannot divert the connection.
+- Flooding a target with checks. The number of connections per address is limited, except for
+  loopback addresses. Groups of clients share that limit fairly (see ``SharedLimit``).
 
-``AllowedAddresses.judge`` gives each address one of three *verdicts*:
-
-- "always": The address is allowed.
-- "never": The address is blocked.
-- "registrant": The address is allowed only if it belongs to ``registered_from``, the host that sent
-  the registration. For an admin's registration, ``registered_from`` is ``ANYWHERE``. That value
-  allows the address, unless it is a loopback address behind a name that is not this machine's.
+The parameter ``registered_from`` says who has registered the target. It is the host that sent the
+registration, or ``ANYWHERE`` if an admin sent it, or "" if the sender is unknown.
 """
 
 import asyncio
 import contextlib
 import socket
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Final, TypeVar
 
 from waypost._net.host_names import HostNames, address_family, try_each
@@ -66,11 +59,11 @@ class Dialer:
     """Opens all of a node's connections to registered addresses."""
 
     def __init__(
-        self, allowed: AllowedAddresses | None = None, own_names: Collection[str] = ()
+        self, policy: AllowedAddresses | None = None, own_names: Collection[str] = ()
     ) -> None:
         """``own_names`` are further lowercase names of this machine that do not depend on DNS."""
         self._own_names = own_names
-        self.allowed = allowed or AllowedAddresses()
+        self.policy = policy or AllowedAddresses()
         self._names = HostNames(ttl_s=NAME_TTL_S, forgets_deleted=True, policy=LookupShares())
         self._counted: dict[Address | None, SharedLimit] = {}
         """The number of open or recent connections per address. See ``COUNTED_S``."""
@@ -120,66 +113,62 @@ class Dialer:
     async def allowed_addresses(
         self, host: str, registered_from: str, redirected_by: str = ""
     ) -> list[str]:
-        """Return the addresses that ``dial`` would try, or raise the same errors."""
+        """Return the addresses that ``dial`` would try, or raise the same errors.
+
+        The policy gives each address a verdict: "always" allows it, and "never" blocks it.
+        "registrant" blocks it too, unless the sender of the registration is entitled to it.
+        """
         addresses = await self._names.resolve(host)
-        verdicts = {address: self.allowed.judge(address) for address in addresses}
+        verdicts = {address: self.policy.judge(address) for address in addresses}
 
-        needs_registrant = "registrant" in verdicts.values()
-
-        permitted: set[Address | None] = set()  # The exceptions for the verdict "registrant"
-        if redirected_by:
-            permitted = {read_address(redirected_by)}
-        elif registered_from == ANYWHERE:
-            permitted = self._permitted_for_admin(host, addresses)
-        elif needs_registrant:
-            permitted = await self._permitted_for_registrant(registered_from, addresses)
+        depends_on_sender = "registrant" in verdicts.values()
+        entitled: set[Address | None] = set()
+        if depends_on_sender:
+            entitled = await self._entitled(host, addresses, registered_from, redirected_by)
 
         allowed: list[str] = []
         for address, verdict in verdicts.items():
-            is_permitted = verdict == "registrant" and read_address(address) in permitted
-            if verdict == "always" or is_permitted:
+            is_entitled = verdict == "registrant" and read_address(address) in entitled
+            if verdict == "always" or is_entitled:
                 allowed.append(address)
         if allowed:
             return allowed
 
-        refused = f"Address blocked: this node may not connect to {', '.join(addresses)}"
-        if not needs_registrant:
-            raise NotDialled(f"{refused}. See the --check-allow option of 'waypost serve'.")
-        if {"127.0.0.1", "::1"}.intersection(addresses):
-            # Allowing this address would make the node report the health of its own machine.
-            raise NotDialled(
-                f"{refused}, which is its own loopback interface. Use an address at which other "
-                "machines reach the service, or a TTL check."
-            )
-        raise NotDialled(
-            f"{refused} for {_cause_and_advice(host, registered_from, redirected_by)}, or start "
-            f"the nodes with --check-allow {addresses[0]}."
-        )
+        if depends_on_sender:
+            raise _not_entitled(host, addresses, registered_from, redirected_by)
+        raise NotDialled(f"{_blocked(addresses)}. See the --check-allow option of 'waypost serve'.")
 
-    def _permitted_for_admin(self, host: str, addresses: Iterable[str]) -> set[Address | None]:
-        """Return a host's addresses, without loopback unless the host is this machine's name."""
-        is_here = self.names_this_machine(host)
-        return {
-            read_address(address) for address in addresses if is_here or not is_loopback(address)
-        }
-
-    async def _permitted_for_registrant(
-        self, registered_from: str, addresses: Iterable[str]
+    async def _entitled(
+        self, host: str, addresses: Sequence[str], registered_from: str, redirected_by: str
     ) -> set[Address | None]:
-        """Return the addresses of the registrant's machine.
+        """Return the IP addresses to which the sender of a host name may direct this node."""
+        if redirected_by:  # A server may redirect only to itself.
+            return {read_address(redirected_by)}
+        if registered_from == ANYWHERE:
+            return self._entitled_as_admin(host, addresses)
 
-        If that is this machine, the result includes all of ``addresses`` that are local.
+        # Any other client may use the addresses of its own machine.
+        entitled = await self._addresses_of(registered_from)
+        is_sender_on_this_machine = self.policy.is_own(registered_from)
+        if is_sender_on_this_machine:
+            local_addresses = filter(_is_on_local_interface, addresses)
+            entitled.update(map(read_address, local_addresses))
+        return entitled
+
+    def _entitled_as_admin(self, host: str, addresses: Sequence[str]) -> set[Address | None]:
+        """Return all addresses of a host, except loopback addresses behind a foreign name.
+
+        For example, an admin may check "localhost". If "shop.example.com" resolves to 127.0.0.1,
+        that address is omitted, because the owner of the name has chosen it and not the admin.
         """
-        permitted = await self._addresses_of(registered_from)
-        if self.allowed.is_own(registered_from):
-            own_addresses = filter(_is_of_this_machine, addresses)
-            permitted.update(map(read_address, own_addresses))
-        return permitted
+        if self.names_this_machine(host):
+            return {read_address(address) for address in addresses}
+        return {read_address(address) for address in addresses if not is_loopback(address)}
 
     def names_this_machine(self, host: str) -> bool:
         """Return True if a host refers to this machine regardless of any DNS record."""
         names = "localhost", socket.gethostname().lower(), *self._own_names
-        return is_loopback(host) or host.lower() in names or self.allowed.is_own(host)
+        return is_loopback(host) or host.lower() in names or self.policy.is_own(host)
 
     async def _addresses_of(self, registered_from: str) -> set[Address | None]:
         """Return the IP addresses of the host that sent a registration.
@@ -199,7 +188,7 @@ class Dialer:
 
         # Normalize the address, so that different notations of it share one connection count.
         target = read_address(address)
-        account = ACCOUNT.get()
+        account = ACCOUNT.get()  # The client on whose behalf this node connects
         counted = self._counted.setdefault(target, SharedLimit(CONNECTIONS_PER_ADDRESS_MAX))
         if not counted.has_room(account):
             raise NotDialled(
@@ -223,17 +212,39 @@ class Dialer:
             del self._counted[target]
 
 
-def _cause_and_advice(host: str, registered_from: str, redirected_by: str) -> str:
-    """Return the part of an error that says what led to a blocked address, and how to avoid it."""
+def _blocked(addresses: Sequence[str]) -> str:
+    return f"Address blocked: this node may not connect to {', '.join(addresses)}"
+
+
+def _not_entitled(
+    host: str, addresses: Sequence[str], registered_from: str, redirected_by: str
+) -> NotDialled:
+    """Build the error for addresses that only another sender could have used."""
+    if {"127.0.0.1", "::1"}.intersection(addresses):
+        # Allowing this address would make the node report the health of its own machine.
+        return NotDialled(
+            f"{_blocked(addresses)}, which is its own loopback interface. Use an address at which "
+            "other machines reach the service, or a TTL check."
+        )
+
     if redirected_by:
-        return f"a redirect from {redirected_by}. Point the check at that address"
-    if registered_from == ANYWHERE:
-        return f"the name {host}. Point the check at that address"
-    return f"a registration from {registered_from or 'an unknown host'}. Register from that address"
+        cause = f"a redirect from {redirected_by}"
+        advice = "Point the check at that address"
+    elif registered_from == ANYWHERE:
+        cause = f"the name {host}"
+        advice = "Point the check at that address"
+    else:
+        cause = f"a registration from {registered_from or 'an unknown host'}"
+        advice = "Register from that address"
+
+    return NotDialled(
+        f"{_blocked(addresses)} for {cause}. {advice}, or start the nodes with --check-allow "
+        f"{addresses[0]}."
+    )
 
 
-def _is_of_this_machine(address: str) -> bool:
-    """Return True if the address belongs to this machine.
+def _is_on_local_interface(address: str) -> bool:
+    """Return True if an IP address belongs to one of this machine's network interfaces.
 
     For a local destination, the kernel uses the destination as the source address. The function
     therefore connects a UDP socket and compares the two addresses.

@@ -17,7 +17,7 @@ _HANDSHAKES_AT_ONCE: Final = 4
 A pause lasts at least two event loop iterations, which can take longer than a handshake on a busy
 node. Pausing after every handshake would therefore be too slow.
 """
-_PAUSE_S: Final = 0.001
+_MEASURE_AFTER_S: Final = 0.001
 """How long to wait after starting a batch of handshakes before measuring their CPU time.
 
 The delay gives the handshakes time to run.
@@ -71,7 +71,7 @@ class HandshakeQueue:
             return False
         self._room -= 1
         if not self._room:
-            asyncio.get_running_loop().call_later(_PAUSE_S, self._pause)
+            asyncio.get_running_loop().call_later(_MEASURE_AFTER_S, self._schedule_resume)
         return True
 
     async def wait(self, lane: Hashable, has_left: Callable[[], bool] = lambda: False) -> None:
@@ -93,7 +93,7 @@ class HandshakeQueue:
             while waiting and waiting[0].turn.done():
                 waiting.popleft()
 
-    def _pause(self) -> None:
+    def _schedule_resume(self) -> None:
         """Schedule the next batch for when the last one has used only its share of the time."""
         pause_s = self._began_s + self.spent_s / _CPU_SHARE - time.monotonic()
         asyncio.get_running_loop().call_later(max(0.0, pause_s), self._resume)

@@ -5,9 +5,12 @@ process, so no token is needed. The socket serves HTTP, and the CLI can also use
 connection string for the native port.
 
 A node on the default port creates a symlink to its data directory in a per-user directory, so that
-CLI commands can find the socket without configuration. The symlink outlives a killed node, and the
-next node in that directory may have another port or network namespace. A command therefore sends
-the name of the symlink that it has followed, and a node responds only if that symlink is its own.
+CLI commands can find the socket without configuration.
+
+A killed node leaves its symlink behind. A new node may then use the same data directory with
+another port or network namespace, and the old symlink would lead commands to the wrong node. A
+command therefore sends the name of the symlink that it has followed. If that symlink is not the
+node's own, the node closes the connection without a response (see ``http_server.operators``).
 """
 
 import contextlib

@@ -74,7 +74,7 @@ class LinkOwner(Protocol):
     def require_peer(self, nid: int, credentials: PeerCredentials) -> None:
         """Raise ``Invalid`` unless the credentials are acceptable for the node ``nid``."""
 
-    def refused(self, error: Invalid) -> None:
+    def handshake_rejected(self, error: Invalid) -> None:
         """Handle the peer's rejection of the handshake."""
 
     def link_up(self, link: "PeerLink") -> None:
@@ -125,40 +125,44 @@ class PeerLink(asyncio.Protocol):
 
         # Reconnecting
         self._connect_now = asyncio.Event()
+        self._may_have_exited = False
+        """Whether a connection has broken, so that a refusal means that the peer has exited."""
         self._logged_failure = ""
         """The reason for the latest failure to connect, which is not logged again."""
         self.task = self._loop.create_task(self._keep_connected())
 
     async def _keep_connected(self) -> None:
         failures = 0
-        # This flag is set when an established connection breaks. If a later connection attempt is
-        # refused, the peer's process is assumed to have exited.
-        may_have_ended = False
         while True:
             self._connect_now.clear()
-            try:
-                await self._dial()
-            except (OSError, TimeoutError, UnicodeError, ValueError, WaypostError) as error:
-                self._log_failure(str(error) or "Timed out.")
-                if may_have_ended and getattr(error, "errno", 0) == errno.ECONNREFUSED:
-                    may_have_ended = False
-                    self._owner.link_refused(self)
-            else:
-                connected_at = self._loop.time()
-                await self._lost.wait()
-                self.is_up = False
-                may_have_ended = True
-                self._owner.link_down(self)
-                if self._loop.time() - connected_at > STABLE_S:
-                    failures = 0
-                    self._drop()
-                    # Reconnect immediately. If the peer's process has exited, the connection is
-                    # refused, so this node detects the failure quickly.
-                    continue
-
+            was_stable = await self._run_connection()
             self._drop()
-            failures += 1
-            await self._back_off(failures)
+
+            if was_stable:
+                # Reconnect immediately. If the peer's process has exited, the connection is
+                # refused, so this node detects the failure quickly.
+                failures = 0
+            else:
+                failures += 1
+                await self._back_off(failures)
+
+    async def _run_connection(self) -> bool:
+        """Connect, and wait until the connection is lost. Return True if it was stable."""
+        try:
+            await self._dial()
+        except (OSError, TimeoutError, UnicodeError, ValueError, WaypostError) as error:
+            self._log_failure(str(error) or "Timed out.")
+            if self._may_have_exited and getattr(error, "errno", 0) == errno.ECONNREFUSED:
+                self._may_have_exited = False
+                self._owner.link_refused(self)
+            return False
+
+        connected_at = self._loop.time()
+        await self._lost.wait()
+        self.is_up = False
+        self._may_have_exited = True
+        self._owner.link_down(self)
+        return self._loop.time() - connected_at > STABLE_S
 
     async def _back_off(self, failures: int) -> None:
         """Wait before the next attempt to connect. ``connect_now`` ends the wait early."""
@@ -281,7 +285,7 @@ class PeerLink(asyncio.Protocol):
                 elif kind == wire.FAULT:
                     fault = wire.decode_fault(body)
                     error = Invalid(fault.message, field=fault.field)
-                    self._owner.refused(error)
+                    self._owner.handshake_rejected(error)
                     self._welcomed.set_exception(error)
         except (Invalid, ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError):
             self.abort()

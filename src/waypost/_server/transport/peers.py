@@ -317,7 +317,7 @@ class Peers:
         self.require_secret(credentials)
         self._listener.validate_peer(nid, credentials.key)
 
-    def refused(self, error: Invalid) -> None:
+    def handshake_rejected(self, error: Invalid) -> None:
         """Handle a peer's rejection of the handshake.
 
         If the peer reports that this node was removed or has the wrong key, record and log that.

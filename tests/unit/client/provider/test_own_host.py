@@ -131,7 +131,7 @@ async def test_address_behind_nat_is_reported(
         waypost.connect(node.native_address, cache_dir=None) as client,
     ):
         monkeypatch.setattr(
-            node.features.reachability._dialer.allowed, "judge", lambda _: "registrant"
+            node.features.reachability._dialer.policy, "judge", lambda _: "registrant"
         )
         await client.register("orders", port=8000)
 

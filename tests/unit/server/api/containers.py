@@ -22,7 +22,6 @@ BOUNDED = {
     "Consumers._lookups",
     "History._latest_services",
     "History.latest",
-    "InstanceIndex._hints",
     "Losses._losses",
     "NativeServer._sent",
     "Problems._recent",
@@ -32,6 +31,7 @@ BOUNDED = {
     "ServiceProblems.judgments",  # It has a row for each of ``Catalog.crashes``.
     "SoloCore._log",
     "TrafficSummary.sparkline",
+    "_KeysByValue._entries",
 }
 """Tables whose size limit is reached within minutes at one round per second, and their contents."""
 

@@ -17,15 +17,15 @@ MS = 1_000_000
 def test_time_continues_from_the_highest_applied_stamp() -> None:
     time = ClusterTime(highest_applied_ms=5_000, now_ns=99 * MS)
 
-    assert time.stamp(99 * MS) == 5_000
-    assert time.stamp(149 * MS) == 5_050
+    assert time.at(99 * MS) == 5_000
+    assert time.at(149 * MS) == 5_050
 
 
 @given(st.lists(st.integers(0, 10**15)))
 def test_time_never_runs_backward(clock: list[int]) -> None:
     time = ClusterTime(1_000, 0)
 
-    stamps = [time.stamp(now) for now in clock]
+    stamps = [time.at(now) for now in clock]
 
     assert stamps == sorted(stamps)
     assert all(stamp >= 1_000 for stamp in stamps)
@@ -39,7 +39,7 @@ def test_time_is_recorded_hourly_and_after_a_clock_jump() -> None:
 
     def is_due(idle_ms: int, jump_ms: int = 0) -> bool:
         wall_ms[0] = catalog.wall_ms + idle_ms + jump_ms
-        return clock.take_record_due(catalog, idle_ms * MS)
+        return clock.mark_record_if_due(catalog, idle_ms * MS)
 
     assert not is_due(0)
     assert not is_due(100_000, jump_ms=10**9)
@@ -54,13 +54,13 @@ def test_clock_correction_is_recorded_immediately_and_once() -> None:
     catalog.now_ms = catalog.wall_ms = 10**12
     catalog.identities.next_end_ms = 2 * 10**12
     clock = ClusterClock(lambda: wall_ms[0])
-    assert clock.take_record_due(catalog, 0)
-    assert not clock.take_record_due(catalog, MS)
+    assert clock.mark_record_if_due(catalog, 0)
+    assert not clock.mark_record_if_due(catalog, MS)
     catalog.wall_ms = wall_ms[0]
 
     wall_ms[0] = 10**12
 
-    assert clock.take_record_due(catalog, 2 * MS)
+    assert clock.mark_record_if_due(catalog, 2 * MS)
 
 
 @pytest.mark.parametrize(

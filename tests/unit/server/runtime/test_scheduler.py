@@ -105,13 +105,13 @@ def test_turn_lasts_until_the_time_is_up() -> None:
 
 async def test_longest_stall_is_measured_in_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
     slices, cpu_s = scheduler(), 100.0
-    monkeypatch.setattr("waypost._server.runtime.scheduler.thread_time", lambda: cpu_s)
-    slices.reset_stalls()
+    monkeypatch.setattr("waypost._server.runtime.stall_meter.thread_time", lambda: cpu_s)
+    slices.stall_meter.reset()
     for iteration_s in (0.25, 0.5, 0.125):
         cpu_s += iteration_s
         await Wakeup(slices).wake()
 
-    assert slices.longest_stall_s == 0.5
+    assert slices.stall_meter.longest_s == 0.5
 
 
 @pytest.mark.slow

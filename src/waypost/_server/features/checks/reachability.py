@@ -156,7 +156,7 @@ class Reachability:
 
     async def _dial(self, host: str, port: int, seen_as: str, account: str) -> None:
         ACCOUNT.set(account)
-        origin = self._dialer.allowed.registered_from(seen_as)
+        origin = self._dialer.policy.registered_from(seen_as)
         await self._dialer.load_names(host, origin)
         async with self._slots.hold(account), asyncio.timeout(DIAL_TIMEOUT_S):
             await self._dialer.dial(host, origin, lambda address: _connect(address, port))

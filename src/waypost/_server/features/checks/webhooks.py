@@ -26,7 +26,7 @@ class Webhooks:
     def __init__(self, probes: Probes, dialer: Dialer) -> None:
         self._probes = probes
         self._dialer = dialer
-        self.origin_of = dialer.allowed.registered_from
+        self.origin_of = dialer.policy.registered_from
 
     async def validate(self, url: str, origin: str, field: str) -> None:
         """Check that this node could connect to a URL, without connecting.

@@ -77,7 +77,7 @@ def _load_metrics(node: Node, files: Files) -> list[Metric]:
         metric("waypost_log_syncs_total", syncs),
         metric("waypost_log_sync_seconds_total", sync_s),
         metric("waypost_stalls_total", node.ticker.stalls),
-        metric("waypost_longest_stall_seconds", node.ticker.scheduler.longest_stall_s),
+        metric("waypost_longest_stall_seconds", node.ticker.scheduler.stall_meter.longest_s),
         metric("waypost_watch_coalesced_total", node.observers.watches.coalesced),
         metric("waypost_shed_total", shed),
         metric("waypost_files_max", files.max),

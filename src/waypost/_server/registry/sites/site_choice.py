@@ -28,20 +28,24 @@ Weights = Mapping[tuple[str, InstanceId], int]
 """The weights that replace those of instances, by site ("" for the local site) and id."""
 
 # The standings, from best to worst.
-_SHARED: Final = 0  # The rule intends the instance's version to get calls.
-_UNLISTED: Final = 1  # The rule's split does not list the version.
+_VERSION_INTENDED: Final = 0  # The rule intends the instance's version to get calls.
+_VERSION_UNLISTED: Final = 1  # The rule's split does not list the version.
 _LAST_KNOWN: Final = 2  # The standing would be better, but the link to the site is down.
-_EXCLUDED: Final = 3  # The split gives the version a share of 0.
-_REJECTED: Final = 4  # The rule rejects the version.
+_VERSION_EXCLUDED: Final = 3  # The split gives the version a share of 0.
+_VERSION_REJECTED: Final = 4  # The rule rejects the version.
 _UNCONFIRMED: Final = 5  # The instance comes from a backup, and its provider has not returned.
 _UNUSABLE: Final = 6  # The instance's health allows no calls.
 _ABSENT: Final = 7  # The site has no instance.
-_STANDINGS: Final = {UNLISTED: _UNLISTED, EXCLUDED: _EXCLUDED, REJECTED: _REJECTED}
+_STANDING_BY_TIER: Final = {
+    UNLISTED: _VERSION_UNLISTED,
+    EXCLUDED: _VERSION_EXCLUDED,
+    REJECTED: _VERSION_REJECTED,
+}
 
 # The levels of health, from best to worst. The health is unknown while a site's link is down.
 _HEALTHY, _SUSPECT, _UNKNOWN_HEALTH = range(3)
 
-BEST: Final[Rank] = (_SHARED, _HEALTHY)
+BEST: Final[Rank] = (_VERSION_INTENDED, _HEALTHY)
 
 
 def rank_of(records: Iterable[Record], rule: RoutingRule | None, *, is_current: bool) -> Rank:
@@ -62,9 +66,9 @@ def _rank_of_instance(record: Record, rule: RoutingRule | None, *, is_current: b
     if is_unconfirmed(record):
         standing = _UNCONFIRMED
     elif is_intended(rule, version):
-        standing = _SHARED
+        standing = _VERSION_INTENDED
     else:
-        standing = _STANDINGS[tier_of(rule, version)]
+        standing = _STANDING_BY_TIER[tier_of(rule, version)]
 
     if not is_current:
         return max(standing, _LAST_KNOWN), _UNKNOWN_HEALTH
@@ -85,7 +89,10 @@ def weights_across(sites: Iterable[tuple[Sequence[Record], RoutingRule | None]])
         total = sum(record.instance.weight or 1.0 for record in records if offers.serves(record))
         for record in records:
             offer = offers.of(record)
-            if offer.role != "down" or not offer.is_listed:
+            # A failed instance that lookups still show keeps its own weight. Any other instance
+            # gets its part of the calls, which is 0 unless it is serving.
+            keeps_own_weight = offer.role == "down" and offer.is_listed
+            if not keeps_own_weight:
                 exact[record.site, record.instance.id] = offer.fraction * total
 
     # Scale the weights to integers, of which the largest is ``HEAVIEST``.

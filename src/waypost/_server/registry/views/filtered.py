@@ -78,14 +78,14 @@ class FilteredView(ReadView):
             self.catalog.require(service)
         else:
             self._principal.needs.add(LIST)
-            if not self._shows(ALL):
-                reader = _FilteredReader(reader, self._shows)
-        return self._whole.begin_watch(service, reader, since, replace(options, shows=self._shows))
+            if not self._allows(ALL):
+                reader = _FilteredReader(reader, self._allows)
+        return self._whole.begin_watch(service, reader, since, replace(options, shows=self._allows))
 
     def on_checks(self, listener: CheckListener) -> Callable[[], None]:
         def notify(revision: Revision, names: Iterable[ServiceName]) -> None:
             # The empty name stands for a change to a node.
-            listener(revision, [name for name in names if not name or self._shows(name)])
+            listener(revision, [name for name in names if not name or self._allows(name)])
 
         return self._whole.on_checks(notify)
 
@@ -96,8 +96,8 @@ class FilteredView(ReadView):
         return self._filtered(self._whole.across_sites(always))
 
     def is_local(self, name: ServiceName) -> bool:
-        # Treat a service that the principal may not see as unknown, so that the result does not
-        # reveal whether the service exists.
+        # A service that exists at no site counts as local. A hidden service gets the same result,
+        # which therefore does not reveal that the service exists at another site.
         return self._whole.is_local(name) or not self.across_sites().catalog.shows(name)
 
     def locate(self, name: ServiceName) -> Location:
@@ -126,7 +126,7 @@ class FilteredView(ReadView):
         across = self.across_sites()
 
         def notify(names: Collection[ServiceName]) -> None:
-            listener([name for name in names if across._shows(name)])
+            listener([name for name in names if across._allows(name)])
 
         self._whole.on_site_change(notify)
 
@@ -134,12 +134,13 @@ class FilteredView(ReadView):
         self, table: Collection[ServiceName], forget: Callable[[ServiceName], object]
     ) -> None:
         def forget_if_shown(name: ServiceName) -> None:
-            if self._shows(name):
+            if self._allows(name):
                 forget(name)
 
         self._whole.on_removal(table, forget_if_shown)
 
-    def _shows(self, name: ServiceName) -> bool:
+    def _allows(self, name: ServiceName) -> bool:
+        """Test a permission. Unlike ``catalog.shows``, do not record that the client uses it."""
         return self.catalog.allows(name)
 
     def _filtered(self, whole: ReadView) -> "FilteredView":
@@ -210,9 +211,9 @@ class FilteredView(ReadView):
 class _FilteredReader:
     """Wraps a watch reader and drops the events of services that the client may not see."""
 
-    def __init__(self, reader: Reader, shows: Callable[[ServiceName], bool]) -> None:
+    def __init__(self, reader: Reader, allows: Callable[[ServiceName], bool]) -> None:
         self._reader = reader
-        self._shows = shows
+        self._allows = allows
         self.send_bookmark = reader.send_bookmark
 
     @property
@@ -220,13 +221,13 @@ class _FilteredReader:
         return self._reader.is_slow
 
     def send_snapshot(self, revision: int, records: Records) -> None:
-        self._reader.send_snapshot(revision, records.only(self._shows))
+        self._reader.send_snapshot(revision, records.only(self._allows))
 
     def send_changes(self, batch: ChangeBatch) -> None:
         changes = [
-            change for change in batch.changes if self._shows(change.record.instance.service)
+            change for change in batch.changes if self._allows(change.record.instance.service)
         ]
-        rerouted = list(filter(self._shows, batch.rerouted))
+        rerouted = list(filter(self._allows, batch.rerouted))
         if len(changes) == len(batch.changes) and len(rerouted) == len(batch.rerouted):
             # Nothing is hidden. Pass the original batch, whose encoding all its readers share.
             self._reader.send_changes(batch)

@@ -10,6 +10,9 @@ Three of its methods test whether the identity may resolve a service:
 - ``shows`` also records an allowed service in ``Needs``, the permissions that the client has used.
 - ``require`` records the service too, but raises ``Denied`` instead of returning False.
 
+The last two run on every request, so they repeat the first test of ``allows`` to save a call.
+The methods named ``shows_*`` are about nodes and checks instead, and record nothing.
+
 A permission is often tested with ``may`` and a dummy command. For example, an identity may change
 the checks of a service if it may run ``Deregister`` for that service.
 """
@@ -152,20 +155,21 @@ class FilteredCatalog:
         return True
 
     def shows_node(self, name: NodeName) -> bool:
-        """Return True if the identity may see a node.
-
-        A node is visible if one of its instances is. A node without instances is in no namespace,
-        so it is visible to every identity that sees its whole namespace.
-
-        An identity that sees all services without a namespace also sees every registered node.
-        Otherwise, any token could hide a node from it by registering an instance on that node.
-        """
+        """Return True if the identity may see a node."""
         if self._shows_all:
             return True
+
+        # An identity that sees all services without a namespace sees every registered node.
+        # Otherwise, any token could hide a node from it by registering an instance on that node.
         if self._shows_root_namespace and name in self._whole.nodes.entries:
             return True
+
+        # A node is visible if one of its instances is.
         if self.nodes.has_any(name):
             return True
+
+        # A node without instances is in no namespace, so it is visible to every identity that sees
+        # its whole namespace.
         return self._shows_own_namespace and not self._whole.nodes.has_any(name)
 
     def granted_as(self, name: ServiceName) -> tuple[ServiceName, ...]:

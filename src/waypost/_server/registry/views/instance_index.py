@@ -1,10 +1,8 @@
 """Look up instances by a property, such as their host, without scanning the catalog.
 
-The index is built on first use and then updated through a watch. Index entries can be stale, so
-each lookup verifies that the instance still has the property.
-
-The index is the ``Reader`` of its own watch. A *key* is a value of the property. A *place* is the
-service and id of an instance, and a *hint* is an entry that maps a key to a place.
+The index maps each *value* of the property to the *keys* (service and id) of the instances that
+have it. It is built on first use, and a watch on the catalog then adds new and changed instances.
+The watch removes no entries, so each lookup verifies that an instance still has the value.
 """
 
 from collections.abc import Callable, Collection, Hashable, Iterator
@@ -19,7 +17,7 @@ from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import InstanceKey, Record
 
-_Key = TypeVar("_Key", bound=Hashable)
+_Value = TypeVar("_Value", bound=Hashable)
 _SPARE: Final = 1_024
 """The number of extra stale entries that are allowed before the index is rebuilt.
 
@@ -29,89 +27,144 @@ _INDEXED_AT_ONCE: Final = 2_000
 """The number of instances that a synchronous lookup indexes itself, which takes about 10 ms."""
 
 
-class InstanceIndex(Generic[_Key]):
-    """An index of the registry's instances by one property."""
+class _KeysByValue(Generic[_Value]):
+    """A mapping from each value to a set of instance keys.
 
-    is_slow = False
-    """Part of ``Reader``. The index has no buffer that could fill up."""
+    Most values belong to only one instance. Such a key is stored directly, which saves a lot of
+    memory. Several keys are stored in a dict, which serves as an ordered set.
+    """
 
-    def __init__(self, reads: ReadView, keys_of: Callable[[Record], Collection[_Key]]) -> None:
-        """Create an empty index. ``keys_of`` returns the values to index an instance under."""
+    def __init__(self) -> None:
+        self._entries: dict[_Value, InstanceKey | dict[InstanceKey, None]] = {}
+
+    def get(self, value: _Value) -> list[InstanceKey]:
+        entry = self._entries.get(value)
+        if entry is None:
+            return []
+        return list(entry) if isinstance(entry, dict) else [entry]
+
+    def add(self, value: _Value, key: InstanceKey) -> bool:
+        """Add a key under a value. Return True if it was not there already."""
+        entry = self._entries.get(value)
+        if entry is None:
+            self._entries[value] = key
+            return True
+
+        if isinstance(entry, dict):
+            is_new = key not in entry
+            entry[key] = None
+            return is_new
+
+        if entry == key:
+            return False
+        self._entries[value] = {entry: None, key: None}
+        return True
+
+    def discard(self, value: _Value, key: InstanceKey) -> None:
+        entry = self._entries.get(value)
+        if isinstance(entry, dict):
+            entry.pop(key, None)
+            if not entry:
+                del self._entries[value]
+        elif entry == key:
+            del self._entries[value]
+
+
+class InstanceIndex(Generic[_Value]):
+    """An index of the registry's instances by one property.
+
+    A large catalog takes long to index, so a *build* is a generator that indexes one instance per
+    step. All lookups advance the same generator, and no instance is indexed twice. A reset empties
+    the index and replaces the generator.
+    """
+
+    def __init__(self, reads: ReadView, values_of: Callable[[Record], Collection[_Value]]) -> None:
+        """Create an empty index. ``values_of`` returns the values to index an instance under."""
         self._reads = reads
-        self._keys_of = keys_of
-        self._stop: Callable[[], None] | None = None
+        self._values_of = values_of
+        self._stop_watch: Callable[[], None] | None = None
         """Ends the watch, or is None while the index does not watch the catalog."""
+        self._generation = 0
+        """The number of resets. Code that pauses compares it, to notice a reset in the pause."""
         self._reset()
 
     def _reset(self) -> None:
         """Empty the index, and prepare a new build, which the next lookup runs."""
-        self._hints: dict[_Key, InstanceKey | dict[InstanceKey, None]] = {}
-        """A mapping from each property value to the instances that have that value.
-
-        Most values belong to only one instance. Such an instance is stored directly instead of in a
-        nested dict, which saves a lot of memory.
-        """
+        self._generation += 1
+        self._keys: _KeysByValue[_Value] = _KeysByValue()
         self._added = 0
-        """The number of instances indexed since the last rebuild, including removed instances."""
-        self._building = self._build()
-        """The steps of the current build. A build stops when another one has replaced it here."""
-        self._has_begun = False
-        """Whether ``find_at_once`` has started the current build."""
+        """The number of instances indexed since the last reset, including removed instances."""
+        self._build_steps = self._build()
+        self._is_build_scheduled = False
+        """Whether ``find_at_once`` has passed ``_build_steps`` to the scheduler."""
 
-    async def find(self, key: _Key) -> list[Record]:
+    async def find(self, value: _Value) -> list[Record]:
         """Return the instances with a property value, sorted by service and id."""
-        # Finish the build. A reset may start a new build during a pause, which must finish too.
+        # Finish the build. A reset may prepare a new build during a pause, which must finish too.
         while True:
-            building = self._building
-            async for _ in cooperatively(building):
+            generation = self._generation
+            async for _ in cooperatively(self._build_steps):
                 pass
-            if building is self._building:
+            if generation == self._generation:
                 break
 
-        places = await sorted_cooperatively(self._places(key))
-        records = (self._verified(key, place) for place in places)
+        keys = await sorted_cooperatively(self._keys.get(value))
+        records = (self._verified(value, key) for key in keys)
         return [record async for record in cooperatively(records) if record is not None]
 
-    def find_at_once(self, key: _Key) -> list[Record]:
+    def find_at_once(self, value: _Value) -> list[Record]:
         """Return the matching instances synchronously.
 
-        If the index must be built first and the catalog is large, the build continues in later time
-        slices, and the result is incomplete until the build has finished.
+        If the index must be built first and the catalog is large, the build continues in the
+        background, and the result is incomplete until the build has finished.
         """
-        if not self._has_begun:
-            self._has_begun = True
-            for _ in islice(self._building, _INDEXED_AT_ONCE):
+        if not self._is_build_scheduled:
+            self._is_build_scheduled = True
+            for _ in islice(self._build_steps, _INDEXED_AT_ONCE):
                 pass
-            scheduler().run(self._building)
+            scheduler().run(self._build_steps)
 
-        records = (self._verified(key, place) for place in sorted(self._places(key)))
+        records = (self._verified(value, key) for key in sorted(self._keys.get(value)))
         return [record for record in records if record is not None]
-
-    def _places(self, key: _Key) -> list[InstanceKey]:
-        hints = self._hints.get(key, {})
-        return [hints] if isinstance(hints, tuple) else list(hints)
-
-    def _verified(self, key: _Key, place: InstanceKey) -> Record | None:
-        """Return an indexed instance, or remove the entry and return None if it is stale."""
-        record = self._reads.catalog.find(*place)
-        if record is not None and key in self._keys_of(record):
-            return record
-
-        hints = self._hints.get(key)
-        if isinstance(hints, dict):
-            hints.pop(place, None)
-        # Remove the key if this place was its only hint, or if its dict is now empty.
-        is_last = hints in (place, {})
-        if is_last:
-            del self._hints[key]
-        return None
 
     def close(self) -> None:
         """Discard the index and stop watching the catalog. The next lookup rebuilds the index."""
-        if self._stop is not None:
-            self._stop()
-            self._stop = None
+        if self._stop_watch is not None:
+            self._stop_watch()
+            self._stop_watch = None
             self._reset()
+
+    def _verified(self, value: _Value, key: InstanceKey) -> Record | None:
+        """Return an indexed instance, or remove the entry and return None if it is stale."""
+        record = self._reads.catalog.find(*key)
+        if record is not None and value in self._values_of(record):
+            return record
+
+        self._keys.discard(value, key)
+        return None
+
+    def _build(self) -> Iterator[None]:
+        """Start watching all services and index the current instances, yielding after each one."""
+        if self._stop_watch is None:
+            self._stop_watch = self._reads.listen("", self)
+
+        generation = self._generation
+        for name in self._reads.catalog.service_names():
+            for record in self._reads.catalog.records(name):
+                self._add(record)
+                yield
+                if generation != self._generation:  # A reset has replaced this build.
+                    return
+
+    def _add(self, record: Record) -> None:
+        are_new = [self._keys.add(value, key_of(record)) for value in self._values_of(record)]
+        if any(are_new):
+            self._added += 1
+
+    # The ``Reader`` protocol, through which the watch sends the catalog's changes to this index
+
+    is_slow = False
+    """The index has no buffer that could fill up."""
 
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
         self._reset()
@@ -120,40 +173,10 @@ class InstanceIndex(Generic[_Key]):
         for change in batch.changes:
             if change.kind != "down":
                 self._add(change.record)
+
         # Removed instances stay in the index, so start again once most entries are stale.
         if self._added > 2 * self._reads.catalog.services.instance_count + _SPARE:
             self._reset()
 
     def send_bookmark(self, revision: int) -> None:
         """Ignore a bookmark message, which contains only a revision and no changes."""
-
-    def _build(self) -> Iterator[None]:
-        """Start watching all services and index the current instances, yielding after each one."""
-        if self._stop is None:
-            self._stop = self._reads.listen("", self)
-
-        building = self._building
-        for name in self._reads.catalog.service_names():
-            for record in self._reads.catalog.records(name):
-                self._add(record)
-                yield
-                if building is not self._building:
-                    return
-
-    def _add(self, record: Record) -> None:
-        are_new = [self._add_hint(key, key_of(record)) for key in self._keys_of(record)]
-        if any(are_new):
-            self._added += 1
-
-    def _add_hint(self, key: _Key, place: InstanceKey) -> bool:
-        """Add an instance to the index under ``key``. Return True if it was not there already."""
-        known = self._hints.get(key)
-        if known is None:
-            self._hints[key] = place
-        elif known == place or place in known:
-            return False
-        elif isinstance(known, tuple):  # The key had a single place, and now needs a dict.
-            self._hints[key] = {known: None, place: None}
-        else:
-            known[place] = None
-        return True

@@ -332,8 +332,9 @@ class ReadView(ABC):
     def require_sites_for(self, request: Resolve) -> None:
         """Raise ``MissingSites`` if a request cannot be answered without a disconnected site.
 
-        A query that includes unhealthy instances is still answered, because operators need to see
-        them. The exception is a query for any health state of a service that is unknown here.
+        Two kinds of query can raise: one for usable instances, and one for any health state of a
+        service that is unknown here. Other queries are answered from the available data, because
+        operators need to see unhealthy instances.
         """
         service = request.service
         health = request.query.health

@@ -13,15 +13,41 @@ Session leases do not use cluster time, so an outage does not expire them.
 """
 
 from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from waypost._server.catalog.downtime import JUMP_MS, RECORD_EVERY_MS
 from waypost._server.catalog.state import Catalog
+
+_REPEAT_AFTER_MS: Final = JUMP_MS
+"""How long a node waits after recording the time before it does so again, unless its clock jumps.
+
+With etcd as the log, every node records the time. Without this pause, nodes whose wall clocks
+differ would correct each other endlessly.
+"""
+
+
+class _Moment(NamedTuple):
+    """One moment, as the two clocks show it."""
+
+    cluster_ms: int
+    wall_ms: int
+
+    def has_jumped_since(self, earlier: "_Moment") -> bool:
+        """Return True if the wall clock has advanced much more or less than cluster time."""
+        wall_elapsed_ms = self.wall_ms - earlier.wall_ms
+        cluster_elapsed_ms = self.cluster_ms - earlier.cluster_ms
+        return abs(wall_elapsed_ms - cluster_elapsed_ms) > JUMP_MS
+
+
+def _latest_entry(catalog: Catalog) -> _Moment:
+    """Return the moment at which the latest applied log entry was written."""
+    return _Moment(cluster_ms=catalog.now_ms, wall_ms=catalog.wall_ms)
 
 
 class ClusterTime:
     """Advances a cluster time with the monotonic clock.
 
-    Invariant: The result of ``stamp`` never decreases, even if ``now_ns`` decreases.
+    Invariant: The result of ``at`` never decreases, even if ``now_ns`` decreases.
     """
 
     __slots__ = ("_base_ms", "_highest_ms", "_since_ns")
@@ -31,27 +57,26 @@ class ClusterTime:
         self._since_ns = now_ns
         self._highest_ms = highest_applied_ms
 
-    def stamp(self, now_ns: int) -> int:
+    def at(self, now_ns: int) -> int:
         """Convert a time on this process's monotonic clock to cluster time."""
-        stamp = self._base_ms + (now_ns - self._since_ns) // 1_000_000
-        self._highest_ms = max(self._highest_ms, stamp)
+        cluster_ms = self._base_ms + (now_ns - self._since_ns) // 1_000_000
+        self._highest_ms = max(self._highest_ms, cluster_ms)
         return self._highest_ms
 
 
 class ClusterClock:
     """One node's source of cluster time.
 
-    The catalog holds the times of the latest applied entry: ``now_ms`` is its cluster time, and
-    ``wall_ms`` is its wall time. A parameter ``now_ns`` is this process's monotonic time.
+    A parameter ``now_ns`` is this process's monotonic time. ``catalog.now_ms`` is not the current
+    time, but the cluster time of the latest applied entry.
     """
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
-        self._wall_ms = wall_ms
+        self._read_wall_ms = wall_ms
         self._time: ClusterTime | None = None
-        self._recorded_ms = 0
-        """The cluster time at which ``take_record_due`` last returned True."""
-        self._recorded_wall_ms = 0
-        """The wall clock's time at that moment."""
+        """The running time, or None until ``stamp`` or ``follow`` has started it."""
+        self._last_record = _Moment(cluster_ms=0, wall_ms=0)
+        """The moment at which ``mark_record_if_due`` last returned True."""
 
     @property
     def is_running(self) -> bool:
@@ -60,63 +85,65 @@ class ClusterClock:
 
     def read(self, catalog: Catalog, now_ns: int) -> int:
         """Return the cluster time, or an estimate if the clock is not running yet."""
-        if self._time is not None:
-            return self.stamp(catalog, now_ns)
-        if not catalog.wall_ms:  # No entry has recorded a wall time, so the downtime is unknown.
-            return catalog.now_ms or self._wall_ms()
-
-        wall_ms = self._wall_ms()
-        downtime_ms = max(0, wall_ms - catalog.wall_ms)
-        estimate_ms = catalog.now_ms + downtime_ms
-        if catalog.now_ms <= wall_ms:
-            # Do not overtake the wall clock. The latest entry may have been written under a wall
-            # clock that was in the past, and its correction would look like a long downtime.
-            return min(estimate_ms, wall_ms)
-        return estimate_ms
+        if self._time is None:
+            return self._estimate(catalog)
+        return self.stamp(catalog, now_ns)
 
     def stamp(self, catalog: Catalog, now_ns: int) -> int:
         """Return the timestamp for a new entry, and start the clock if it is not running."""
         if self._time is None:
-            self._time = ClusterTime(self.read(catalog, now_ns), now_ns)
-        elif catalog.now_ms > self._time.stamp(now_ns):  # Catch up with the latest entry.
+            self._time = ClusterTime(self._estimate(catalog), now_ns)
+        elif catalog.now_ms > self._time.at(now_ns):  # Catch up with the latest entry.
             self._time = ClusterTime(catalog.now_ms, now_ns)
-        return self._time.stamp(now_ns)
+        return self._time.at(now_ns)
 
     def follow(self, peer_ms: int, now_ns: int) -> None:
         """Adopt the time of a peer whose clock is running, unless this clock is further ahead."""
-        if self._time is None or peer_ms > self._time.stamp(now_ns):
+        if self._time is None or peer_ms > self._time.at(now_ns):
             self._time = ClusterTime(peer_ms, now_ns)
 
-    def take_record_due(self, catalog: Catalog, now_ns: int) -> bool:
-        """Return True if the leader should write an entry now, only to record the time.
+    def _estimate(self, catalog: Catalog) -> int:
+        """Return the cluster time of the latest entry, plus the downtime since that entry."""
+        entry = _latest_entry(catalog)
+        if not entry.wall_ms:  # No entry has recorded a wall time, so the downtime is unknown.
+            return entry.cluster_ms or self._read_wall_ms()
 
-        Such a record is needed if the latest entry is old or the wall clock has jumped, because the
-        downtime of the cluster is measured from the latest entry.
+        current_wall_ms = self._read_wall_ms()
+        downtime_ms = max(0, current_wall_ms - entry.wall_ms)
+        estimate_ms = entry.cluster_ms + downtime_ms
 
-        The clock remembers a True result, and assumes that the caller writes that entry.
+        if entry.cluster_ms > current_wall_ms:
+            # Cluster time is already ahead of the wall clock, which is therefore no upper limit.
+            return estimate_ms
+
+        # Do not overtake the wall clock. For example, the entry was written at 12:00 by a node
+        # whose wall clock showed 9:00. If the corrected clock now shows 12:05, the downtime seems
+        # to be over three hours, and the estimate would be 15:05.
+        return min(estimate_ms, current_wall_ms)
+
+    def mark_record_if_due(self, catalog: Catalog, now_ns: int) -> bool:
+        """Return True if the caller must now write a *record*, an entry that only stores the time.
+
+        Downtime is measured from the latest entry, so a record is due if that entry is old or the
+        wall clock has jumped since. A True result marks the record as written.
         """
-        now_ms = self.stamp(catalog, now_ns)
-        wall_ms = self._wall_ms()
-
-        def has_jumped_since(then_ms: int, then_wall_ms: int) -> bool:
-            """Return True if the wall clock has advanced much more or less than cluster time."""
-            return abs((wall_ms - then_wall_ms) - (now_ms - then_ms)) > JUMP_MS
-
-        # Do not repeat a recent record. With etcd, every node writes records, and nodes whose wall
-        # clocks differ would otherwise correct each other endlessly. A new jump of this node's
-        # clock is still recorded at once, because the cluster may stop at any time.
-        is_recent = now_ms - self._recorded_ms < JUMP_MS
-        if is_recent and not has_jumped_since(self._recorded_ms, self._recorded_wall_ms):
+        now = _Moment(cluster_ms=self.stamp(catalog, now_ns), wall_ms=self._read_wall_ms())
+        if self._has_just_recorded(now):
             return False
 
-        is_entry_old = now_ms - catalog.now_ms >= RECORD_EVERY_MS
-        is_needed = is_entry_old or has_jumped_since(catalog.now_ms, catalog.wall_ms)
-        if not is_needed or not _has_deadlines(catalog):
-            return False
+        entry = _latest_entry(catalog)
+        is_entry_old = now.cluster_ms - entry.cluster_ms >= RECORD_EVERY_MS
+        is_entry_outdated = is_entry_old or now.has_jumped_since(entry)
+        if is_entry_outdated and _has_deadlines(catalog):
+            self._last_record = now
+            return True
+        return False
 
-        self._recorded_ms = now_ms
-        self._recorded_wall_ms = wall_ms
-        return True
+    def _has_just_recorded(self, now: _Moment) -> bool:
+        """Return True if this node's last record is recent, and still matches its wall clock."""
+        # A new jump must be recorded at once, because the cluster may stop at any time.
+        is_recent = now.cluster_ms - self._last_record.cluster_ms < _REPEAT_AFTER_MS
+        return is_recent and not now.has_jumped_since(self._last_record)
 
 
 def _has_deadlines(catalog: Catalog) -> bool:

@@ -20,18 +20,28 @@ class RemoteOwner:
     """Collects the results of a batch of forwarded writes and sends them to the follower.
 
     The leader queues each write with its position in the batch as the request id, so that is what
-    ``completed`` receives. ``_request_id`` is the id that the follower gave to the whole batch.
+    ``completed`` receives. ``_batch_id`` is the id that the follower gave to the whole batch.
     """
 
-    __slots__ = ("_index", "_missing", "_outcomes", "_request_id", "_revisions", "_send", "_src")
+    __slots__ = (
+        "_batch_id",
+        "_has_failed",
+        "_index",
+        "_missing",
+        "_outcomes",
+        "_revisions",
+        "_send",
+        "_src",
+    )
 
-    def __init__(self, send: Send, src: int, request_id: int, parts: int) -> None:
+    def __init__(self, send: Send, src: int, batch_id: int, parts: int) -> None:
         """Expect the results of ``parts`` writes from the follower with the node id ``src``."""
         self._send = send
         self._src = src
-        self._request_id = request_id
+        self._batch_id = batch_id
         self._missing = parts
-        """The number of writes without a result, or a negative number after a failure."""
+        """The number of writes without a result."""
+        self._has_failed = False
         self._outcomes: list[list[Outcome]] = [[]] * parts
         self._revisions = [0] * parts
         self._index = 0
@@ -43,17 +53,17 @@ class RemoteOwner:
         self._revisions[request_id] = revision
         self._index = max(self._index, revision)
         self._missing -= 1
-        if self._missing == 0:
+        if self._missing == 0 and not self._has_failed:
             revisions = self._revisions
             is_one_entry = all(part_revision == self._index for part_revision in revisions)
             done = Forwarded(
-                self._request_id, self._index, self._outcomes, [] if is_one_entry else revisions
+                self._batch_id, self._index, self._outcomes, [] if is_one_entry else revisions
             )
             self._send(self._src, FORWARDED, peer_frames.encode(done))
 
     def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
         """Report the whole batch as failed if any of its writes fails."""
-        if self._missing >= 0:  # The value -1 means that the failure has been reported.
-            self._missing = -1
-            failed = ForwardFailed(self._request_id, error.code, error.message)
+        if not self._has_failed:
+            self._has_failed = True
+            failed = ForwardFailed(self._batch_id, error.code, error.message)
             self._send(self._src, FORWARD_FAILED, peer_frames.encode(failed))

@@ -82,7 +82,7 @@ class RunnerHarness:
         self.dialer = Dialer()
         self.runner = CheckRunner(node, NoPeers(), probe.Probes(self.dialer), slots=(20, 4))
         self.runner._random.seed(0)
-        self.checks = CheckOperations(self.registry, self.runner, self.dialer.allowed)
+        self.checks = CheckOperations(self.registry, self.runner, self.dialer.policy)
         self._targets: list[Target] = []
         self._changed_s = 0.0
         node.observers.on_applied.append(self._record_change)
@@ -475,7 +475,7 @@ async def test_critical_check_is_probed_when_registered_again(harness: RunnerHar
 
 async def test_check_of_a_forbidden_address_is_critical(harness: RunnerHarness) -> None:
     target = await harness.passing_target(interval_ms=1_000)
-    harness.dialer.allowed = AllowedAddresses(own_host="10.0.0.1")
+    harness.dialer.policy = AllowedAddresses(own_host="10.0.0.1")
 
     await harness.put(target.check(interval_ms=1_000, registered_from="127.0.0.7"))
     await harness.wait_for_health("critical")

@@ -40,7 +40,7 @@ class Machines:
         self.registry = NodeRegistry(node)
         dialer = Dialer()
         self.runner = CheckRunner(node, NoPeers(), Probes(dialer))
-        self.checks = CheckOperations(self.registry, self.runner, dialer.allowed)
+        self.checks = CheckOperations(self.registry, self.runner, dialer.policy)
         self.agents = AgentOperations(self.registry, self.checks)
         self.addresses: dict[str, str] = {}
         self.silent: set[str] = set()
