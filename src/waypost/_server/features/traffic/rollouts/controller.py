@@ -62,10 +62,10 @@ class RolloutController:
     ) -> None:
         self._node = node
         self._routing = routing
-        self._checks = ExternalChecks(node, webhooks, self._sync_progress)
+        self._checks = ExternalChecks(node, webhooks, self._refresh_progress)
 
         self._active: dict[ServiceName, Progress] = {}
-        """The progress of each service that has a canary. ``_sync_progress`` maintains it."""
+        """The progress of each service that has a canary. ``_refresh_progress`` maintains it."""
         self._fleets: dict[ServiceName, tuple[Revision | None, Fleet]] = {}
         """The instances of the services that have a rule, each with the service's revision."""
         self._callers: dict[ServiceName, list[str]] = {}
@@ -97,8 +97,8 @@ class RolloutController:
     def status(self, service: ServiceName) -> Steps[RolloutStatus | None]:
         """Return the status of a service's latest rollout, if it has one."""
         fleet = yield from self.fleet_of(service)
-        if (progress := self._sync_progress(service)) is not None:
-            progress.see(fleet)
+        if (progress := self._refresh_progress(service)) is not None:
+            progress.set_fleet(fleet)
             return current_status(progress, service)
 
         rule = self._node.catalog.routing_rules.get(service)
@@ -126,7 +126,7 @@ class RolloutController:
         """Return the latest tenants that have reported calls since this node started."""
         return tuple(self._callers.get(service, ()))
 
-    def _sync_progress(self, service: ServiceName) -> Progress | None:
+    def _refresh_progress(self, service: ServiceName) -> Progress | None:
         """Bring a service's entry in ``_active`` in line with its current rule, and return it.
 
         The entry is replaced if the rollout has started or resumed. If the service has no canary,
@@ -141,10 +141,10 @@ class RolloutController:
 
         if progress is None or _attempt_of(progress.rollout) != _attempt_of(rule.rollout):
             may_operate = partial(self._may_operate, service)
-            progress = Progress(rule, self.now_ms, may_operate)
+            progress = Progress(
+                rule, self.now_ms, may_operate, silence_ms=self._silence_ms(service)
+            )
             self._active[service] = progress
-            # A new ``Progress`` assumes that the service was just called. Correct that.
-            progress.called_ms -= self._silence_ms(service)
         else:
             progress.follow(rule)
         return progress
@@ -179,7 +179,7 @@ class RolloutController:
             others = (caller for caller in self._callers.get(service, ()) if caller != tenant)
             self._callers[service] = [*others, tenant][-RULE_ITEMS_MAX:]
 
-        if (progress := self._sync_progress(service)) is not None:
+        if (progress := self._refresh_progress(service)) is not None:
             progress.add(identity, rows, source)
 
     def _exists(self, service: ServiceName) -> bool:
@@ -197,7 +197,7 @@ class RolloutController:
         # running. Count only the crashes that a provider has reported. ``fleet.Restarts`` counts
         # an expired instance later, if another one replaces it.
         for last in applied.crashed:
-            progress = self._sync_progress(last.instance.service)
+            progress = self._refresh_progress(last.instance.service)
             if progress is not None and last.cause == "crashed":
                 progress.note_crash(last)
 
@@ -225,7 +225,7 @@ class RolloutController:
             yield
             if service not in catalog.routing_rules:
                 self._fleets.pop(service, None)
-            if self._sync_progress(service) is not None:
+            if self._refresh_progress(service) is not None:
                 owner = catalog.owners.owner_of((ROUTING, service))
                 services[tenant_of(owner)].append(service)
 
@@ -245,9 +245,9 @@ class RolloutController:
             self._deciding.remove(tenant)
 
     def _decide(self, service: ServiceName) -> Steps[None]:
-        progress = self._sync_progress(service)
+        progress = self._refresh_progress(service)
         fleet = yield from self.fleet_of(service)
-        if progress is None or progress is not self._sync_progress(service):
+        if progress is None or progress is not self._refresh_progress(service):
             return  # The rollout may have ended or restarted while ``fleet_of`` was yielding.
 
         rule = decide(progress, self.now_ms, fleet)

@@ -1,10 +1,12 @@
 """Decide when a canary, the new version in a rollout, takes its next step, passes or fails.
 
 Each step of a plan limits the canary's share of the calls, and has a *hold*, which is the time for
-which it must last. Time moves a rollout forward, and only a fault stops it. Evidence that leans
-against the canary delays it (see ``waiting``), and the proof that it repairs a failing version ends
-it early. The amount of evidence decides whether an accepted version is labeled "passed" or "not
-measured". A *witness* is a reporter whose calls count as evidence.
+which it must last. Time moves a rollout forward, and only a fault stops it. Unproven signs of a
+fault delay the canary (see ``waiting``). If the old version fails most calls and the canary is
+proved better, it is accepted early.
+
+The amount of evidence decides whether an accepted version is labeled "passed" or "not measured". A
+*witness* is a reporter whose calls count as evidence.
 
 A decision is a new routing rule, which the caller writes.
 """
@@ -20,6 +22,11 @@ from waypost._server.catalog.rollouts import in_state
 from waypost._server.features.traffic.rollouts import verdicts
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.progress import Progress
+from waypost._server.features.traffic.rollouts.testimonies import (
+    failing_total,
+    failing_witness,
+    proven_repair,
+)
 from waypost._server.features.traffic.rollouts.waiting import (
     concern_of,
     hold_left_ms,
@@ -40,23 +47,23 @@ def decide(progress: Progress, now_ms: int, fleet: Fleet) -> RoutingRule | None:
     Call this function about once a second, with the service's current instances. Pass the same
     object for as long as they do not change.
     """
-    progress.observe(now_ms, fleet)
+    progress.advance(now_ms, fleet)
     rule = progress.rule
     rollout = progress.rollout
     plan = rollout.plan
 
     # A decision makes at most one change. The next decision continues from the new rule.
-    if not rollout.has_failed:
+    if not rollout.has_failed:  # A canary that has failed stays only in a paused rollout.
         ended = _after_fault(progress) or _after_absence(progress)
         if ended:
             return ended
 
-    limit = progress.share_limit()
+    limit = progress.share.limit(rule, fleet)
     if limit != rollout.limit:
         return rule.with_rollout(limit=limit)
 
     # Store in the rule whether most calls to the canary fail, even before that is proved.
-    is_failing = progress.witnesses.failing() is not None
+    is_failing = failing_witness(progress.witnesses) is not None
     if is_failing != rollout.is_failing:
         return rule.with_rollout(is_failing=is_failing)
 
@@ -98,9 +105,9 @@ def _after_fault(progress: Progress) -> RoutingRule | None:
         why = verdicts.describe(finding.signal, version, new, old)
         return _failed(progress, f"{why} {_coverage(progress)}", finding.witnesses)
 
-    if progress.excess_restarts() >= 1:
-        new_count = progress.new_restarts.count
-        old_count = progress.old_restarts.count
+    if progress.restarts.is_fault:
+        new_count = progress.restarts.new.count
+        old_count = progress.restarts.old.count
         return _failed(
             progress,
             f"The instances of version {version} restarted or failed their health checks "
@@ -121,13 +128,13 @@ def _after_absence(progress: Progress) -> RoutingRule | None:
     """
     version = progress.rollout.version
     timeout_ms = progress.rollout.plan.stall_timeout_ms
-    if progress.unhealthy_ms < timeout_ms:
+    if progress.timers.unhealthy_ms < timeout_ms:
         return None
 
-    has_restarted = progress.new_restarts.count != progress.restarts_when_healthy
-    if version not in progress.fleet.running and not has_restarted:
+    has_restarted_since = progress.restarts.new.count != progress.restarts.count_when_healthy
+    if version not in progress.fleet.running and not has_restarted_since:
         why = f"Version {version} was stopped before its verdict."
-        return in_state(progress.rule, "canceled", why, progress.decided_ms)
+        return in_state(progress.rule, "canceled", why, progress.timers.decided_at_ms)
     return _failed(
         progress,
         f"Version {version} had no healthy instance for {format_duration(timeout_ms * 10**6)}. "
@@ -137,12 +144,8 @@ def _after_absence(progress: Progress) -> RoutingRule | None:
 
 def _after_repair(progress: Progress) -> RoutingRule | None:
     """Accept a canary at once if its holds would only keep calls on a failing version."""
-    repaired = progress.witnesses.repaired()
-    if repaired is None or not progress.is_healthy or progress.awaits_check:
-        return None
-    if progress.rollout.is_failing or progress.has_restarted or suspicion_of(progress):
-        return None
-    if progress.new_calls.are_mostly_turned_away:  # Such responses do not show that anything works.
+    repaired = proven_repair(progress.witnesses)
+    if repaired is None or not _seems_to_work(progress):
         return None
 
     lacks_evidence = bool(missing_evidence(progress))
@@ -153,15 +156,30 @@ def _after_repair(progress: Progress) -> RoutingRule | None:
     why = verdicts.describe_repair(progress.rollout.version, failures)
     label: RolloutLabel = "not measured" if lacks_evidence else "passed"
     return in_state(
-        progress.rule, "completed", why, progress.decided_ms, label=label, decided_by=names
+        progress.rule,
+        "completed",
+        why,
+        progress.timers.decided_at_ms,
+        label=label,
+        decided_by=names,
     )
+
+
+def _seems_to_work(progress: Progress) -> bool:
+    """Return True if nothing speaks against a canary that has fewer errors than the old version."""
+    if not progress.is_healthy or progress.awaits_check:
+        return False
+    if progress.rollout.is_failing or progress.restarts.has_excess or suspicion_of(progress):
+        return False
+    # Redirects and client errors are not errors, but do not show that anything works either.
+    return not progress.new_calls.are_mostly_turned_away
 
 
 def _after_holds(progress: Progress) -> RoutingRule:
     """Return the rule with the verdict at the end of the last step."""
     rule = progress.rule
-    now_ms = progress.decided_ms
-    failing = progress.witnesses.failing() or progress.witnesses.failing_overall()
+    now_ms = progress.timers.decided_at_ms
+    failing = failing_witness(progress.witnesses) or failing_total(progress.witnesses)
     if failing is not None:
         failures, names = failing
         why = verdicts.describe_failures(progress.rollout.version, failures)
@@ -170,7 +188,7 @@ def _after_holds(progress: Progress) -> RoutingRule:
     missing = missing_evidence(progress)
     if not missing:
         why = f"Every step passed. {_coverage(progress)}"
-        names = progress.witnesses.in_favor()
+        names = progress.witnesses.successful_callers()
         return in_state(rule, "completed", why, now_ms, label="passed", decided_by=names)
 
     if progress.rollout.plan.require_evidence:
@@ -185,7 +203,11 @@ def _failed(progress: Progress, why: str, witnesses: tuple[str, ...] = ()) -> Ro
     rule = progress.rule.with_rollout(has_failed=True)
     pauses = progress.rollout.plan.on_failure == "pause"
     return in_state(
-        rule, "paused" if pauses else "rolled_back", why, progress.decided_ms, decided_by=witnesses
+        rule,
+        "paused" if pauses else "rolled_back",
+        why,
+        progress.timers.decided_at_ms,
+        decided_by=witnesses,
     )
 
 

@@ -26,7 +26,11 @@ from waypost.model import ServiceName
 INTERVAL_NS: Final = 10_000_000_000
 """The interval between the calls in one step. Business metrics rarely change faster."""
 CALLS_MAX: Final = 128
-"""The number of concurrent calls. Even if all time out, a tenant can have 64 rollouts."""
+"""The number of concurrent calls.
+
+A tenant may use half of them. A rollout has one call at a time, so a tenant can have 64 rollouts
+even if all their checks hang.
+"""
 
 
 class _Stage(NamedTuple):

@@ -1,7 +1,14 @@
 """Find a canary that fails most of its calls, even if they are too few for a statistical proof.
 
-A *canary* is the new version during a rollout. It is not blamed for errors that the old version has
-too, because those probably have a common cause, such as a database that is down.
+A *canary* is the new version during a rollout. It has a fault if all of these hold:
+
+1. It has had at least three calls.
+2. It has failed most of them. Errors that it shares with the old version are *excused*, and do not
+   count here, because they probably have a common cause, such as a database that is down.
+3. If the old version has errors too, the canary's error rate is higher by more than chance.
+
+For example, a canary that fails 4 of 6 calls has a fault if the old version fails 1 of 100. It has
+none if the old version fails 60 of 100 (rule 2), or 40 of 100 (rule 3).
 """
 
 from dataclasses import dataclass
@@ -12,6 +19,8 @@ from waypost._protocol.reports.traffic import Counts
 
 _CALLS_MIN: Final = 3
 """The fewest calls that show a fault. One reset connection can fail a call and its retry."""
+_OLD_SAMPLE_MIN: Final = 3
+"""The fewest calls or errors of the old version that can excuse the canary, for the same reason."""
 _DEVIATIONS_MIN: Final = 2.5
 """The standard deviations by which the canary's error rate must exceed a failing old version's.
 
@@ -21,17 +30,17 @@ Identical code does so about once in 100 comparisons.
 
 @dataclass(slots=True)
 class Failures:
-    """The calls that one reporter has counted since the canary began.
+    """The calls and errors of both versions that one reporter has counted since the canary began.
 
-    ``calls`` and ``errors`` are those of the canary. The other two are those of the old version.
+    The fields whose names begin with "old" are the old version's, and the others the canary's.
     """
 
     calls: int = 0
     errors: int = 0
     old_calls: int = 0
     old_errors: int = 0
-    concurrent: int = 0
-    """The canary's errors in periods in which the old version failed most of its calls too."""
+    outage_errors: int = 0
+    """The canary's errors during *outages*, in which the old version failed most of its calls."""
 
     def __add__(self, other: "Failures") -> "Failures":
         return Failures(
@@ -39,7 +48,7 @@ class Failures:
             self.errors + other.errors,
             self.old_calls + other.old_calls,
             self.old_errors + other.old_errors,
-            self.concurrent + other.concurrent,
+            self.outage_errors + other.outage_errors,
         )
 
     def add(self, counts: Counts, *, is_new: bool) -> None:
@@ -50,42 +59,54 @@ class Failures:
             self.old_calls += counts.requests
             self.old_errors += counts.errors
 
-    def compare(self, new: Counts, old: Counts) -> None:
-        """Update ``concurrent`` from the calls of one period, which ``add`` has already counted."""
-        # A canary gets most of its calls in the last step, and the old version does not. The totals
-        # alone would therefore blame the canary for an outage of both versions in that step.
+    def record_outage(self, new: Counts, old: Counts) -> None:
+        """Count the canary's errors of one period as ``outage_errors``, if it was an outage.
+
+        A canary gets most of its calls in the last step, and the old version does not. The totals
+        from ``add`` alone would therefore blame the canary for an outage in that step.
+        """
         if old.errors > old.requests / 2:
-            self.concurrent += new.errors
+            self.outage_errors += new.errors
 
     @property
-    def shared(self) -> int:
-        """The canary's errors that the old version's errors explain.
+    def is_fault(self) -> bool:
+        """Whether all three rules hold."""
+        return self.calls >= _CALLS_MIN and self._has_mostly_failed and not self._may_be_chance
 
-        If the old version fails most of its calls, it explains all of them. If it has had only some
-        errors, it explains those that occurred at the same time.
-        """
-        if self.old_calls >= _CALLS_MIN and self.has_old_mostly_failed:
-            return self.errors
-        return self.concurrent if self.old_errors >= _CALLS_MIN else 0
+    @property
+    def is_suspicious(self) -> bool:
+        """Whether only the canary has failed most of its calls. Rules 1 and 3 need not hold."""
+        return self._has_mostly_failed and not self.has_old_mostly_failed
+
+    @property
+    def is_clearly_worse(self) -> bool:
+        """Whether the canary is suspicious, and rule 3 holds too. A single call can suffice."""
+        return self.is_suspicious and not self._may_be_chance
 
     @property
     def has_old_mostly_failed(self) -> bool:
         return self.old_errors > self.old_calls / 2
 
     @property
-    def is_suspicious(self) -> bool:
-        """Whether only the canary has failed most of its calls, however few they are."""
-        return self._has_mostly_failed and not self.has_old_mostly_failed
+    def _has_mostly_failed(self) -> bool:
+        """Whether the canary has failed most of its calls without an excuse (rule 2)."""
+        return self.errors - self.excused_errors > self.calls / 2
 
     @property
-    def is_fault(self) -> bool:
-        """Whether the canary has had enough calls, and has failed most, beyond chance."""
-        return self.calls >= _CALLS_MIN and self._has_mostly_failed and not self.may_be_chance
+    def excused_errors(self) -> int:
+        """The number of the canary's errors that it shares with the old version.
+
+        If the old version fails most of its calls overall, these are all of the canary's errors.
+        Otherwise, they are the errors during outages.
+        """
+        if self.old_calls >= _OLD_SAMPLE_MIN and self.has_old_mostly_failed:
+            return self.errors
+        return self.outage_errors if self.old_errors >= _OLD_SAMPLE_MIN else 0
 
     @property
-    def may_be_chance(self) -> bool:
-        """Whether the old version fails too, at a rate from which the canary's hardly differs."""
-        has_old_error_rate = self.old_errors > 0 and self.old_calls >= _CALLS_MIN
+    def _may_be_chance(self) -> bool:
+        """Whether chance can explain the difference between the error rates (against rule 3)."""
+        has_old_error_rate = self.old_errors > 0 and self.old_calls >= _OLD_SAMPLE_MIN
         if not (self.calls and has_old_error_rate):
             return False
 
@@ -94,8 +115,3 @@ class Failures:
         deviation = sqrt(joint_rate * (1 - joint_rate) * (1 / self.calls + 1 / self.old_calls))
         excess = self.errors / self.calls - self.old_errors / self.old_calls
         return excess <= _DEVIATIONS_MIN * deviation
-
-    @property
-    def _has_mostly_failed(self) -> bool:
-        """Whether the canary has failed most of its calls, not counting the ``shared`` errors."""
-        return self.errors - self.shared > self.calls / 2

@@ -29,7 +29,11 @@ _UNKNOWN_ZONE: Final = "\1"
 
 
 class _Process(NamedTuple):
-    """The identity of a process, which stays the same if its instance gets a secondary id."""
+    """The identity of a process, which stays the same if its instance gets a secondary id.
+
+    If a newer process takes over an instance's *primary id*, as in a reload, the older process
+    continues under a *secondary id*, which is the primary id followed by its incarnation.
+    """
 
     primary_id: InstanceId
     incarnation: int
@@ -133,8 +137,9 @@ class Restarts:
         """Count a crash that a provider has reported, even if no fleet has listed the instance."""
         if self._includes(last.instance.version):
             process = _Process(primary_id(last.instance.id), last.instance.incarnation)
-            # An instance that has failed its checks is already counted.
-            if last.health != "critical" or process in self._healthy:
+            # ``observe`` counts an instance that fails its checks, and then drops it from _healthy.
+            is_already_counted = last.health == "critical" and process not in self._healthy
+            if not is_already_counted:
                 self.count += 1
             self._healthy.discard(process)
             self._missing.pop(process, None)

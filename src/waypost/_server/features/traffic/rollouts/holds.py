@@ -1,4 +1,9 @@
-"""The times for which a canary runs. All of them count only while it has a healthy instance."""
+"""The times for which a rollout keeps a new version on trial.
+
+The version on trial is the *canary*. A rollout raises its share of the calls in *steps*, and each
+step has a *hold*, which is the shortest time that it must last. By default, a rollout of three
+steps has holds of 10 s, 10 s and 80 s. Time counts only while the canary has a healthy instance.
+"""
 
 from typing import Final
 
@@ -11,19 +16,19 @@ LAST_STEP_MS: Final = 80_000
 CHECKED_STEP_MS: Final = 55_000
 """The default hold under an external check, whose metrics need time to show a step's effect."""
 SILENCE_MS: Final = 60_000
-"""The time without a call after which a canary is unlikely to get any calls by waiting."""
+"""The time without a call after which a service is *silent*, and unlikely to get calls soon."""
 SILENT_CANARY_MS: Final = 30_000
-"""The default length of the canary of a silent service, which can still show an early crash."""
-SUSPECTED_STEP_MS: Final = 55_000
-"""The time up to which suspicion extends an early step. A small share proves a fault too slowly."""
-SUSPECTED_CANARY_MS: Final = 600_000
-"""The time up to which suspicion extends a canary. Kubernetes waits as long for a Deployment."""
+"""The default sum of all holds of a silent service. An early crash still shows in this time."""
 RESTARTED_CANARY_MS: Final = 330_000
-"""The default length of a canary after a restart. A crash once a minute recurs twice in it."""
+"""The default time for which a canary stays on trial if one of its instances has restarted.
+
+One restart does not fail a version, but three can. An instance that crashes every minute or so has
+ample time to reach that number.
+"""
 
 
 def hold_of(plan: RolloutPlan, step: int, *, is_silent: bool = False) -> int:
-    """Return the shortest time of a step in milliseconds. The first step includes the warm-up.
+    """Return a step's hold in milliseconds. The first step includes the plan's warm-up.
 
     ``is_silent`` is True if nobody has called the service for ``SILENCE_MS``.
     """
@@ -35,9 +40,11 @@ def hold_of(plan: RolloutPlan, step: int, *, is_silent: bool = False) -> int:
     if step + 1 < len(plan.steps):
         return warm_up_ms + SHORT_STEP_MS
 
-    # A plan that requires evidence would reject the version for the calls that it did not await.
+    # A silent service gets a shorter last step, because waiting would bring no calls. A plan that
+    # requires evidence keeps the full hold, because it rejects a version that had too few calls.
     if is_silent and not plan.require_evidence:
-        return warm_up_ms + max(SHORT_STEP_MS, SILENT_CANARY_MS - step * SHORT_STEP_MS)
+        remaining_ms = SILENT_CANARY_MS - step * SHORT_STEP_MS
+        return warm_up_ms + max(SHORT_STEP_MS, remaining_ms)
     return warm_up_ms + LAST_STEP_MS
 
 
@@ -47,6 +54,9 @@ def holds_before(plan: RolloutPlan, step: int) -> int:
 
 
 def length_after_restart(plan: RolloutPlan) -> int:
-    """Return the shortest time of a canary that has restarted, in milliseconds."""
+    """Return the milliseconds for which a canary stays on trial after an instance has restarted.
+
+    The holds are doubled, so that a crash that has occurred once during them has time to recur.
+    """
     doubled_ms = 2 * holds_before(plan, len(plan.steps))
     return max(doubled_ms, RESTARTED_CANARY_MS) if plan.hold_ms is None else doubled_ms

@@ -4,8 +4,10 @@ Three things can make a good version look slow, and the comparison allows for ea
 
 - Latency depends on the zones at both ends of a call, so it is compared for each *path*, which is
   the pair of those zones.
-- A *cold* instance, which has served few calls, has a wider limit than a *warm* one.
-- A call that the old version quickly fails or redirects may be slow on a version that repairs it.
+- A *cold* instance, which has served few calls, may be slower than a *warm* one. Its calls have
+  their own test, in ``cold_start``.
+- A call that the old version quickly fails or redirects may be slow on a version that *repairs*
+  it by serving it properly.
 
 Latencies are histogram buckets, in which a higher number is slower. A call is *timed* if it is in
 the histogram, which failed calls are not.
@@ -17,7 +19,9 @@ from typing import Final, NamedTuple
 
 from waypost._protocol.reports.traffic import BUCKETS_PER_DOUBLING, Counts, bucket_of, upper_bound_s
 from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._server.features.traffic.rollouts.evidence import ERROR_FACTOR, Evidence, Slowdown
+from waypost._server.features.traffic.rollouts.cold_start import ColdCalls
+from waypost._server.features.traffic.rollouts.evidence import Evidence
+from waypost._server.features.traffic.rollouts.rounds import Round, count_above
 from waypost._server.features.traffic.rollouts.samples import Path, Sample
 from waypost._server.features.traffic.rollouts.signals import Signal
 
@@ -29,6 +33,10 @@ _PATHS_MAX: Final = 16
 """The number of paths that are compared separately, which covers four zones at both ends."""
 _REPAIRED_MAX: Final = 0.1
 """The share of repaired calls above which they distort the mean latency of cold instances."""
+_SKEW_MAX: Final = 1.25
+"""The highest ``Round.skew`` at which the two versions are assumed to serve similar calls."""
+DEFAULT_MAX_SLOWDOWN: Final = 1.25
+"""The default of a plan's ``max_slowdown``, which the limits in ``cold_start`` already include."""
 _OTHER_PATHS: Final = "\0", "\0"
 """The path of the new version's calls beyond ``_PATHS_MAX``. It never has old calls."""
 
@@ -52,62 +60,52 @@ _PERCENTILES: Final = (
 )
 
 
-class _Timings:
-    """The calls on one path that have not been compared yet."""
+class _PathCalls:
+    """The calls on one path. They are *pending* until they have been compared."""
 
-    __slots__ = ("cold", "old", "usual", "warm")
+    __slots__ = ("all_old", "pending_cold", "pending_old", "pending_warm")
 
     def __init__(self) -> None:
-        self.warm = Counts()
+        self.pending_warm = Counts()
         """The calls to warm instances of the new version."""
-        self.cold = Counts()
+        self.pending_cold = Counts()
         """The calls to cold instances of the new version."""
-        self.old = Counts()
-        """The calls to the old version."""
-        self.usual = Counts()
-        """All earlier calls to the old version, which define a slow call."""
-
-
-class Round(NamedTuple):
-    """The facts about one round of comparisons that apply to all paths."""
-
-    interval: int
-    """The number of the current report interval."""
-    old: Counts
-    """The old version's calls in this round."""
-    usual: Counts
-    """All calls to the old version so far."""
-    repaired: float
-    """The share of the calls that only the old version fails, refuses or redirects."""
-    skew: float
-    """The factor by which this round's calls may understate the new version's current share."""
+        self.pending_old = Counts()
+        self.all_old = Counts()
+        """The old version's calls in all rounds so far."""
 
 
 class _Baseline(NamedTuple):
     """The old version's calls with which the new version's calls on one path are compared."""
 
-    old: Counts
+    recent: Counts
+    """The calls of the current round."""
     usual: Counts
-    distance_s: float
-    """The extra latency that is allowed because these calls were made on other paths."""
+    """The calls of all rounds, whose percentiles define a slow call."""
+    is_same_path: bool
+
+    @property
+    def distance_s(self) -> float:
+        """The extra latency that is allowed because these calls were made on other paths."""
+        return 0 if self.is_same_path else DISTANCE_S
 
 
 class LatencyComparison:
     """Collects calls by path with ``add``, and turns them into evidence with ``compare``."""
 
     def __init__(self, plan: RolloutPlan, evidence: Mapping[Signal, Evidence]) -> None:
-        """The results for warm instances go to ``evidence``, and the others to ``slowdown``."""
+        """The results for warm instances go to ``evidence``, and the others to ``cold_calls``."""
         self._plan = plan
         self._evidence = evidence
-        self._paths: dict[Path, _Timings] = {}
-        self.slowdown = Slowdown()
+        self._paths: dict[Path, _PathCalls] = {}
+        self.cold_calls = ColdCalls()
         """The latency of the calls to cold instances. It is reset by a round without such calls."""
-        self.near = 0
-        """The new version's timed calls on the paths that also have old calls."""
-        self.distant = 0
-        """The new version's timed calls on the other paths."""
-        self.warm = 0
-        """The new version's timed calls to warm instances."""
+        self.same_path_count = 0
+        """The new version's timed calls that were compared with old calls on the same path."""
+        self.other_path_count = 0
+        """The new version's timed calls that had to be compared with old calls on other paths."""
+        self.warm_count = 0
+        """The new version's timed calls to warm instances that were compared, on any path."""
 
     def add(self, sample: Sample) -> None:
         """Add the calls to one instance. Old calls on a path beyond ``_PATHS_MAX`` are dropped."""
@@ -117,91 +115,101 @@ class LatencyComparison:
                 return
             path = _OTHER_PATHS
         if path not in self._paths:
-            self._paths[path] = _Timings()
+            self._paths[path] = _PathCalls()
 
-        timings = self._paths[path]
+        calls = self._paths[path]
         if not sample.is_new:
-            timings.old.add(sample.counts)
+            calls.pending_old.add(sample.counts)
         elif sample.warmth == "warm":
-            timings.warm.add(sample.counts)
+            calls.pending_warm.add(sample.counts)
         else:
-            timings.cold.add(sample.counts)
+            calls.pending_cold.add(sample.counts)
 
     def compare(self, current: Round) -> None:
         """Compare the calls that were added since the previous round."""
-        if not any(timings.cold.requests for timings in self._paths.values()):
-            self.slowdown = Slowdown()
-        for timings in self._paths.values():
-            self._compare_path(timings, current)
+        if not any(calls.pending_cold.requests for calls in self._paths.values()):
+            self.cold_calls = ColdCalls()
 
-    def _compare_path(self, timings: _Timings, current: Round) -> None:
-        """Compare the pending calls on one path.
+        for calls in self._paths.values():
+            baseline = _take_baseline(calls, current)
+            # Without a baseline, the new version's calls stay pending until a later round.
+            if _timed(baseline.recent):
+                self._compare_path(calls.pending_warm, calls.pending_cold, baseline, current)
+                calls.pending_warm = Counts()
+                calls.pending_cold = Counts()
 
-        If the old version has no timed calls on that path, its calls on all paths are used instead,
-        and the new version is allowed ``DISTANCE_S`` more.
-        """
-        timings.usual.add(timings.old)
-        is_near = bool(timings.usual.latency)
-        if is_near:
-            baseline = _Baseline(timings.old, timings.usual, distance_s=0)
+    def _compare_path(
+        self, warm: Counts, cold: Counts, baseline: _Baseline, current: Round
+    ) -> None:
+        self.warm_count += _timed(warm)
+        if baseline.is_same_path:
+            self.same_path_count += _timed(warm) + _timed(cold)
         else:
-            baseline = _Baseline(current.old, current.usual, distance_s=DISTANCE_S)
-        timings.old = Counts()
-        if not _timed(baseline.old):
-            return  # The new version's calls wait for a later round.
-
-        warm = timings.warm
-        cold = timings.cold
-        timings.warm = Counts()
-        timings.cold = Counts()
-
-        self.warm += _timed(warm)
-        if is_near:
-            self.near += _timed(warm) + _timed(cold)
-        else:
-            self.distant += _timed(warm) + _timed(cold)
+            self.other_path_count += _timed(warm) + _timed(cold)
 
         if _timed(warm):
             self._compare_warm(warm, baseline, current)
         # The test for cold instances compares means, so both versions must serve similar calls.
-        are_calls_similar = current.repaired <= _REPAIRED_MAX and current.skew <= ERROR_FACTOR
+        are_calls_similar = current.share_repaired() <= _REPAIRED_MAX and current.skew <= _SKEW_MAX
         if _timed(cold) and are_calls_similar:
-            self._compare_cold(cold, baseline, current.interval)
+            reference = self._cold_reference_bucket(baseline)
+            self.cold_calls.add(cold.latency, reference, _timed(baseline.recent), current.interval)
 
     def _compare_warm(self, warm: Counts, baseline: _Baseline, current: Round) -> None:
-        """Count the calls to warm instances that exceed the limit of each percentile."""
-        old, usual, distance_s = baseline
-        old_count = _timed(old)
+        """Test each percentile by counting the slow calls of both versions.
+
+        An old call is slow above the old version's percentile, and a new call above that percentile
+        plus the tolerated slowdown. A version that is just as slow as is tolerated thus has the
+        same share of slow calls as the old one, and any more are evidence against it.
+        """
+        old_count = _timed(baseline.recent)
+        # With equal shares of slow calls, their ratio equals the ratio of all calls.
         odds = current.skew * _timed(warm) / old_count
-        for signal, slow_share, factor, slower_s_min in _PERCENTILES:
-            bucket = usual.quantile_bucket(1 - slow_share) or 0
-            # A slow call exceeds the old percentile both by a factor and by a noticeable time.
-            allowed_buckets = ceil(BUCKETS_PER_DOUBLING * log2(self._plan.max_slowdown * factor))
-            noticeable_s = upper_bound_s(bucket) + slower_s_min + distance_s
-            limit = max(bucket + allowed_buckets, bucket_of(round(noticeable_s * 1e9)))
+        repaired_count = current.share_repaired() * old_count
 
-            slow_new = count_above(warm, limit)
-            slow_old = max(count_above(old, bucket), slow_share * old_count)
-            self._evidence[signal].add(slow_new, slow_old + current.repaired * old_count, odds)
+        for percentile in _PERCENTILES:
+            old_bucket = baseline.usual.quantile_bucket(1 - percentile.slow_share) or 0
+            limit_bucket = self._limit_bucket(old_bucket, percentile, baseline.distance_s)
+            slow_new = count_above(warm, limit_bucket)
+            # Buckets are coarse, so fewer calls than the nominal share may be above ``old_bucket``.
+            nominal_count = percentile.slow_share * old_count
+            slow_old = max(count_above(baseline.recent, old_bucket), nominal_count)
+            self._evidence[percentile.signal].add(slow_new, slow_old + repaired_count, odds)
 
-    def _compare_cold(self, cold: Counts, baseline: _Baseline, interval: int) -> None:
-        """Measure the calls to cold instances against the old version's mean latency."""
-        old = baseline.old
-        old_count = _timed(old)
-        mean_bucket = sum(bucket * count for bucket, count in old.latency.items()) / old_count
+    def _limit_bucket(self, old_bucket: int, percentile: _Percentile, distance_s: float) -> int:
+        """Return the bucket that exceeds ``old_bucket`` by a factor and by a noticeable time."""
+        factor = self._plan.max_slowdown * percentile.factor
+        by_factor = old_bucket + ceil(BUCKETS_PER_DOUBLING * log2(factor))
+        noticeable_s = upper_bound_s(old_bucket) + percentile.slower_s_min + distance_s
+        return max(by_factor, bucket_of(round(noticeable_s * 1e9)))
+
+    def _cold_reference_bucket(self, baseline: _Baseline) -> float:
+        """Return the latency against which cold calls are measured, as a fractional bucket.
+
+        That is the old version's mean latency, plus the allowances of the plan and of the path.
+        """
+        old = baseline.recent
+        mean_bucket = sum(bucket * count for bucket, count in old.latency.items()) / _timed(old)
+
+        # Buckets are logarithmic, so the allowances must be applied in seconds.
         mean_s = upper_bound_s(mean_bucket)
+        plan_factor = max(1, self._plan.max_slowdown / DEFAULT_MAX_SLOWDOWN)
+        reference_s = max(mean_s, SLOWER_S_MIN) * plan_factor + baseline.distance_s
+        return mean_bucket + BUCKETS_PER_DOUBLING * log2(reference_s / mean_s)
 
-        # The limits for cold instances already include the default slowdown.
-        slowdown = max(1, self._plan.max_slowdown / ERROR_FACTOR)
-        limit_s = max(mean_s, SLOWER_S_MIN) * slowdown + baseline.distance_s
-        limit_bucket = mean_bucket + BUCKETS_PER_DOUBLING * log2(limit_s / mean_s)
-        self.slowdown.add(cold.latency, limit_bucket, old_count, interval)
+
+def _take_baseline(calls: _PathCalls, current: Round) -> _Baseline:
+    """Consume a path's pending old calls, and return the baseline for its new calls.
+
+    If the old version has never had a timed call on the path, its calls on all paths are used.
+    """
+    recent = calls.pending_old
+    calls.pending_old = Counts()
+    calls.all_old.add(recent)
+    if calls.all_old.latency:
+        return _Baseline(recent, calls.all_old, is_same_path=True)
+    return _Baseline(current.old, current.all_old, is_same_path=False)
 
 
 def _timed(counts: Counts) -> int:
     return sum(counts.latency.values())
-
-
-def count_above(counts: Counts, bucket: int) -> int:
-    """Return the number of calls that were slower than a latency bucket."""
-    return sum(count for other, count in counts.latency.items() if other > bucket)

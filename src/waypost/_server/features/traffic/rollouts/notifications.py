@@ -62,6 +62,13 @@ class _Notification(NamedTuple):
     """Whether another coordinator may have sent it."""
 
 
+class _Result(NamedTuple):
+    """The end of a notification, which was either delivered or abandoned."""
+
+    failure: str
+    """The reason why the notification was abandoned, or "" if it was delivered."""
+
+
 class _Outbox:
     """The notifications of one service. It exists until its latest change is too old to send."""
 
@@ -152,9 +159,10 @@ class Notifications:
             return
 
         outbox.queue.append(notification)
-        if not self._queued.take(notification.account):
-            # The account has no room. The latest change matters most, so count it anyway, and drop
-            # the service's oldest notification instead.
+        has_room = self._queued.take(notification.account)
+        if not has_room:
+            # The latest change matters most, so count it against the quota anyway, and drop the
+            # service's oldest notification instead.
             self._queued.add(notification.account)
             dropped = self._pop(outbox)
             if self._is_sender:
@@ -181,6 +189,7 @@ class Notifications:
 
     def _start(self, service: ServiceName, outbox: _Outbox) -> None:
         if outbox.task is None and self._is_sender:
+            # The empty context keeps the task from inheriting the principal of a client's request.
             outbox.task = asyncio.create_task(self._send_all(service, outbox), context=Context())
 
     def _stop(self) -> None:
@@ -195,9 +204,9 @@ class Notifications:
 
             while outbox.queue and self._is_sender:
                 notification = outbox.queue[0]
-                failure = await self._send(service, outbox, notification)
-                if failure is not None:  # The notification was delivered or abandoned.
-                    self._count_result(service, notification, failure)
+                result = await self._send(service, outbox, notification)
+                if result is not None:
+                    self._count_result(service, notification, result.failure)
                     self._finish(outbox, notification.rule.revision)
                     self._channel.broadcast(_encode((service, outbox.finished)))
         finally:
@@ -213,12 +222,10 @@ class Notifications:
 
     async def _send(
         self, service: ServiceName, outbox: _Outbox, notification: _Notification
-    ) -> str | None:
+    ) -> _Result | None:
         """Post a notification, with retries.
 
-        Returns:
-            The reason why the notification was abandoned, or "" if it was delivered. The result is
-            None if this node is no longer the sender, or the notification has left the queue.
+        Return None if this node is no longer the sender, or the notification has left the queue.
         """
         ACCOUNT.set(notification.account)
         fleet = await in_slices(self._controller.fleet_of(service))
@@ -233,11 +240,11 @@ class Notifications:
                 if not (self._is_sender and is_still_next):
                     return None
                 if self._is_expired(rollout.since_ms):
-                    return failure or "It has waited too long."
+                    return _Result(failure or "It has waited too long.")
                 failure = await self._webhooks.post(rollout.plan.notify_url, rollout.origin, body)
             if not failure:
                 break
-        return failure
+        return _Result(failure)
 
     def _count_result(
         self, service: ServiceName, notification: _Notification, failure: str

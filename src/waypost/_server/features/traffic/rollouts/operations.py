@@ -6,6 +6,8 @@ A rollout is *started* by a request, and has *begun* once its version runs. Star
 *overtakes* the active rollout, which ends it. The *origin* of a webhook limits the addresses to
 which a node may connect for it. If a plan names *witnesses*, they are the only consumers whose
 reports count in the rollout.
+
+Each function in ``transitions`` takes a routing rule, and returns the rule after one such change.
 """
 
 import re
@@ -25,11 +27,13 @@ from waypost._protocol.routing.rollouts import (
     RolloutStatus,
 )
 from waypost._protocol.routing.rules import RoutingRule, validate_names, validate_rule
-from waypost._server.catalog.rollouts import Running, begun, canceled, in_state, overtaken, started
+from waypost._server.catalog import rollouts as transitions
+from waypost._server.catalog.rollouts import Running
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.routing import RoutingOperations, take_listed
-from waypost._server.registry.auth.principals import PRINCIPAL, is_allowed, origin_of, require
+from waypost._server.registry.auth import principals
+from waypost._server.registry.auth.principals import PRINCIPAL, is_allowed, require
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import cooperatively, in_slices
 from waypost._server.tenants import tenant_of
@@ -137,11 +141,13 @@ class RolloutOperations:
         now_ms = self._controller.now_ms
 
         # Check the request before the first write, or an invalid one would end the other rollout.
-        validate_rule(started(RoutingRule(), version, request.plan, origin, now_ms))
+        validate_rule(transitions.started(RoutingRule(), version, request.plan, origin, now_ms))
         await self._require_newer_than_canary(service, version)
 
         # The other rollout ends in a separate write, so that its end has its own history entry.
-        await self._update(service, lambda rule, healthy: overtaken(rule, version, healthy, now_ms))
+        await self._update(
+            service, lambda rule, running: transitions.overtaken(rule, version, running, now_ms)
+        )
         await self._update(service, partial(self._with_new_rollout, request, origin, now_ms))
 
     async def _require_newer_than_canary(self, service: ServiceName, version: str) -> None:
@@ -161,7 +167,7 @@ class RolloutOperations:
             )
 
     def _with_new_rollout(
-        self, request: RolloutRequest, origin: str, now_ms: int, rule: RoutingRule, healthy: Running
+        self, request: RolloutRequest, origin: str, now_ms: int, rule: RoutingRule, running: Running
     ) -> RoutingRule:
         """Return the rule with the requested rollout, or the same rule if it is already active."""
         version = request.version
@@ -170,22 +176,22 @@ class RolloutOperations:
             return rule
 
         # Yet another rollout may have started since the first write, so end that one too.
-        rule = overtaken(rule, version, healthy, now_ms)
+        rule = transitions.overtaken(rule, version, running, now_ms)
         # The rollout decides the shares from now on, so it replaces any split that was set by hand.
         rule = replace(rule, shares={})
-        rule = started(rule, version, request.plan, origin, now_ms)
-        if version not in healthy:
+        rule = transitions.started(rule, version, request.plan, origin, now_ms)
+        if version not in running:
             return rule  # The version does not run yet, so the rollout waits for an instance.
 
         callers = self._controller.callers_of(request.service)
-        return begun(rule, healthy, now_ms).with_rollout(callers=callers)
+        return transitions.begun(rule, running, now_ms).with_rollout(callers=callers)
 
     async def _cancel(self, service: ServiceName, version: str) -> None:
-        def cancel(rule: RoutingRule, healthy: Running) -> RoutingRule:
-            is_running = version in healthy
+        def cancel(rule: RoutingRule, running: Running) -> RoutingRule:
+            is_running = version in running
             if is_running:  # Without a rollout, nothing would limit its share.
                 raise Rejected(f"Version {version} still runs. Stop it, or abort its rollout.")
-            return canceled(rule, version, self._controller.now_ms)
+            return transitions.canceled(rule, version, self._controller.now_ms)
 
         await self._update(service, cancel)
 
@@ -218,7 +224,7 @@ class RolloutOperations:
 
     def _webhook_origin(self, request: RolloutRequest, client: str) -> str:
         """Return the origin of whoever has chosen the URLs of a request's plan."""
-        client_origin = origin_of(client, PRINCIPAL.get())
+        client_origin = principals.origin_of(client, PRINCIPAL.get())
         # A loopback address becomes this node's host, because another node may send the requests.
         requester_origin = self._webhooks.origin_of(client_origin)
 
@@ -249,7 +255,7 @@ class RolloutOperations:
             service = request.service
             plan = declarations.plan_of(service)
             origin = declarations.of(service).origin
-            rule = started(rule, request.version, plan, origin, now_ms)
+            rule = transitions.started(rule, request.version, plan, origin, now_ms)
 
         if (rollout := rule.rollout) is None:
             raise _unknown(request.service)
@@ -265,12 +271,16 @@ class RolloutOperations:
             case "abort", "aborted" | "rolled_back":
                 return rule
             case "pause", "running":
-                return in_state(rule, "paused", "An operator paused the rollout.", now_ms)
+                return transitions.in_state(
+                    rule, "paused", "An operator paused the rollout.", now_ms
+                )
             case "resume", "paused":
                 rule = rule.with_rollout(resumptions=rollout.resumptions + 1, has_failed=False)
-                return in_state(rule, "running", "", now_ms)
+                return transitions.in_state(rule, "running", "", now_ms)
             case "abort", "running" | "paused":
-                return in_state(rule, "aborted", "An operator aborted the rollout.", now_ms)
+                return transitions.in_state(
+                    rule, "aborted", "An operator aborted the rollout.", now_ms
+                )
             case "promote", "aborted" | "rolled_back" if not request.version:
                 # The rejection may have happened after the operator last read the status.
                 raise Rejected(
@@ -280,7 +290,7 @@ class RolloutOperations:
                 )
             case "promote", _:
                 why = "An operator accepted the version."
-                return in_state(rule, "completed", why, now_ms, label="promoted")
+                return transitions.in_state(rule, "completed", why, now_ms, label="promoted")
             case _:
                 raise Rejected(
                     f"The rollout of version {rollout.version} has already ended. To go back, "

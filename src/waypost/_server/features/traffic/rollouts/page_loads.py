@@ -46,8 +46,9 @@ class PageLoads:
             omitted = min(successes, self._to_omit[key])
             if omitted:
                 self._to_omit[key] -= omitted
-                # Keep the latencies and redirects, because those pages did load. With fewer
-                # redirects, the version would seem to be a repair, and be allowed client errors.
+                # Keep the latencies and redirects, because those pages did load. Also, a canary
+                # with fewer redirects than an old version that mostly redirects is taken to repair
+                # those calls, and is allowed more client errors (see ``rounds``).
                 counts = replace(counts, requests=counts.requests - omitted)
             calls.append(replace(row, counts=counts))
         return calls

@@ -7,29 +7,22 @@ a node that starts during a rollout collects new evidence, and repeats the curre
 The *fleet* is the service's instances. A *witness* is a reporter whose calls count as evidence.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final
 
-from waypost._protocol.reports.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
+from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.features.traffic.rollouts import holds
-from waypost._server.features.traffic.rollouts.fleet import Fleet, Restarts
+from waypost._server.features.traffic.rollouts.canary_share import CanaryShare
+from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.page_loads import PageLoads
+from waypost._server.features.traffic.rollouts.restart_comparison import RestartComparison
 from waypost._server.features.traffic.rollouts.samples import Sampler
+from waypost._server.features.traffic.rollouts.timers import Timers
 from waypost._server.features.traffic.rollouts.witnesses import PROVIDERS, Witnesses
 from waypost._server.features.traffic.sums import Sums, merge
 from waypost._server.tenants import tenant_of
 from waypost.model import Record
-
-RESTARTS_MAX: Final = 3
-"""The restarts that fail a version. One or two can be the fault of a machine."""
-RESTARTED_SHARE_MAX: Final = 0.25
-"""The restarts per instance that fail a large fleet, which always has some restarts."""
-_TICK_MS_MAX: Final = 3_000
-"""The most time that one decision accounts for. In a longer gap, the node has observed nothing."""
-_HEARD_ALL_MS: Final = round(2 * REPORT_S * 1000) + _TICK_MS_MAX
-"""The time after which every active consumer has reported, even if a report was delayed."""
 
 
 def has_calls(rows: Sequence[InstanceCounts]) -> bool:
@@ -73,71 +66,69 @@ class _CheckResults:
 class Progress:
     """One node's observations of a canary, since it registered or its rollout was last resumed.
 
-    ``add``, ``note_check`` and ``note_crash`` record events as they arrive. ``observe`` runs before
-    each decision, about once a second, and advances the timers. ``follow`` adopts a changed rule.
+    ``add``, ``note_check`` and ``note_crash`` record events as they arrive. ``advance`` runs before
+    each decision, about once a second. ``follow`` adopts a changed rule.
     """
 
-    def __init__(self, rule: RoutingRule, now_ms: int, may_operate: Callable[[str], bool]) -> None:
-        """``may_operate`` returns True for the identities that could abort the rollout anyway."""
+    def __init__(
+        self,
+        rule: RoutingRule,
+        now_ms: int,
+        may_operate: Callable[[str], bool],
+        *,
+        silence_ms: int = 0,
+    ) -> None:
+        """Begin to observe the canary of ``rule``.
+
+        ``may_operate`` returns True for the identities that could abort the rollout anyway.
+        ``silence_ms`` is the time for which the service is known to have had no calls.
+        """
         rollout = rule.rollout
         assert rollout is not None
         self.rule = rule
         self.rollout = rollout
         self._may_operate = may_operate
-        self._began_ms = now_ms
-        self.decided_ms = now_ms
-        """The time of the latest decision, which the other methods use as the current time."""
 
+        # If the rollout is past its first step, assume that each earlier step took its least time.
+        earlier_steps_ms = holds.holds_before(rollout.plan, rollout.step)
+        self.timers = Timers(now_ms, healthy_ms=earlier_steps_ms, silence_ms=silence_ms)
         self.fleet = Fleet()
+        self.share = CanaryShare(rollout)
+        self.restarts = RestartComparison(rule, rollout.version)
+        self.check = _CheckResults()
+
+        self._page_loads = PageLoads(rollout.version)
         self._sampler = Sampler(rule)
         self.witnesses = Witnesses(rollout.plan)
-        self.has_ignored_reports = False
-        """Whether a consumer that is not a witness has reported calls."""
-        self._page_loads = PageLoads(rollout.version)
-        self.new_restarts = Restarts(lambda version: version == rollout.version)
-        self.old_restarts = Restarts(rule.accepts)
         self.new_calls = _Calls()
         self.old_calls = _Calls()
-
-        self.healthy_ms = holds.holds_before(rollout.plan, rollout.step)
-        """The time for which the canary has had a healthy instance."""
-        self.step_ms = 0
-        """The part of that time that belongs to the current step."""
-        self.called_ms = now_ms
-        """The latest time at which the service may have had a call."""
-        self.unhealthy_ms = 0
-        """The time since the canary last had a healthy instance."""
-        self.restarts_when_healthy = 0
-        """The canary's number of restarts when it last had a healthy instance."""
-
-        self._old_instances_max = rollout.old_instances
-        """The most healthy old instances so far. An autoscaler may add some beside the canary."""
-        self._share = 0.0
-        """The canary's share in percent."""
-        self._rising_until_ms = 0
-        """The time until which reports can include calls from before a rise of that share."""
-
-        self.check = _CheckResults()
+        self.has_ignored_reports = False
+        """Whether a consumer that is not a witness has reported calls."""
 
     @property
     def is_healthy(self) -> bool:
         """Whether the canary has a healthy instance."""
         return self.fleet.healthy[self.rollout.version] > 0
 
+    @property
+    def awaits_check(self) -> bool:
+        """Whether the plan has an external check that has not passed in this step."""
+        return bool(self.rollout.plan.check_url) and not self.check.has_passed
+
     def follow(self, rule: RoutingRule) -> None:
         """Continue with a later rule of the same rollout."""
         assert rule.rollout is not None
         if rule.rollout.step != self.rollout.step:
             self.witnesses.begin_step()
-            self.step_ms = 0
+            self.timers.step_ms = 0
             self.check.has_passed = False
         self.rule = rule
         self.rollout = rule.rollout
 
     def add(self, identity: str, rows: Sequence[InstanceCounts], source: TrafficSource) -> None:
-        """Add a report."""
+        """Add a traffic report, which has one row of counts for each instance that was called."""
         if has_calls(rows):
-            self.called_ms = self.decided_ms
+            self.timers.called_at_ms = self.timers.decided_at_ms
 
         is_provider = source == "provider"
         rejected = self.rule.rejected
@@ -146,8 +137,11 @@ class Progress:
             return
 
         rows = [row for row in rows if row.version not in rejected]
+        # A web page counts as one call, however many requests it makes.
         rows = self._page_loads.as_calls(identity, rows)
-        samples = self._sampler.take(rows, self.fleet, self.decided_ms, is_provider=is_provider)
+        samples = self._sampler.take(
+            rows, self.fleet, self.timers.decided_at_ms, is_provider=is_provider
+        )
         for sample in samples:
             calls = self.new_calls if sample.is_new else self.old_calls
             calls.add(sample.counts, source)
@@ -173,93 +167,46 @@ class Progress:
 
     def note_crash(self, last: Record) -> None:
         """Count a crash that an instance's provider has reported."""
-        self.new_restarts.note_crash(last)
-        self.old_restarts.note_crash(last)
+        self.restarts.new.note_crash(last)
+        self.restarts.old.note_crash(last)
 
-    def see(self, fleet: Fleet) -> None:
-        """Take note of the service's current instances."""
+    def set_fleet(self, fleet: Fleet) -> None:
+        """Adopt the service's current instances, and count any restarts among them."""
         if fleet is self.fleet:
             return
 
         version = self.rollout.version
+        was_ever_healthy = self.timers.healthy_ms > 0
         has_appeared = version in fleet.running and version not in self.fleet.running
-        if self.healthy_ms and has_appeared:
-            self.unhealthy_ms = 0  # The version was deployed again, and needs time to start.
+        if was_ever_healthy and has_appeared:
+            # The version was deployed again, and needs time to start.
+            self.timers.unhealthy_ms = 0
 
         self.fleet = fleet
-        started = self.new_restarts.observe(fleet, self.decided_ms)
+        started = self.restarts.new.observe(fleet, self.timers.decided_at_ms)
         self._sampler.retain(fleet, started)
-        self.old_restarts.observe(fleet, self.decided_ms)
+        self.restarts.old.observe(fleet, self.timers.decided_at_ms)
 
-    def observe(self, now_ms: int, fleet: Fleet) -> None:
+    def advance(self, now_ms: int, fleet: Fleet) -> None:
         """Advance the timers to ``now_ms``, and compare the calls that have been reported."""
-        gap_ms = max(now_ms - self.decided_ms, 0)
-        elapsed_ms = min(gap_ms, _TICK_MS_MAX)
-        self.called_ms += gap_ms - elapsed_ms  # The time that the node has missed is no silence.
-        self.decided_ms = now_ms
+        elapsed_ms = self.timers.advance_to(now_ms)
+        self.set_fleet(fleet)
+        self._count_health(elapsed_ms)
 
-        self.see(fleet)
-        self._old_instances_max = max(self._old_instances_max, self._count_old(fleet.healthy))
+        self.share.update(self.rule, self.fleet, now_ms)
+        elapsed_s = (now_ms - self.timers.began_at_ms) / 1000
+        has_risen = self.share.has_just_risen(now_ms)
+        self.witnesses.update(elapsed_s, self.share.odds, has_risen=has_risen)
+
+    def _count_health(self, elapsed_ms: int) -> None:
+        """Count some time as healthy or as unhealthy.
+
+        It counts as neither if the canary's usable instances are all *suspect*. The registry has
+        then lost contact with them, but they may still work.
+        """
+        usable_instances = self.fleet.running[self.rollout.version]
         if self.is_healthy:
-            self.healthy_ms += elapsed_ms
-            self.step_ms += elapsed_ms
-            self.unhealthy_ms = 0
-            self.restarts_when_healthy = self.new_restarts.count
-        elif not fleet.running[self.rollout.version]:
-            # Neither timer advances while the canary has only suspect instances, because they may
-            # merely have lost their connection to the registry.
-            self.unhealthy_ms += elapsed_ms
-
-        self._compare_calls(now_ms)
-
-    def _compare_calls(self, now_ms: int) -> None:
-        """Let the witnesses compare the new calls, allowing for a recent rise of the share."""
-        share = self.fleet.shares(self.rule).get(self.rollout.version, 0)
-        if share > self._share > 0:
-            self._rising_until_ms = now_ms + _HEARD_ALL_MS
-        self._share = share
-
-        elapsed_s = (now_ms - self._began_ms) / 1000
-        odds = share / (100 - share) if share < 100 else 0
-        self.witnesses.update(elapsed_s, odds, has_risen=now_ms <= self._rising_until_ms)
-
-    def _count_old(self, counts: Mapping[str, int]) -> int:
-        return sum(count for version, count in counts.items() if self.rule.accepts(version))
-
-    def share_limit(self) -> float:
-        """Return the highest share that the canary may get, in percent.
-
-        That is the step's share or, if larger, the percentage of the old instances that has gone.
-        """
-        rollout = self.rollout
-        gone_percent: float = 0
-        if self._old_instances_max:
-            remaining = self._count_old(self.fleet.running) / self._old_instances_max
-            gone_percent = round(100 * (1 - remaining), 2)
-
-        # The limit never falls while the canary runs. If a deployment is undone, the first old
-        # instance to return would otherwise get too many calls.
-        is_running = rollout.version in self.fleet.running
-        lowest = rollout.limit if is_running else rollout.plan.steps[rollout.step]
-        return max(gone_percent, lowest)
-
-    def excess_restarts(self) -> float:
-        """Return the canary's restarts beyond the old version's rate, as a share of their limit.
-
-        A result of 1 or more fails the canary.
-        """
-        new = self.new_restarts
-        old = self.old_restarts
-        # Twice the old version's rate is allowed, because the counts are small and noisy.
-        excess = new.count - 2 * old.count * new.instances / old.instances
-        return excess / max(RESTARTS_MAX, RESTARTED_SHARE_MAX * new.instances)
-
-    @property
-    def awaits_check(self) -> bool:
-        """Whether the plan has an external check that has not passed in this step."""
-        return bool(self.rollout.plan.check_url) and not self.check.has_passed
-
-    @property
-    def has_restarted(self) -> bool:
-        """Whether the canary has an excess restart, or proportionally more in a large fleet."""
-        return self.excess_restarts() >= 1 / RESTARTS_MAX
+            self.timers.add_healthy(elapsed_ms)
+            self.restarts.count_when_healthy = self.restarts.new.count
+        elif not usable_instances:
+            self.timers.unhealthy_ms += elapsed_ms

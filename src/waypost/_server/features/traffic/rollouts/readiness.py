@@ -54,6 +54,7 @@ def _explained(
     *,
     is_automatic: bool,
 ) -> ReadyStatus:
+    """Return the status for a state, with its reason and any advice for the operator."""
     why = REASONS[state]
     warning = ""
     rollout = rule.rollout if rule.rollout and rule.rollout.version in versions else None
@@ -79,18 +80,23 @@ def _explained(
 async def _state_of(
     catalog: Catalog, service: ServiceName, rule: RoutingRule, request: ReadyRequest
 ) -> tuple[ReadyState, set[str]]:
-    """Return the state, and the versions that it is about."""
+    """Return the state, and the versions that it is about.
+
+    The state is "circular" if an unhealthy instance has a health check that requests a readiness
+    URL. Such a check can never pass, because readiness in turn waits for the check.
+    """
     # Every hook polls with its id, which must not need a scan of a large service.
-    named = catalog.find(service, request.instance)
+    record_by_id = catalog.find(service, request.instance)
+    is_named_by_id = record_by_id is not None
     versions = set[str]()
     is_healthy = False
     is_circular = False
 
-    records = [named] if named else catalog.records(service)
+    records = [record_by_id] if record_by_id else catalog.records(service)
     async for record in cooperatively(records):
         if not _matches(record, request):
             continue
-        if record.health == "draining" and not named:
+        if record.health == "draining" and not is_named_by_id:
             continue
 
         versions.add(record.instance.version)

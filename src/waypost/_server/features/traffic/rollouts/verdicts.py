@@ -11,9 +11,9 @@ from waypost._protocol.reports.traffic import OVERDUE_S, upper_bound_s
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rollouts import RolloutStatus, VersionFigures, VersionShare
 from waypost._protocol.routing.rules import RoutingRule
-from waypost._server.features.traffic.rollouts.comparison import NO_ROUTE_STATUSES
 from waypost._server.features.traffic.rollouts.failures import Failures
 from waypost._server.features.traffic.rollouts.fleet import Fleet
+from waypost._server.features.traffic.rollouts.outcomes import NO_ROUTE_STATUSES
 from waypost._server.features.traffic.rollouts.signals import Signal
 from waypost._server.features.traffic.rollouts.witnesses import Witnesses
 from waypost._server.features.traffic.sums import Sums
@@ -116,23 +116,25 @@ def coverage(plan: RolloutPlan, witnesses: Witnesses, seen: Sums) -> str:
     if not witnesses.has_compared_providers:
         sources.discard("provider")
 
-    near = sum(latency.near for latency in latencies)
-    distant = sum(latency.distant for latency in latencies)
+    # Latency is compared between calls on the same path, which is a pair of zones, if possible.
+    on_same_path = sum(latency.same_path_count for latency in latencies)
+    on_other_paths = sum(latency.other_path_count for latency in latencies)
     compared = ["errors"]
     unseen = list[str]()
-    # Load reports and TCP connections have no statuses.
+    # The sources "grpc" (gRPC's load reports) and "tcp" (TCP proxies) report no statuses.
     if sources - {"grpc", "tcp"}:
         compared.append("client errors")
     else:
         unseen.append("client errors")
 
-    if not near and not distant:
+    if not on_same_path and not on_other_paths:
         unseen.append("latency")
     else:
         compared.append("latency")
-        if distant > near:
+        if on_other_paths > on_same_path:
             unseen.append("latency within one zone")
-        if any(latency.warm for latency in latencies):
+        # Percentiles are tested only for instances that have warmed up.
+        if any(latency.warm_count for latency in latencies):
             compared.append("slowest calls")
         else:
             unseen.append("slowest calls")
@@ -213,6 +215,11 @@ def _listed_shares(rule: RoutingRule, fleet: Fleet) -> dict[str, float]:
 
 
 def _why_share(version: str, share: float, rule: RoutingRule, fleet: Fleet) -> str:
+    """Explain a version's share of the calls.
+
+    Without a split or a canary, calls "follow the instances": a version with 2 of 10 instances gets
+    20%. That is its "share by instances".
+    """
     if not fleet.running[version]:
         return "It has no usable instance."
     if rule.shares.get(version) or (rule.shares and not share):

@@ -1,9 +1,12 @@
 """Find the reasons why the current step of a rollout cannot end yet.
 
 Each step has a *hold*, which is the time for which it must last. An *obstacle* keeps the step from
-ending after its hold. Evidence against the *canary*, which is the new version, has three strengths.
-A *suspicion* extends the steps, a *doubt* keeps the canary from being labeled "passed", and a
-*proof* fails it. A *witness* is a reporter whose calls count as evidence.
+ending after its hold.
+
+The reports of the callers and providers, the *witnesses*, may show a fault of the new version, the
+*canary*, without proving it. Weak evidence is a *suspicion*, which extends the steps. Stronger
+evidence is a *doubt*, which extends the canary until a proof is possible. Both keep the canary from
+being labeled "passed".
 
 The reasons are sentences for the operator, and "" means that there is none.
 """
@@ -20,22 +23,26 @@ CALLS_MIN: Final = 50
 
 A version that fails a fifth of its calls is very unlikely to look good for this many calls.
 """
+SUSPECTED_STEP_MS: Final = 55_000
+"""How long an early step may last during a suspicion. Its share proves a fault only slowly."""
+SUSPECTED_CANARY_MS: Final = 600_000
+"""How long a canary may last during a suspicion. Kubernetes waits as long for a Deployment."""
 _PROOF_MS: Final = 30_000
 """The time in which a clear fault is proved. The providers need four reports, 5 s apart."""
 
 
 def hold_ms(progress: Progress) -> int:
     """Return the current step's hold, which may be shorter if nobody calls the service."""
-    is_silent = progress.decided_ms - progress.called_ms >= holds.SILENCE_MS
+    is_silent = progress.timers.silence_ms >= holds.SILENCE_MS
     return holds.hold_of(progress.rollout.plan, progress.rollout.step, is_silent=is_silent)
 
 
 def hold_left_ms(progress: Progress) -> int:
-    return max(0, hold_ms(progress) - progress.step_ms)
+    return max(0, hold_ms(progress) - progress.timers.step_ms)
 
 
 def concern_of(progress: Progress) -> str:
-    """Return the step's obstacle, or else a suspicion, which may become one after the hold."""
+    """Return the reason that a status shows: an obstacle, or else a suspicion."""
     if obstacle := obstacle_of(progress):
         return obstacle
 
@@ -57,11 +64,10 @@ def obstacle_of(progress: Progress) -> str:
 
 
 def _obstacle_to_next_step(progress: Progress) -> str:
-    limit_ms = holds.SUSPECTED_STEP_MS
-    if progress.step_ms < limit_ms:
+    if progress.timers.step_ms < SUSPECTED_STEP_MS:
         suspicion = suspicion_of(progress)
         if suspicion:
-            return f"{suspicion}, so this step lasts up to {limit_ms // 1000} s."
+            return f"{suspicion}, so this step lasts up to {SUSPECTED_STEP_MS // 1000} s."
     return ""
 
 
@@ -72,27 +78,28 @@ def _obstacle_to_verdict(progress: Progress) -> str:
     if progress.rollout.is_failing:  # There is nothing to wait for, as the verdict is a failure.
         return ""
 
-    limit_ms = holds.SUSPECTED_CANARY_MS
-    if progress.healthy_ms < limit_ms:
+    if progress.timers.healthy_ms < SUSPECTED_CANARY_MS:
         suspicion = suspicion_of(progress)
         if suspicion:
-            return f"{suspicion}, so its canary lasts up to {limit_ms // 60_000} minutes."
+            return (
+                f"{suspicion}, so its canary lasts up to {SUSPECTED_CANARY_MS // 60_000} minutes."
+            )
 
-    limit_ms = holds.length_after_restart(plan)
-    if progress.healthy_ms < limit_ms and progress.has_restarted:
+    extended_ms = holds.length_after_restart(plan)
+    if progress.timers.healthy_ms < extended_ms and progress.restarts.has_excess:
         return (
             f"An instance of version {version} has restarted, so its canary lasts "
-            f"{format_duration(limit_ms * 10**6)}."
+            f"{format_duration(extended_ms * 10**6)}."
         )
 
-    signal = progress.witnesses.doubt()
-    may_be_worse = progress.new_calls.merged().errors or signal
-    if may_be_worse and progress.healthy_ms < _PROOF_MS:
-        doubt = verdicts.describe_suspicion(signal or "errors", version)
+    doubted_fault = progress.witnesses.doubt()
+    has_errors = bool(progress.new_calls.merged().errors)
+    if (has_errors or doubted_fault) and progress.timers.healthy_ms < _PROOF_MS:
+        doubt = verdicts.describe_suspicion(doubted_fault or "errors", version)
         return f"{doubt}, and the holds were too short to tell."
 
     # Until the plan's deadline, wait for the calls that would let the canary pass.
-    return missing_evidence(progress) if progress.healthy_ms < plan.deadline_ms else ""
+    return missing_evidence(progress) if progress.timers.healthy_ms < plan.deadline_ms else ""
 
 
 def suspicion_of(progress: Progress) -> str:

@@ -1,8 +1,8 @@
 """Combine the evidence about a canary, the new version in a rollout, from all of its witnesses.
 
 A *witness* is a tenant that calls the service, or all providers together. A tenant is either a
-static identity, or a trust rule with all identities that log in through it, which are its
-*subjects*. Each identity has its own ``Comparison`` of the two versions.
+static identity, or a trust rule with all identities that log in through it. Each identity has its
+own ``Comparison`` of the two versions.
 
 Each witness can prove a fault alone, and so can all callers together. One witness's successes never
 refute another's failures, because callers use different routes, and providers never see a refused
@@ -12,33 +12,32 @@ Providers also count requests that bypass the rollout, such as those of a Kubern
 versions may serve different routes. The providers therefore judge only server errors, unless no
 caller reports durations. Among the sources, only gRPC's load reports lack durations.
 
-The *strength* of evidence is a number with three thresholds: ``SUSPICION``, ``DOUBT`` and
-``PROOF``. A *signal* is one kind of fault, such as errors or latency.
+The statistical evidence for each *signal*, or kind of fault, is judged at three levels:
+
+- ``suspicion``: the evidence leans against the canary, so the rollout lasts longer.
+- ``doubt``: the evidence is considerable, so the canary cannot be labeled "passed".
+- ``finding``: the evidence is a proof, so the canary fails.
+
+``testimonies`` judges the plain counts of errors instead, which works with fewer calls.
 """
 
-from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from math import log
 from typing import Final, NamedTuple
 
 from waypost._protocol.reports.traffic import REPORT_S
 from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._server.features.traffic.rollouts.comparison import (
-    Comparison,
-    strength,
-    suspected_signals,
-)
-from waypost._server.features.traffic.rollouts.evidence import (
-    DOUBT,
-    ERROR_FACTOR,
-    PROOF,
-    SUSPICION,
-    strength_of,
-)
+from waypost._server.features.traffic.rollouts.comparison import Comparison
+from waypost._server.features.traffic.rollouts.evidence import DOUBT, PROOF, SUSPICION
 from waypost._server.features.traffic.rollouts.failures import Failures
+from waypost._server.features.traffic.rollouts.latency import DEFAULT_MAX_SLOWDOWN
 from waypost._server.features.traffic.rollouts.samples import COLD_CALLS, Sample
 from waypost._server.features.traffic.rollouts.signals import Signal
+from waypost._server.features.traffic.rollouts.strengths import (
+    callers_strength,
+    reporter_strength,
+    suspected_signals,
+)
 from waypost._server.tenants import tenant_of
 from waypost.model._limits import RULE_ITEMS_MAX
 
@@ -47,7 +46,7 @@ PROVIDERS: Final = "(providers)"
 IDENTITIES_MAX: Final = 128
 """The number of identities with their own comparison, which bounds the work.
 
-The further subjects of a trust rule share one, and so do all further static identities.
+The further identities of a trust rule share one, and so do all further static identities.
 """
 _OTHERS: Final = "(others)"
 """The tenant that stands for all static identities beyond ``IDENTITIES_MAX``."""
@@ -61,25 +60,18 @@ class Finding(NamedTuple):
     """The identities whose reports show the fault, beginning with the strongest."""
 
 
-class Testimony(NamedTuple):
-    """The counts of calls and errors that justify a decision, and the witnesses behind them."""
-
-    failures: Failures
-    witnesses: tuple[str, ...]
-
-
 class Witnesses:
     """The comparisons of all witnesses of one rollout."""
 
     def __init__(self, plan: RolloutPlan) -> None:
         self._plan = plan
-        self._callers: dict[str, Comparison] = {}
+        self.callers: dict[str, Comparison] = {}
         """The comparisons by identity."""
-        self._tenants: dict[str, list[Comparison]] = {}
+        self.tenants: dict[str, list[Comparison]] = {}
         """The same comparisons by tenant."""
         # The providers of the two versions report at different times, so an outage of both can make
         # one look worse in two report intervals. A proof from them therefore needs three.
-        self._providers = Comparison(plan, intervals_min=3)
+        self.providers = Comparison(plan, intervals_min=3)
         self._interval = 0
         """The number of the report interval in which ``update`` was last called."""
         self._has_timing_callers = False
@@ -90,38 +82,48 @@ class Witnesses:
     def add(self, name: str, samples: Sequence[Sample]) -> None:
         """Add the report of an identity, or of ``PROVIDERS``."""
         if name == PROVIDERS:
-            self._providers.add(samples)
+            self.providers.add(samples)
             return
         self._has_timing_callers |= any(
             sample.is_new and sample.counts.latency for sample in samples
         )
+        self._comparison_of(name).add(samples)
 
-        # Beyond the limit, an identity shares a comparison that is stored under its tenant's name.
-        tenant = tenant_of(name)
-        if name not in self._callers and len(self._callers) >= IDENTITIES_MAX:
-            if tenant == name:  # A static identity is its own tenant.
-                tenant = _OTHERS
-            name = tenant
-        if name not in self._callers:
-            self._callers[name] = Comparison(self._plan, intervals_min=2)
-            self._tenants.setdefault(tenant, []).append(self._callers[name])
-        self._callers[name].add(samples)
+    def _comparison_of(self, identity: str) -> Comparison:
+        """Find or create a caller's comparison, which is shared beyond ``IDENTITIES_MAX``."""
+        tenant = tenant_of(identity)
+        if identity in self.callers or len(self.callers) < IDENTITIES_MAX:
+            return self._ensure_comparison(identity, tenant)
 
-    def update(self, elapsed_s: float, odds: float, *, has_risen: bool) -> None:
+        is_static = tenant == identity
+        shared_name = _OTHERS if is_static else tenant
+        return self._ensure_comparison(shared_name, tenant=shared_name)
+
+    def _ensure_comparison(self, name: str, tenant: str) -> Comparison:
+        if name not in self.callers:
+            self.callers[name] = Comparison(self._plan, intervals_min=2)
+            self.tenants.setdefault(tenant, []).append(self.callers[name])
+        return self.callers[name]
+
+    def update(self, elapsed_s: float, expected_odds: float, *, has_risen: bool) -> None:
         """Compare the calls that were added since the last update.
 
-        ``odds`` is the ratio of the canary's share to the old version's. ``has_risen`` is True
-        while reports can include calls from before a rise of that share.
+        ``expected_odds`` is the ratio of the canary's share to the old version's. ``has_risen`` is
+        True while reports can include calls from before a rise of the canary's share.
+
+        Reports can have old calls that the canary had no chance to get: those from before a rise,
+        and the requests to providers that bypass the rollout. The canary would then seem to have
+        more than its share of the bad calls. In these cases, the comparisons get ``expected_odds``
+        as a lower bound for the ratio of new to old calls.
         """
         interval = int(elapsed_s / REPORT_S)
         previous_interval = self._interval
         self._interval = interval
 
-        odds_min = odds if has_risen else 0
-        changes = [caller.compare(interval, odds_min) for caller in self._callers.values()]
+        callers_odds = expected_odds if has_risen else None
+        changes = [caller.compare(interval, callers_odds) for caller in self.callers.values()]
         if interval != previous_interval:  # Each provider reports once per interval.
-            # Requests that skip the canary must not make the old version's bad calls look rarer.
-            changes.append(self._providers.compare(interval, odds))
+            changes.append(self.providers.compare(interval, expected_odds))
         if any(changes):
             self.finding = self._find(PROOF)
 
@@ -132,40 +134,41 @@ class Witnesses:
 
     @property
     def comparisons(self) -> list[Comparison]:
-        return [self._providers, *self._callers.values()]
+        return [self.providers, *self.callers.values()]
 
     @property
     def has_callers(self) -> bool:
         """Whether a caller has reported."""
-        return bool(self._callers)
+        return bool(self.callers)
 
     @property
     def latency_comparisons(self) -> list[Comparison]:
         """The comparisons that judge the latency."""
-        return list(self._callers.values()) if self._has_timing_callers else [self._providers]
+        return list(self.callers.values()) if self._has_timing_callers else [self.providers]
 
     @property
     def has_compared_providers(self) -> bool:
         """Whether the providers of both versions have reported."""
-        return self._providers.compared_in > 0
+        return self.providers.compared_in > 0
 
     def doubt(self) -> Signal | None:
         """Return a signal in which the evidence points to a fault, even if it is not a proof."""
         if finding := self._find(DOUBT):
             return finding.signal
 
-        comparisons = self.latency_comparisons
-        # A slow version looks like a cold one until enough calls have shown its final latency.
-        is_cold = sum(comparison.latency.warm for comparison in comparisons) < COLD_CALLS
+        latencies = [comparison.latency for comparison in self.latency_comparisons]
+        # Instances are slow just after their start, while they are *cold*. A slow version looks the
+        # same, until enough calls to warm instances have shown its final latency.
+        is_cold = sum(latency.warm_count for latency in latencies) < COLD_CALLS
         is_slow = any(
-            comparison.latency.slowdown.factor > ERROR_FACTOR for comparison in comparisons
+            latency.cold_calls.mean_slowdown > DEFAULT_MAX_SLOWDOWN for latency in latencies
         )
         return "cold" if is_cold and is_slow else None
 
     def suspicion(self) -> Signal | None:
         """Return a signal in which the evidence leans against the canary, however weakly."""
-        callers = [comparison.failures for comparison in self._callers.values()]
-        if any(failures.is_suspicious for failures in [*callers, self._served_failures()]):
+        callers = [comparison.failures for comparison in self.callers.values()]
+        if any(failures.is_suspicious for failures in [*callers, self.provider_failures()]):
             return "errors"
 
         finding = self._find(SUSPICION)
@@ -173,93 +176,29 @@ class Witnesses:
 
     def _find(self, threshold: float) -> Finding | None:
         """Return the first signal whose evidence reaches a strength, with its witnesses."""
+        tenants = list(self.tenants.values())
         for signal in suspected_signals(self.comparisons):
-            if self._callers_strength(signal) >= threshold:
-                own = {name: strength(signal, [[caller]]) for name, caller in self._callers.items()}
-                return Finding(signal, _ranked(own) or self.in_favor())
+            if callers_strength(signal, tenants) >= threshold:
+                by_caller = {
+                    name: reporter_strength(signal, caller) for name, caller in self.callers.items()
+                }
+                return Finding(signal, ranked_names(by_caller) or self.successful_callers())
 
             providers_judge = signal == "errors" or not self._has_timing_callers
-            if providers_judge and strength(signal, [[self._providers]]) >= threshold:
+            if providers_judge and reporter_strength(signal, self.providers) >= threshold:
                 return Finding(signal, (PROVIDERS,))
         return None
 
-    def _callers_strength(self, signal: Signal) -> float:
-        """Return the strength of the callers' joint evidence, or one tenant's if that is more."""
-        tenants = list(self._tenants.values())
-        strongest = strength(signal, tenants)
-        # A fault may affect only one tenant, so each is also tested alone. More tests give more
-        # false alarms, which subtracting the logarithm of their number makes up for.
-        for subjects in tenants:
-            alone = _own_strength(signal, subjects) - log(len(tenants))
-            strongest = max(strongest, alone)
-        return strongest
+    def provider_failures(self) -> Failures:
+        """Return the providers' counts of calls and errors, with the excuses that callers know.
 
-    def failing(self) -> Testimony | None:
-        """Return the figures and the names of a witness whose calls to the canary mostly fail."""
-        by_name = {name: caller.failures for name, caller in self._callers.items()}
-        by_tenant = defaultdict[str, list[str]](list)
-        for name in by_name:
-            by_tenant[tenant_of(name)].append(name)
-
-        # Try each identity alone, then each tenant, and then all callers together.
-        groups = [[name] for name in by_name]
-        groups += by_tenant.values()
-        groups.append(list(by_name))
-
-        for names in groups:
-            total = sum((by_name[name] for name in names), Failures())
-            if total.is_fault:
-                errors = {name: by_name[name].errors for name in names}
-                return Testimony(total, _ranked(errors))
-
-        served = self._served_failures()
-        return Testimony(served, (PROVIDERS,)) if served.is_fault else None
-
-    def failing_overall(self) -> Testimony | None:
-        """Return the figures and their witnesses if most calls to the canary fail, however few.
-
-        Only the total counts, because one of many callers can fail its only call by chance.
+        Suppose that one caller's route fails on both versions. That caller excuses the canary's
+        errors. The providers would not, if most of the old version's requests are for other routes
+        and succeed. The errors that callers have excused are therefore counted as an outage.
         """
-        called = _total_failures(self._callers.values())
-        if called.is_suspicious and not called.may_be_chance:
-            errors = {name: caller.failures.errors for name, caller in self._callers.items()}
-            return Testimony(called, _ranked(errors))
-
-        served = self._served_failures()
-        if served.is_suspicious and not served.may_be_chance:
-            return Testimony(served, (PROVIDERS,))
-        return None
-
-    def _served_failures(self) -> Failures:
-        """Return the providers' failures, allowing for those that callers see on both versions."""
-        # A caller's route may fail on both versions. The providers cannot see that if most of the
-        # old version's requests are for other routes.
-        served = self._providers.failures
-        shared = sum(caller.failures.shared for caller in self._callers.values())
-        return replace(served, concurrent=max(served.concurrent, shared))
-
-    def repaired(self) -> Testimony | None:
-        """Return the figures and their witnesses if the canary repairs a mostly failing version."""
-        # The tenants that have called the old version decide, or else the providers do.
-        tenants = [
-            subjects for subjects in self._tenants.values() if _total_failures(subjects).old_calls
-        ]
-        if tenants:
-            names = self.in_favor()
-        else:
-            tenants = [[self._providers]]
-            names = (PROVIDERS,)
-
-        by_tenant = [_total_failures(subjects) for subjects in tenants]
-        total = sum(by_tenant, Failures())
-        # Most tenants must agree. Otherwise, one tenant could report invented errors of the old
-        # version, and have the canary accepted early for everyone.
-        agreeing = sum(failures.has_old_mostly_failed for failures in by_tenant)
-        if not total.has_old_mostly_failed or agreeing <= len(tenants) / 2:
-            return None
-
-        evidence = [[subject.repair for subject in subjects] for subjects in tenants]
-        return Testimony(total, names) if strength_of(evidence) >= PROOF else None
+        served = self.providers.failures
+        excused = sum(caller.failures.excused_errors for caller in self.callers.values())
+        return replace(served, outage_errors=max(served.outage_errors, excused))
 
     @property
     def good_calls(self) -> int:
@@ -268,28 +207,15 @@ class Witnesses:
         The result is limited to the providers' count, so that a caller cannot invent good calls.
         The providers' count is never used alone, because it may consist of health probes.
         """
-        good = sum(caller.good for caller in self._callers.values())
-        return min(good, self._providers.good) if self.has_compared_providers else good
+        good = sum(caller.good for caller in self.callers.values())
+        return min(good, self.providers.good) if self.has_compared_providers else good
 
-    def in_favor(self) -> tuple[str, ...]:
+    def successful_callers(self) -> tuple[str, ...]:
         """Return the callers that have compared successful calls, the busiest first."""
-        return _ranked({name: caller.good for name, caller in self._callers.items()})
+        return ranked_names({name: caller.good for name, caller in self.callers.items()})
 
 
-def _total_failures(comparisons: Iterable[Comparison]) -> Failures:
-    return sum((comparison.failures for comparison in comparisons), Failures())
-
-
-def _own_strength(signal: Signal, subjects: Sequence[Comparison]) -> float:
-    """Return the strength of a tenant's evidence. A fault may affect only one of its subjects."""
-    joint = strength(signal, [subjects])
-    if len(subjects) == 1:
-        return joint
-    strongest = max(strength(signal, [[subject]]) for subject in subjects)
-    return max(joint, strongest - log(len(subjects)))
-
-
-def _ranked(scores: Mapping[str, float]) -> tuple[str, ...]:
+def ranked_names(scores: Mapping[str, float]) -> tuple[str, ...]:
     """Return the names with a positive score, beginning with the highest."""
     names = sorted((name for name in scores if scores[name] > 0), key=lambda name: -scores[name])
     return tuple(names[:RULE_ITEMS_MAX])
