@@ -177,7 +177,7 @@ def test_failures_are_explained_and_an_unmeasured_service_is_not_green() -> None
         tally.calls["ratings", "no_instance"] += 100
         traffic.report("", *tally.take_reports("envoy", "edge", 1))
         # Stop the clock after the slot is complete, so that the figures never expire.
-        traffic._clock = partial(int, traffic._clock() + 18 * 10**9)
+        traffic._clock._monotonic_ns = partial(int, traffic._clock._monotonic_ns() + 18 * 10**9)
 
     def look(url: str) -> None:
         with chromium() as page:

@@ -48,8 +48,8 @@ class TrafficHarness:
 
     async def close_slots(self) -> None:
         """Move the clock to the time at which the current slot is complete."""
-        slot, elapsed_s = divmod(self.traffic._now_s(), SLOT_S)
-        self.traffic._offset_s += SLOT_S - elapsed_s + 7.1
+        slot, elapsed_s = divmod(self.traffic._clock.now_s(), SLOT_S)
+        self.traffic._clock._offset_s += SLOT_S - elapsed_s + 7.1
         await wait_until(lambda: self.traffic.store.end > slot, "the slot is closed")
 
     async def get(self, path: str, status: int = 200, token: str = "") -> Any:

@@ -12,8 +12,8 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.features.traffic.store import TrafficStore
 from waypost.model import Revision, ServiceName
 
-_RESCAN_S: Final = 0.001
-"""The pause between two scans of a service, per instance. A scan takes 0.1% of that time."""
+_RESCAN_S_PER_INSTANCE: Final = 0.001
+"""The pause between two scans of a service. A scan takes about 0.1% of the pause."""
 
 
 class _Scan(NamedTuple):
@@ -67,7 +67,7 @@ class KnownVersions:
 
         if scan is not None:
             # A scan reads all instances, so a large service that keeps changing is scanned rarely.
-            is_too_soon = now_s - scan.scanned_s < instances * _RESCAN_S
+            is_too_soon = now_s - scan.scanned_s < instances * _RESCAN_S_PER_INSTANCE
             if scan.revision == revision or is_too_soon:
                 return scan.versions
 

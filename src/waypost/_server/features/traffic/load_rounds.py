@@ -150,9 +150,10 @@ class LoadRounds:
 
         Nothing is sent if the weights are uniform now and were also uniform in the previous update.
         """
-        reports = self._services[service]
-        weights = reports.take()  # Empty if the weights are uniform.
-        frames = len(reports) / _INSTANCES_PER_FRAME
+        loads = self._services[service]
+        weights = loads.take()  # Empty if the weights are uniform.
+        # ``take`` keeps the totals of every instance that has reported in recent rounds.
+        frames = len(loads) / _INSTANCES_PER_FRAME
 
         if weights or service in self._uneven:
             body = wire.encode(weights)
@@ -164,6 +165,6 @@ class LoadRounds:
             self._uneven.add(service)
         else:
             self._uneven.discard(service)
-        if not reports:
+        if not loads:
             del self._services[service]
         return frames

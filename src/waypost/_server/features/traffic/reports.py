@@ -1,23 +1,23 @@
 """Receive traffic reports, and pass them to the parts of a node that store and judge the traffic.
 
-A report has a client's counts of attempts, with one *row* for each instance that was called. Every
-node relays the reports of its own clients to its peers, so that all nodes know all traffic. Reports
-are not written to the log, because losing some does no harm.
+A report has a client's counts of *attempts*, with one *row* for each instance that was called. It
+also counts whole *calls*, each of which may have several attempts. Every node relays the reports of
+its own clients to its peers, so that all nodes know all traffic. Reports are not written to the
+log, because losing some does no harm.
 
-The work that a report causes is estimated as a number of rows too. The more work there is, the less
-often clients are asked to report, which bounds the share of the node's CPU time.
+Each report has an estimated *cost* in CPU time (see ``report_cost``). The higher the total cost,
+the less often clients are asked to report.
 """
 
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec.structs import replace
 
 from waypost._protocol.native import wire
 from waypost._protocol.native.diagnostics import FailingRoute
-from waypost._protocol.reports.levels import FAILURES_MIN
 from waypost._protocol.reports.traffic import (
     REPORT_S,
     CallCounts,
@@ -30,48 +30,37 @@ from waypost._server.catalog.denials import denied
 from waypost._server.catalog.request_permissions import may_request
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.traffic.call_health import CallHealth
+from waypost._server.features.traffic.clock import TrafficClock
 from waypost._server.features.traffic.failing_routes import FailingRoutes
 from waypost._server.features.traffic.instance_calls import InstanceCalls
 from waypost._server.features.traffic.known_versions import KnownVersions
+from waypost._server.features.traffic.report_cost import (
+    CALLS_COST,
+    REPORT_COST,
+    TOTAL_COST,
+    cost_of_attempts,
+)
 from waypost._server.features.traffic.report_limits import ReportPace, ReportQuota
 from waypost._server.features.traffic.report_relay import RelayedReport, ReportRelay, decode_relayed
 from waypost._server.features.traffic.report_validation import validate_report
 from waypost._server.features.traffic.series import SLOT_S
 from waypost._server.features.traffic.slots import Reporter
 from waypost._server.features.traffic.store import TrafficStore
+from waypost._server.features.traffic.worst_routes import select_worst
 from waypost._server.registry.auth.principals import Principal, effective_identity, identity_name
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.runtime.chunking import Steps, at_once, cooperatively, in_slices
-from waypost.errors import Overloaded
+from waypost.errors import Denied, Overloaded
 from waypost.model import ServiceName, validate_service
 
-_ROWS_PER_FRAME: Final = 15
-"""The number of rows that take as long to process as an empty report."""
-_ROWS_PER_TOTAL: Final = 2
-"""The number of rows that take as long to process as storing the total of one version."""
-_BUCKETS_PER_ROW: Final = 12
-"""The number of buckets that take as long to process as an empty row."""
-_ROWS_PER_ROUTE: Final = 3
-"""The number of rows that take as long to process as a route that displaces another."""
 _LATE_S: Final = 2.0
 """How long a slot waits for reports after they are due, to allow for the relay and busy clients."""
-_WORST_ROUTES: Final = 20
-"""The number of routes in the list for all services, which then fits on a screen."""
-_ROUTES_PER_SERVICE: Final = 3
-"""The number of one service's routes in that list, which leaves room for the other services."""
 
 OnCounts = Callable[[str, ServiceName, list[InstanceCounts], TrafficSource], None]
 """A callback that receives an identity, a service, the attempts by instance and their source.
 
 The counts must not be changed. The identity is "" for a client without a token.
 """
-
-
-class _RankedRoute(NamedTuple):
-    place: int
-    """The route's position among those of its service."""
-    rank: float
-    route: FailingRoute
 
 
 class Traffic:
@@ -83,7 +72,7 @@ class Traffic:
     - ``store`` has the rates and latencies, in *slots* of ten seconds.
     - ``call_health`` finds the services whose calls fail.
     - ``instance_calls`` finds the instances that fail or are slow.
-    - ``_routes`` has the routes that fail most.
+    - ``_routes`` has the *routes*, such as "GET /orders/*", that fail most.
     """
 
     def __init__(
@@ -99,64 +88,39 @@ class Traffic:
         self.shortest_s = REPORT_S
         """The interval between a client's reports while the node is not busy."""
         self._catalog = catalog
-        self._clock = clock
-        self._wall_ms = wall_ms
+        self._clock = TrafficClock(clock, wall_ms)
 
-        # Start from the wall clock, so that the slots of all nodes begin at the same times.
-        self._offset_s = wall_ms() / 1000 - clock() / 1e9
-        self.store = TrafficStore(self._now_s())
+        self.store = TrafficStore(self._clock.now_s())
         self.call_health = CallHealth()
         self.instance_calls = InstanceCalls()
         self._routes = FailingRoutes()
         self.since_ms = wall_ms()
 
-        self._pace = ReportPace(self._now_s())
+        self._pace = ReportPace(self._clock.now_s())
         self._quota = ReportQuota()
-        self._versions = KnownVersions(catalog, self.store, self._now_s)
-        self._relay = ReportRelay(channel.broadcast, self._now_s)
+        self._versions = KnownVersions(catalog, self.store, self._clock.now_s)
+        self._relay = ReportRelay(channel.broadcast, self._clock.now_s)
         self._closing: asyncio.Task[None] | None = None
         """The task that closes the store's complete slots."""
 
     def judge_calls(self, exists: Callable[[ServiceName], bool]) -> Steps[None]:
         """Bring ``call_health`` and ``instance_calls`` up to date."""
-        yield from self.instance_calls.expire(self._now_s())
-        yield from self.call_health.judge(self._now_s(), exists, self.store.unreported)
-        yield from self._routes.expire(self._now_s())
+        yield from self.instance_calls.expire(self._clock.now_s())
+        yield from self.call_health.judge(self._clock.now_s(), exists, self.store.unreported)
+        yield from self._routes.expire(self._clock.now_s())
 
     def routes_of(self, name: ServiceName) -> list[FailingRoute]:
         """Return a service's failing routes. The caller must check that the reader may see them."""
-        return self._routes.of(name, self._now_s(), self._unix_ms_at)
+        return self._routes.of(name, self._clock.now_s(), self._clock.unix_ms)
 
     def worst_routes(self, shows: Callable[[str], bool]) -> Steps[list[FailingRoute]]:
         """Return the routes that fail most now, among the services that ``shows`` accepts."""
-        worst = list[_RankedRoute]()
-        for name in filter(shows, list(self._routes.services)):
-            for place, route in enumerate(self._notable_routes(name)):
-                worst.append(_RankedRoute(place, self._routes.rank_of(route, self._now_s()), route))
-            # Each service gets its first route before any gets a second one.
-            worst.sort(key=lambda ranked: (ranked.place, -ranked.rank))
-            del worst[_WORST_ROUTES:]
-            yield
-
-        worst.sort(key=lambda ranked: -ranked.rank)
-        return [ranked.route for ranked in worst]
-
-    def _notable_routes(self, name: ServiceName) -> list[FailingRoute]:
-        """Return the worst route of the last rejected version, and then those that fail often."""
-        routes = [failing for failing in self.routes_of(name) if failing.route]
-        rejected = self._last_rejected(name)
-        notable = [route for route in routes if route.version == rejected][:1]
-        frequent = [route for route in routes if route.failures >= FAILURES_MIN]
-        notable += [route for route in frequent if route not in notable]
-        return notable[:_ROUTES_PER_SERVICE]
+        return select_worst(self._routes, self._clock, self._last_rejected, shows)
 
     def _last_rejected(self, name: ServiceName) -> str | None:
         """Return the version that a rollout of the service has rejected most recently, if any."""
         rule = self._catalog().routing(name)
         return rule.rejected[-1] if rule is not None and rule.rejected else None
-
-    def _now_s(self) -> float:
-        return self._clock() / 1e9 + self._offset_s
 
     @property
     def interval_ms(self) -> int:
@@ -165,12 +129,7 @@ class Traffic:
 
     def unix_ms(self, slot: int) -> int:
         """Return the time at which a slot begins."""
-        return self._unix_ms_at(slot * SLOT_S)
-
-    def _unix_ms_at(self, at_s: float) -> int:
-        """Convert a time of ``_now_s`` to Unix time, even if the wall clock has been set since."""
-        clock_change_s = round(self._wall_ms() / 1000 - self._now_s())
-        return round((at_s + clock_change_s) * 1000)
+        return self._clock.unix_ms(slot * SLOT_S)
 
     def accept(self, principal: Principal | None, report: TrafficReport) -> None:
         """Validate and record a report from any API.
@@ -194,8 +153,8 @@ class Traffic:
         self.report(
             identity_name(principal), report, machine=principal.address if principal else ""
         )
-        for name in refused:  # This raises ``Denied`` for the first one.
-            require_report(principal, report.source, name)
+        if refused:
+            raise _denial(principal, refused[0])
 
     def report(self, identity: str, report: TrafficReport, *, machine: str = "") -> None:
         """Record a client's report, which has passed ``validate_report``, and relay it."""
@@ -204,19 +163,19 @@ class Traffic:
         }
         report.services = {name: rows for name, rows in known.items() if rows}
 
-        now_s = self._now_s()
+        now_s = self._clock.now_s()
         self._admit(identity, report, now_s)
         reporter = Reporter(
             identity, report.consumer, is_own=True, source=report.source, machine=machine
         )
-        size = self._add(reporter, report, now_s)
-        self._quota.rows.add(identity, size)
+        cost = self._add(reporter, report, now_s)
+        self._quota.rows.add(identity, cost)
 
         if report.services or report.calls:
-            self._relay.add(RelayedReport(identity, now_s, report, machine), size)
+            self._relay.add(RelayedReport(identity, now_s, report, machine), cost)
 
     def _admit(self, identity: str, report: TrafficReport, now_s: float) -> None:
-        """Raise ``Overloaded`` if an identity has used its share of this slot's rows."""
+        """Raise ``Overloaded`` if an identity has used up its quota for the current slot."""
         if not self._quota.admits(identity, now_s):
             for name in report.services:
                 self.store.note_dropped(name, now_s)
@@ -228,7 +187,7 @@ class Traffic:
     async def _take_relayed(self, body: bytes) -> bytes:
         """Record the reports that a peer has received."""
         sent_s, reports = decode_relayed(body)
-        now_s = self._now_s()
+        now_s = self._clock.now_s()
         async for relayed in cooperatively(reports):
             reporter = Reporter(
                 relayed.identity,
@@ -243,24 +202,24 @@ class Traffic:
         return b""
 
     def _add(self, reporter: Reporter, report: TrafficReport, ended_s: float) -> int:
-        """Store a report and notify the callbacks. Return the cost of the report, in rows."""
+        """Store a report and notify the callbacks. Return the cost of the report."""
         period = (ended_s - max(report.period_ms, 1) / 1000, ended_s)
-        size = _ROWS_PER_FRAME
+        cost = REPORT_COST
         for name, rows in report.services.items():
             if rows:
-                size += self._add_attempts(reporter, name, rows, period)
+                cost += self._add_attempts(reporter, name, rows, period)
 
         # A provider cannot know how a call has ended for its consumer.
         if reporter.source != "provider":
             for name, calls in report.calls.items():
-                size += self._add_calls(reporter, name, calls, period)
+                cost += self._add_calls(reporter, name, calls, period)
         if report.is_partial:
             for name in report.services | report.calls:
                 self.store.note_partial(name, ended_s)
 
-        size += len(report.calls)
-        self._pace.rows += size
-        return size
+        cost += CALLS_COST * len(report.calls)
+        self._pace.rows += cost
+        return cost
 
     def _add_attempts(
         self,
@@ -269,32 +228,41 @@ class Traffic:
         rows: list[InstanceCounts],
         period: tuple[float, float],
     ) -> int:
-        """Store the attempts on one service, and return their cost in rows."""
+        """Store the attempts on one service, and return their cost."""
         _, ended_s = period
-        # Rows with the role "failure" count failed web pages, not attempts. Only rollouts use them.
+        # If a request for a part of a web page fails, the report has an extra row that marks the
+        # whole page as failed. Such a row is not an attempt. Only the callbacks get it.
         attempts = [row for row in rows if row.page_role != "failure"]
-        shown = _without_long_polls(attempts)
-        by_version = _by_version(shown)
 
-        size = _ROWS_PER_TOTAL * len(by_version)
-        for row in rows:
-            size += 1 + (len(row.counts.latency) + len(row.counts.statuses)) // _BUCKETS_PER_ROW
-        for row in attempts:
-            if row.counts.errors and not row.is_long_poll:
-                size += _ROWS_PER_ROUTE * len(row.routes)
-                self._routes.add(reporter, name, row, self._last_rejected(name), ended_s)
+        with_errors = [row for row in attempts if row.counts.errors and not row.is_long_poll]
+        for row in with_errors:
+            self._routes.add(reporter, name, row, self._last_rejected(name), ended_s)
 
-        if shown:
-            self.store.add(reporter, name, shown, by_version, period)
-            self.instance_calls.add(reporter, name, shown, ended_s)
+        versions = self._store_attempts(reporter, name, attempts, period)
         for callback in self.on_counts:
             callback(reporter.identity, name, rows, reporter.source)
-        return size
+        return cost_of_attempts(rows, with_errors, versions)
+
+    def _store_attempts(
+        self,
+        reporter: Reporter,
+        name: ServiceName,
+        attempts: list[InstanceCounts],
+        period: tuple[float, float],
+    ) -> int:
+        """Update ``store`` and ``instance_calls``. Return the number of versions with attempts."""
+        _, ended_s = period
+        rows = _without_long_polls(attempts)
+        by_version = _by_version(rows)
+        if rows:
+            self.store.add(reporter, name, rows, by_version, period)
+            self.instance_calls.add(reporter, name, rows, ended_s)
+        return len(by_version)
 
     def _add_calls(
         self, reporter: Reporter, name: ServiceName, calls: CallCounts, period: tuple[float, float]
     ) -> int:
-        """Store a consumer's calls to one service, and return their additional cost in rows."""
+        """Store a consumer's calls to one service, and return their additional cost."""
         _, ended_s = period
         # A TCP proxy cannot see responses, so only calls that find no instance are known to fail.
         if reporter.source == "tcp":
@@ -307,19 +275,23 @@ class Traffic:
         # Record the consumer as a caller, unless the store has had no room for the service's name.
         if name in self.store.services:
             self.instance_calls.add(reporter, name, [], ended_s)
-        return _ROWS_PER_TOTAL
+        return TOTAL_COST
 
     def tick(self) -> None:
-        """Adjust the interval between reports, and start closing the slots that are complete."""
-        now_s = self._now_s()
+        """Adjust the interval between reports, and start closing the slots that are complete.
+
+        A closed slot accepts no more reports, and its figures can be read.
+        """
+        now_s = self._clock.now_s()
         interval_s = max(self.shortest_s, self._pace.required_s)
         self._pace.adjust(now_s, interval_s)
 
-        # Clients learn a new interval with their next report, so the previous one still counts.
-        complete_s = now_s - max(interval_s, self._pace.previous_s) - _LATE_S
+        # All reports about the time up to ``complete_s`` should have arrived. Clients learn a new
+        # interval only with their next report, so some may still follow the previous one.
+        longest_interval_s = max(interval_s, self._pace.previous_s)
+        complete_s = now_s - longest_interval_s - _LATE_S
         is_closing = self._closing is not None and not self._closing.done()
-        has_complete_slot = complete_s >= (self.store.end + 1) * SLOT_S
-        if has_complete_slot and not is_closing:
+        if self.store.has_slot_to_close(complete_s) and not is_closing:
             self._versions.forget_removed_services()
             steps = self.store.close_until(complete_s)
             if self.store.services:
@@ -366,4 +338,8 @@ def require_report(
 ) -> None:
     """Raise ``Denied`` unless ``may_report`` returns True."""
     if not may_report(principal, source, service):
-        raise denied(effective_identity(principal), f"report the traffic to {service!r}")
+        raise _denial(principal, service)
+
+
+def _denial(principal: Principal | None, service: ServiceName) -> Denied:
+    return denied(effective_identity(principal), f"report the traffic to {service!r}")

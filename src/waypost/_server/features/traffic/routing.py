@@ -30,9 +30,13 @@ class RoutingOperations:
         return self._registry.visible().catalog.routing(service)
 
     def followed(self, name: str) -> RoutingRule | None:
-        """Return the rule for a name from ``validate_service``, which may select a site."""
+        """Return the rule that the calls to a validated service name follow.
+
+        A name such as "orders.b" selects the service "orders" at the site "b", and gets its rule.
+        """
         across = self._registry.visible().across_sites()
-        if across.site_names and across.locate(name).service != name:
+        selects_site = bool(across.site_names) and across.locate(name).service != name
+        if selects_site:
             return across.catalog.routing(name)
         return self.get(name)
 

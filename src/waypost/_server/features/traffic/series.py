@@ -29,30 +29,25 @@ class Series:
     A node has thousands of series, so the points are packed into one array of floats.
     """
 
-    __slots__ = ("_end", "_points", "last", "own", "owner")
+    __slots__ = ("_end", "_points", "last", "local_counters", "owner")
 
     def __init__(self, owner: str, slot: int) -> None:
         self.owner = owner
         """The identity whose quota of series includes this one."""
         self.last = slot
         """The latest slot with a report, which may still be open."""
-        self.own: dict[TrafficSource, Sums] = {}
-        """Counters of the attempts that this node's own clients have reported, by source.
-
-        The counters of all nodes can be summed without counting a call twice. For that reason, the
-        providers' entry has only the calls that no consumer has reported. The series of a whole
-        service counts only the calls that found no instance, because its versions count the rest.
-        """
+        self.local_counters: dict[TrafficSource, Sums] = {}
+        """Running totals of the attempts that this node's own clients have reported, by source."""
         self._points = array("f")
         """The points of consecutive slots, oldest first, with ``_FIELDS`` numbers each."""
         self._end = 0
         """The slot that follows the last one in ``_points``."""
 
     def counter(self, source: TrafficSource) -> Sums:
-        """Return an entry of ``own``, and create it if it is missing."""
-        if source not in self.own:
-            self.own[source] = Sums(is_counter=True)
-        return self.own[source]
+        """Return an entry of ``local_counters``, and create it if it is missing."""
+        if source not in self.local_counters:
+            self.local_counters[source] = Sums(is_counter=True)
+        return self.local_counters[source]
 
     def append(self, slot: int, sums: Sums) -> None:
         """Add a slot's point after empty ones for any skipped slots, and keep the last hour."""

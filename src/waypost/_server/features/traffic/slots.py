@@ -18,6 +18,8 @@ from waypost.model import InstanceId, ServiceName
 
 CONSUMERS_MAX: Final = 1_000
 """The maximum number of consumers of a service per slot, which keeps a response small."""
+WINDOW_SLOTS: Final = 3
+"""The number of slots behind the current figures, which is enough for a steady p99."""
 _K = TypeVar("_K")
 
 
@@ -36,13 +38,13 @@ class Reporter(NamedTuple):
 class ServiceSlot:
     """The attempts on one service during one slot."""
 
-    __slots__ = ("began_s", "consumers", "instances", "is_partial", "own_served", "served",
-                 "served_by_instance", "versions")  # fmt: skip
+    __slots__ = ("began_s", "called", "called_by_instance", "consumers", "is_partial",
+                 "own_served", "served", "served_by_instance")  # fmt: skip
 
     def __init__(self, began_s: float) -> None:
         self.began_s = began_s
         """The earliest time in the slot that a report covers."""
-        self.versions: dict[str, Sums] = {}
+        self.called: dict[str, Sums] = {}
         """The sums of the consumers' side by version."""
         self.served: dict[str, Sums] = {}
         """The providers' sums by version."""
@@ -50,7 +52,7 @@ class ServiceSlot:
         """The providers' sums by instance and version."""
         self.own_served: dict[str, float] = {}
         """The number of each version's attempts in ``served`` from this node's own clients."""
-        self.instances: dict[tuple[InstanceId, str], Sums] = {}
+        self.called_by_instance: dict[tuple[InstanceId, str], Sums] = {}
         """The consumers' sums by instance and version, of the reports that begin in this slot.
 
         The id is "" for instances that are not registered.
@@ -92,13 +94,13 @@ class OpenSlot:
         """Add a share of a consumer's counts to a service's sums by version and by consumer."""
         identity = reporter.identity
         key = (reporter.consumer, reporter.identity)
-        versions = slot.versions
+        called = slot.called
         consumer = slot.consumers.get(key)
         if consumer is None and len(slot.consumers) < CONSUMERS_MAX:
             consumer = _create(self._detail_rows, slot.consumers, key, identity)
 
         for version, counts in by_version.items():
-            sums = versions.get(version) or _create(self._version_rows, versions, version, identity)
+            sums = called.get(version) or _create(self._version_rows, called, version, identity)
             for row in (sums, consumer):
                 if row is None:
                     slot.is_partial = True
@@ -128,7 +130,7 @@ class OpenSlot:
         """Add a share of a report's rows to a service's sums by instance."""
         identity = reporter.identity
         source = reporter.source
-        instances = slot.served_by_instance if source == "provider" else slot.instances
+        instances = slot.served_by_instance if source == "provider" else slot.called_by_instance
         for row in rows:
             key = row.id, row.version
             sums = instances.get(key) or _create(self._detail_rows, instances, key, identity)
@@ -154,6 +156,6 @@ def total_by_version(tables: Iterable[dict[str, Sums]]) -> dict[str, Sums]:
 
 def merged_by_version(slots: list[ServiceSlot]) -> dict[str, Sums]:
     """Return the attempts that either side has reported in some slots, each counted once."""
-    called = total_by_version(slot.versions for slot in slots)
+    called = total_by_version(slot.called for slot in slots)
     served = total_by_version(slot.served for slot in slots)
     return {version: merge(called.get(version), served.get(version)) for version in called | served}

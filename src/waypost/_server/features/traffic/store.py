@@ -9,9 +9,10 @@ Closing a slot appends a point to the ``Series`` of the service and of each vers
 ``WINDOW_SLOTS`` closed slots form the *window*. They keep their detailed sums (see ``slots``), from
 which the current figures are computed.
 
-Both the consumer and the provider may report a call. The providers' *excess* is the part of their
-traffic that no consumer has reported. It is computed for a whole window, because the two sides
-never divide a call among the slots in quite the same way.
+Each series also has *local counters*, which are running totals for the node's metrics. They count
+only the reports of this node's own clients, so that the metrics of all nodes can be added up. A
+consumer's report is counted when it arrives. A provider may report the same calls, so its report is
+counted later, and only as far as no consumer accounts for it (see ``provider_excess``).
 
 Alerts depend on these figures, so a new series or sum is refused if its reporter's tenant has used
 its share of the memory. The results are then marked as partial.
@@ -27,22 +28,25 @@ import msgspec
 from waypost._protocol.native.diagnostics import TrafficSummary
 from waypost._protocol.reports.statuses import NO_INSTANCE
 from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
+from waypost._server.features.traffic.provider_excess import (
+    Unreported,
+    count_excess,
+    unreported_errors,
+)
 from waypost._server.features.traffic.series import SLOT_S, SLOTS, Series
 from waypost._server.features.traffic.slots import (
+    WINDOW_SLOTS,
     OpenSlot,
     Reporter,
     ServiceSlot,
     Window,
     merged_by_version,
-    total_by_version,
 )
-from waypost._server.features.traffic.sums import Sums, excess, total_of
+from waypost._server.features.traffic.sums import Sums, total_of
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
 from waypost.model import ServiceName
 
-WINDOW_SLOTS: Final = 3
-"""The number of slots behind the current figures, which is enough for a steady p99."""
 SPARKLINE_SLOTS: Final = 30
 """The length of the series in a summary, which is five minutes."""
 SERIES_MAX: Final = 20_000
@@ -50,17 +54,17 @@ SERIES_MAX: Final = 20_000
 
 A single tenant can have half of them.
 """
-_SPARE_SHARE: Final = 0.1
-"""The free quota that an identity should have, as a share of the series that it already holds.
+_CROWDED_BELOW: Final = 0.1
+"""An identity is short of quota if it has room for fewer new series than this share of its own.
 
-With less, its idle series expire early, so that new ones fit.
+Its idle series then expire after a window instead of an hour, so that new ones fit.
 """
 VERSIONS_MAX: Final = 16
 """The maximum number of versions per service, which allows a deployment every four minutes."""
 ROWS_MAX: Final = 20_000
-"""The maximum number of sums per slot by version, and separately by instance or consumer.
+"""The maximum number of sums of each kind in one slot. That many sums take up to 26 MB.
 
-Each half takes up to 26 MB.
+The sums by version are one kind, and those by instance or by consumer are the other.
 """
 NO_VERSION: Final = "\0"
 """The key that takes the place of a version for the calls that found no instance."""
@@ -73,9 +77,10 @@ class StoredService:
 
     __slots__ = ("recent", "summary", "summary_end", "total", "versions")
 
-    def __init__(self, owner: str, slot: int) -> None:
-        self.total = Series(owner, slot)
+    def __init__(self, owner: str, slot_number: int) -> None:
+        self.total = Series(owner, slot_number)
         self.versions: dict[str, Series] = {}
+        """The series of each version."""
         self.recent: dict[int, ServiceSlot] = {}
         """The closed slots of the window, by number."""
         self.summary: TrafficSummary | None = None
@@ -83,12 +88,12 @@ class StoredService:
         """The value of ``TrafficStore.end`` for which ``summary`` was computed."""
 
 
-class Unreported(NamedTuple):
-    """The errors of a service that only its providers report."""
+class _Overlap(NamedTuple):
+    """The part of a report's period that lies in one slot."""
 
-    errors: float
-    served: float
-    """All requests of the providers, whether or not a consumer accounts for them."""
+    slot_number: int
+    from_s: float
+    to_s: float
 
 
 class TrafficStore:
@@ -123,66 +128,91 @@ class TrafficStore:
         the start and the end of the time that the report covers.
         """
         began_s, ended_s = period
-        identity = reporter.identity
-        latest = floor(ended_s / SLOT_S)
-        service = self._ensure_service(name, identity, latest)
+        last_number = floor(ended_s / SLOT_S)
+        service = self._ensure_service(name, reporter.identity, last_number)
         if service is None:
             return
+        totals = self._assign_to_series(service, reporter, by_version, last_number)
 
-        stored = self._add_versions(service, reporter, by_version, latest)
+        period_s = ended_s - began_s
+        overlaps = self._open_overlaps(began_s, ended_s)
+        for overlap in overlaps:
+            share = (overlap.to_s - overlap.from_s) / period_s
+            self._add_totals(reporter, name, totals, overlap, share)
 
-        first = max(floor(began_s / SLOT_S), self._first_open)
-        for number in range(first, latest + 1):
+        # The sums by instance all go to the first open slot, because dividing them among the slots
+        # would double the cost of a report.
+        if rows and overlaps:
+            first = overlaps[0]
+            open_slot = self._open[first.slot_number]
+            share_of_open_slots = (ended_s - first.from_s) / period_s
+            open_slot.add_instances(open_slot.services[name], reporter, rows, share_of_open_slots)
+
+    def _open_overlaps(self, began_s: float, ended_s: float) -> list[_Overlap]:
+        """Divide a period among the slots that still accept reports."""
+        overlaps: list[_Overlap] = []
+        first_number = max(floor(began_s / SLOT_S), self._first_open)
+        for number in range(first_number, floor(ended_s / SLOT_S) + 1):
             from_s = max(began_s, number * SLOT_S)
             to_s = min(ended_s, (number + 1) * SLOT_S)
-            if to_s <= from_s:
-                continue
+            if from_s < to_s:
+                overlaps.append(_Overlap(number, from_s, to_s))
+        return overlaps
 
-            share = (to_s - from_s) / (ended_s - began_s)
-            opened = self._open[number]
-            slot = opened.services.get(name)
-            if slot is None:
-                slot = opened.services[name] = ServiceSlot(to_s)
-            slot.began_s = min(slot.began_s, from_s)
-            slot.is_partial |= _OTHER_VERSIONS in stored
+    def _add_totals(
+        self,
+        reporter: Reporter,
+        name: ServiceName,
+        totals: dict[str, Counts],
+        overlap: _Overlap,
+        share: float,
+    ) -> None:
+        """Add a share of a report's totals by version to one slot."""
+        open_slot = self._open[overlap.slot_number]
+        slot = open_slot.services.get(name)
+        if slot is None:
+            slot = ServiceSlot(overlap.from_s)
+            open_slot.services[name] = slot
+        slot.began_s = min(slot.began_s, overlap.from_s)
+        if _OTHER_VERSIONS in totals:
+            slot.is_partial = True
 
-            if reporter.source == "provider":
-                opened.add_served(slot, reporter, stored, share)
-            else:
-                opened.add_called(slot, reporter, stored, share)
-            # If all sums were refused, the service has no figures that could be marked as partial.
-            if not (slot.versions or slot.served):
-                self.dropped_at = max(self.dropped_at, number)
+        if reporter.source == "provider":
+            open_slot.add_served(slot, reporter, totals, share)
+        else:
+            open_slot.add_called(slot, reporter, totals, share)
+        # If all sums were refused, the service has no figures that could be marked as partial.
+        if not (slot.called or slot.served):
+            self.dropped_at = max(self.dropped_at, overlap.slot_number)
 
-            # The sums by instance all go to the first slot, because dividing them among the slots
-            # would double the cost of a report.
-            if rows:
-                open_share = (ended_s - from_s) / (ended_s - began_s)
-                opened.add_instances(slot, reporter, rows, open_share)
-                rows = []  # Leave nothing for the later slots.
-
-    def _add_versions(
-        self, service: StoredService, reporter: Reporter, by_version: dict[str, Counts], slot: int
+    def _assign_to_series(
+        self,
+        service: StoredService,
+        reporter: Reporter,
+        by_version: dict[str, Counts],
+        slot_number: int,
     ) -> dict[str, Counts]:
-        """Update each version's series. Return the counts by version.
+        """Create the series that a report needs, and update their local counters.
 
-        The counts of the versions that cannot get a series are merged under ``_OTHER_VERSIONS``.
+        Return ``by_version``, in which the versions that cannot get a series are merged under
+        ``_OTHER_VERSIONS``.
         """
-        stored: dict[str, Counts] = {}
+        is_own_consumer = reporter.is_own and reporter.source != "provider"
+        totals: dict[str, Counts] = {}
         for version, counts in by_version.items():
             series: Series | None
             if version == NO_VERSION:
                 series = service.total
             else:
-                series = self._ensure_version(service, version, reporter.identity, slot)
+                series = self._ensure_version(service, version, reporter.identity, slot_number)
             if series is None:
-                stored.setdefault(_OTHER_VERSIONS, Counts()).add(counts)
+                totals.setdefault(_OTHER_VERSIONS, Counts()).add(counts)
                 continue
 
-            stored[version] = counts
-            if reporter.is_own and reporter.source != "provider":
+            totals[version] = counts
+            if is_own_consumer:
                 series.counter(reporter.source).add_counts(counts, reporter.source)
-        return stored
+        return totals
 
     def add_unrouted(
         self, reporter: Reporter, name: ServiceName, count: int, period: tuple[float, float]
@@ -199,21 +229,23 @@ class TrafficStore:
     def note_partial(self, name: ServiceName, at_s: float) -> None:
         """Mark the figures of one service as partial, without affecting those of the others."""
         if name in self.services:
-            opened = self._open[max(floor(at_s / SLOT_S), self._first_open)]
-            opened.services.setdefault(name, ServiceSlot(at_s)).is_partial = True
+            open_slot = self._open[max(floor(at_s / SLOT_S), self._first_open)]
+            open_slot.services.setdefault(name, ServiceSlot(at_s)).is_partial = True
 
-    def _ensure_service(self, name: ServiceName, identity: str, slot: int) -> StoredService | None:
+    def _ensure_service(
+        self, name: ServiceName, identity: str, slot_number: int
+    ) -> StoredService | None:
         """Find or create a service, and mark it as active. Return None if there is no room."""
         service = self.services.get(name)
         if service is None:
             if not self._take_series(identity):
                 return None
-            service = self.services[name] = StoredService(identity, slot)
-        service.total.last = max(service.total.last, slot)
+            service = self.services[name] = StoredService(identity, slot_number)
+        service.total.last = max(service.total.last, slot_number)
         return service
 
     def _ensure_version(
-        self, service: StoredService, version: str, owner: str, slot: int
+        self, service: StoredService, version: str, owner: str, slot_number: int
     ) -> Series | None:
         """Find or create a version's series, and mark it as active. Return None without room."""
         versions = service.versions
@@ -225,10 +257,10 @@ class TrafficStore:
                 owner = versions.pop(oldest).owner  # The new series takes over its quota.
             elif not self._take_series(owner):
                 return None
-            versions[version] = Series(owner, slot)
+            versions[version] = Series(owner, slot_number)
 
         series = versions[version]
-        series.last = max(series.last, slot)
+        series.last = max(series.last, slot_number)
         return series
 
     def _is_idle(self, series: Series) -> bool:
@@ -239,6 +271,10 @@ class TrafficStore:
         if not has_room:
             self.dropped_at = max(self.dropped_at, self.end)
         return has_room
+
+    def has_slot_to_close(self, complete_s: float) -> bool:
+        """Return True if the oldest slot that cannot be read yet has ended by ``complete_s``."""
+        return complete_s >= (self.end + 1) * SLOT_S
 
     def close_until(self, complete_s: float) -> Steps[None]:
         """Close the slots that end by ``complete_s``, and remove the data that has expired."""
@@ -255,9 +291,10 @@ class TrafficStore:
         unreported: dict[ServiceName, Unreported] = {}
         for name in list(self.services):
             if (service := self.services.get(name)) is not None:
-                _count_excess(service, previous_end, end)
+                count_excess(service.recent, service.versions, previous_end, end)
                 self._expire(name, service)
-                if (errors := _unreported(service)) is not None:
+                errors = unreported_errors(service.recent.values())
+                if errors is not None:
                     unreported[name] = errors
             yield
         self.unreported = unreported
@@ -265,7 +302,7 @@ class TrafficStore:
     def _has_expired(self, series: Series) -> bool:
         """Return True after an idle hour, or after an idle window if the owner lacks room."""
         quota = self._series_quota
-        is_crowded = quota.room(series.owner) < _SPARE_SHARE * quota.held(series.owner)
+        is_crowded = quota.room(series.owner) < _CROWDED_BELOW * quota.held(series.owner)
         return series.last < self.end - (WINDOW_SLOTS if is_crowded else SLOTS)
 
     def _expire(self, name: ServiceName, service: StoredService) -> None:
@@ -288,7 +325,7 @@ class TrafficStore:
             return None
 
         slots = [slot for number, slot in service.recent.items() if start <= number < self.end]
-        if not any(slot.versions or slot.served for slot in slots):
+        if not any(slot.called or slot.served for slot in slots):
             return None
 
         # Traffic that has just begun is not averaged over the time before it began.
@@ -318,55 +355,11 @@ class TrafficStore:
         )
 
     def own_counts(self) -> Iterator[tuple[ServiceName, str, TrafficSource, Sums]]:
-        """Yield the attempts of this node's own clients by service, version and source."""
+        """Yield the local counters by service, version and source."""
         for name, service in list(self.services.items()):
             for version, series in [(NO_VERSION, service.total), *service.versions.items()]:
-                for source, sums in list(series.own.items()):
+                for source, sums in list(series.local_counters.items()):
                     yield name, version, source, sums
-
-
-def _unreported(service: StoredService) -> Unreported | None:
-    """Return the errors in the providers' excess, or None if the providers report no errors."""
-    slots = service.recent.values()
-    if not any(sums.errors for slot in slots for sums in slot.served.values()):
-        return None
-
-    called = total_by_version(slot.versions for slot in slots)
-    served = total_by_version(slot.served for slot in slots)
-    total = total_of(
-        excess(called.get(version) or Sums(), sums) for version, sums in served.items()
-    )
-    return Unreported(total.errors, total.provider_requests)
-
-
-def _count_excess(service: StoredService, previous_end: int, end: int) -> None:
-    """Count the providers' excess in each window that has ended since ``previous_end``."""
-    if not any(slot.own_served for slot in service.recent.values()):
-        return
-
-    first_empty_window = max(service.recent) + WINDOW_SLOTS
-    # A window is identified by the number of its last slot.
-    for last in range(previous_end, min(end, first_empty_window)):
-        numbers = range(last - WINDOW_SLOTS + 1, last + 1)
-        slots = [slot for number, slot in service.recent.items() if number in numbers]
-        _count_window_excess(service, slots)
-
-
-def _count_window_excess(service: StoredService, slots: list[ServiceSlot]) -> None:
-    """Add this node's part of one window's excess to the counters of each version.
-
-    The nodes divide the excess in proportion to the attempts that their own providers reported.
-    """
-    called = total_by_version(slot.versions for slot in slots)
-    served_by_version = total_by_version(slot.served for slot in slots)
-    for version, served in served_by_version.items():
-        own = sum(slot.own_served.get(version, 0) for slot in slots)
-        series = service.versions.get(version)
-        if own and series is not None:
-            # Every slot is part of ``WINDOW_SLOTS`` windows, so each window adds only a part.
-            share = own / (served.requests + served.overdue) / WINDOW_SLOTS
-            unaccounted = excess(called.get(version) or Sums(), served)
-            series.counter("provider").add(unaccounted, share)
 
 
 def _close(service: StoredService, number: int, slot: ServiceSlot) -> None:

@@ -28,8 +28,8 @@ from waypost._protocol.native.diagnostics import (
 from waypost._protocol.reports.traffic import BUCKETS_PER_DOUBLING, upper_bound_s
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.series import SLOT_S, SLOTS, Series
-from waypost._server.features.traffic.slots import Window
-from waypost._server.features.traffic.store import NO_VERSION, WINDOW_SLOTS
+from waypost._server.features.traffic.slots import WINDOW_SLOTS, Window
+from waypost._server.features.traffic.store import NO_VERSION
 from waypost._server.features.traffic.sums import Sums, merge, total_of
 from waypost._server.registry.metrics import Metric, Samples, metric
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
@@ -116,9 +116,9 @@ async def _instance_traffic(window: Window, by_version: dict[str, Sums]) -> list
     """Return each registered instance's figures, from its callers' and its own reports."""
     slots = window.slots
     # Both totals are keyed by instance id and version. The id is "" for an unknown instance.
-    called = await _totals(part for slot in slots for part in slot.instances.items())
+    called = await _totals(part for slot in slots for part in slot.called_by_instance.items())
     served = await _totals(part for slot in slots for part in slot.served_by_instance.items())
-    called_scale = _scale(called, (slot.versions for slot in slots))
+    called_scale = _scale(called, (slot.called for slot in slots))
     served_scale = _scale(served, (slot.served for slot in slots))
 
     rows: list[InstanceTraffic] = []

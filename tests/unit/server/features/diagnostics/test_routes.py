@@ -65,7 +65,7 @@ async def test_slugs_are_merged_without_hiding_a_frequent_sibling() -> None:
     async with traffic_harness() as harness:
         for number in range(100):
             fail(harness, f"POST /blog/post-{number}/like", 1)
-            harness.traffic._offset_s += 0.1
+            harness.traffic._clock._offset_s += 0.1
         fail(harness, "POST /blog/feed/like", 5)
 
         assert shown(harness)[:2] == [("POST /blog/*/like", 92), ("POST /blog/feed/like", 5)]
@@ -76,7 +76,7 @@ async def test_route_of_a_rejected_version_outlasts_later_failures() -> None:
         fail(harness, PAY, 2)
         harness.server.node.catalog.routing_rules["orders"] = RoutingRule(rejected=("1",))
         await harness.server.register("orders", "o-2", version="2", host="127.1.0.2")
-        harness.traffic._offset_s += RETAINED_S / 2
+        harness.traffic._clock._offset_s += RETAINED_S / 2
         for number in range(2 * ROUTES_MAX):
             row = InstanceCounts("o-2", "2", Counts(9, 9), routes=[(f"GET /{number}", "500", 9)])
             harness.traffic.accept(None, TrafficReport("shop", 1, {"orders": [row]}))
@@ -87,11 +87,11 @@ async def test_route_of_a_rejected_version_outlasts_later_failures() -> None:
 async def test_new_fault_comes_first_and_an_old_one_expires() -> None:
     async with traffic_harness() as harness:
         fail(harness, "GET /old", 1000)
-        harness.traffic._offset_s += RETAINED_S - 10
+        harness.traffic._clock._offset_s += RETAINED_S - 10
         fail(harness, PAY, 3)
         assert shown(harness) == [(PAY, 3), ("GET /old", 1000)]
 
-        harness.traffic._offset_s += 20
+        harness.traffic._clock._offset_s += 20
         list(harness.traffic.judge_calls(bool))
         assert shown(harness) == [(PAY, 3)]
 
