@@ -2,5 +2,5 @@
 
 ``connect`` returns a ``registry``, or its ``blocking`` form. Both use a ``core``, which combines
 the subpackages. Each of these imports only those after it: ``provider``, ``consumer``, ``link`` and
-``settings``.
+``settings``. ``lookup`` implements ``Registry.resolve``.
 """

@@ -120,7 +120,7 @@ class ClientCore(ConsumerCore):
         """Send a gateway's report. It is never repeated, because it could be counted twice."""
         try:
             async with asyncio.timeout(timeout_s):
-                connection = await self.channel.connected(never_give_up=True)
+                connection = await self.channel.connected(give_up="never")
                 qualify = self.namespace.qualify
                 attempts = [
                     replace(attempt, service=qualify(attempt.service))

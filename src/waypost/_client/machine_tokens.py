@@ -2,8 +2,7 @@
 
 Each such token has a *holder*, which is the machine that it was obtained for.
 
-The argument ``server`` is always a connection string. On a node's machine, the commands pass the
-operator's connection string, which their option ``--server`` reads from the node's Unix socket.
+The argument ``server`` is always a connection string, which also identifies the caller.
 """
 
 import secrets

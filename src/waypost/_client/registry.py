@@ -6,9 +6,7 @@ from any event loop, but always run on the client's own loop (see ``client_threa
 
 import asyncio
 import os
-import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Final, get_args
 from weakref import WeakValueDictionary
 
@@ -16,21 +14,13 @@ import msgspec
 
 from waypost._balance.custom import PolicyFunction
 from waypost._balance.load_weights import REPORT_S
-from waypost._client.consumer.cached_service import (
-    STALE_MS,
-    CachedService,
-    is_older,
-    outranks_backup,
-    site_ages_ms,
-)
 from waypost._client.consumer.service import LiveService
 from waypost._client.consumer.service_handle import Service
 from waypost._client.consumer.watch import Watch
 from waypost._client.core import ClientCore
-from waypost._client.link.cached_lookups import connect_promptly, unless_silent
-from waypost._client.link.connection import NodeConnection
+from waypost._client.lookup import NO_STALE_LIMIT, Lookup, ResolveResult
 from waypost._client.provider.check import Check
-from waypost._client.provider.desired_state import HOST_TO_FIND
+from waypost._client.provider.desired_instance import HOST_TO_FIND
 from waypost._client.provider.registration import (
     PendingRegistration,
     Registration,
@@ -56,7 +46,6 @@ from waypost._os.client_thread import (
 from waypost._os.crashes import crash_of
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.calls.call_settings import PolicyName
-from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.native import provider_wire, wire
 from waypost._protocol.native.commands import (
     Deregister,
@@ -67,7 +56,6 @@ from waypost._protocol.native.commands import (
 )
 from waypost._protocol.native.wire import ServiceSummary
 from waypost._protocol.overrides import OverrideList
-from waypost._protocol.routing.queries import select
 from waypost._protocol.routing.rollout_plan import RolloutFailureAction, RolloutPlan, validate_plan
 from waypost._protocol.routing.rollouts import (
     RolloutList,
@@ -76,8 +64,7 @@ from waypost._protocol.routing.rollouts import (
     omitted_fields,
 )
 from waypost._protocol.routing.rules import RoutingRule, SplitList, validate_rule
-from waypost._protocol.routing.unconfirmed import is_awaited
-from waypost.errors import Invalid, Unavailable, WaypostError
+from waypost.errors import Invalid, WaypostError
 from waypost.model import (
     GRACE_MS_DEFAULT,
     TTL_MS_DEFAULT,
@@ -85,8 +72,6 @@ from waypost.model import (
     HealthFilter,
     Instance,
     LoadReport,
-    Query,
-    Record,
     Revision,
     ServiceName,
     Source,
@@ -102,28 +87,6 @@ TTL_DEFAULT_S: Final = TTL_MS_DEFAULT / 1000
 """The default lease, in seconds. See ``TTL_MS_DEFAULT``."""
 GRACE_DEFAULT_S: Final = GRACE_MS_DEFAULT / 1000
 """The default grace period, in seconds. See ``GRACE_MS_DEFAULT``."""
-
-
-class ResolveResult(msgspec.Struct, frozen=True, gc=False):
-    """The result of ``Registry.resolve``.
-
-    Attributes:
-        records: The matching instances, with their health.
-        revision: The registry revision that the data reflects, or 0 if it is unknown.
-        age: The maximum staleness of the data, in seconds.
-        source: "leader" or "follower" if a node responded, and "cache" or "disk" if the registry
-            was unreachable.
-    """
-
-    records: tuple[Record, ...]
-    revision: Revision
-    age: float
-    source: Source
-
-    @property
-    def instances(self) -> tuple[Instance, ...]:
-        """The matching instances, without their health."""
-        return tuple(record.instance for record in self.records)
 
 
 class ServiceList(msgspec.Struct, frozen=True, gc=False):
@@ -156,12 +119,9 @@ class Registry:
     def __init__(self, core: ClientCore) -> None:
         self._core = core
         self._client_loop = client_loop_of(core)
-        self._timeout_s = core.timeout_s
-        self._cache = core.cache
         self._channel = core.channel
         self._namespace = core.namespace
         self._requests = core.requests
-        self._views = core.views
         self._session = core.session
         self._services: WeakValueDictionary[LiveService, Service] = WeakValueDictionary()
         """The handle for each ``LiveService``, for as long as the application refers to it."""
@@ -753,143 +713,11 @@ class Registry:
         query = query_of(health, tags, zone, version, meta)
         validate_choice("consistency", consistency, CONSISTENCIES)
 
-        stale_ms = -1  # There is no limit.
+        stale_ms = NO_STALE_LIMIT
         if max_stale is not None:
             validate_types(max_stale=max_stale)
             stale_ms = round(max_stale * 1000)
-        wants_fresh = consistency != "default" or stale_ms >= 0
-
-        # These values are computed at each use, because the first connection can change the full
-        # name, and the cache can change during a wait.
-        def full_name() -> ServiceName:
-            return self._namespace.full_name(service)
-
-        def request() -> wire.Resolve:
-            name = full_name()
-            ages_ms = site_ages_ms(self._cached(name)) if self._core.site_names else None
-            return wire.Resolve(
-                name,
-                query,
-                consistency,
-                max_stale_ms=stale_ms,
-                min_revision=self._channel.seen,
-                site_ages_ms=ages_ms,
-            )
-
-        def cached() -> ResolveResult | None:
-            return None if wants_fresh else self._recall(full_name(), query)
-
-        def has_instances() -> bool:
-            recalled = cached()
-            return recalled is not None and bool(recalled.records)
-
-        async def connect() -> NodeConnection:
-            """Wait for a connection. The better the cached result, the sooner this gives up."""
-            if has_instances():  # Give up within a second.
-                return await connect_promptly(self._channel)
-            if cached() is not None:  # The result is empty. Give up once all addresses have failed.
-                return await self._channel.connected(patient=False)
-            return await self._channel.connected(patient=True)
-
-        if self._cache.has_static and not self._namespace.is_final:
-            # Static instances are stored under full names. Connect first, because the connection
-            # can change the default namespace, and so decides whether this service has any.
-            with suppress(Unavailable, TimeoutError):
-                async with asyncio.timeout(self._timeout_s):
-                    await self._channel.connected(patient=False)
-
-        if self._cache.is_static(full_name()) and consistency == "default":
-            self._requests.check_open()
-            static = self._recall(full_name(), Query(health))
-            assert static is not None
-            return msgspec.structs.replace(static, age=0.0)
-
-        try:
-            # If the node stays silent and instances are cached, this raises ``Unavailable`` early.
-            async with unless_silent(self._channel, has_instances):
-                body = await self._requests.send(wire.RESOLVE, request, connect=connect)
-        except Unavailable as error:
-            recalled = None if wants_fresh else self._fall_back(full_name(), query, error)
-            if recalled is None:
-                raise
-            return recalled
-
-        name = full_name()
-        result = self._accept_response(
-            name, query, wire.decode_resolved(body), wants_fresh=wants_fresh
-        )
-        await self._cache.flush_once(name)
-        return result
-
-    def _fall_back(
-        self, service: ServiceName, query: Query, error: Unavailable
-    ) -> ResolveResult | None:
-        """Return the cached result to use instead of raising an error, if there is one."""
-        recalled = self._recall(service, query)
-        if recalled is None or not isinstance(error, MissingSites):
-            return recalled
-        node = self._views.context.node
-        if node is not None and node.is_stale:
-            return recalled
-
-        # The node has a quorum, so it is right that no usable instance exists, except perhaps at
-        # the remote sites that it cannot reach. Keep the records of those sites, and unusable ones.
-        records = tuple(error.still_valid(recalled.records))
-        return msgspec.structs.replace(recalled, records=records) if records else None
-
-    def _cached(self, service: ServiceName) -> CachedService | None:
-        """Return the last known state of a service, from its view or else from the cache."""
-        if (live_view := self._views.find(service)) is not None:
-            return live_view.cached()
-        recalled = self._cache.recall(service)
-        return None if recalled is None else recalled.entry
-
-    def _accept_response(
-        self, service: ServiceName, query: Query, resolved: wire.Resolved, *, wants_fresh: bool
-    ) -> ResolveResult:
-        """Cache and return a node's response, or return the cached result if that is newer."""
-        cluster = self._channel.cluster
-        revision = resolved.revision
-        live_view = self._views.find(service)
-        as_of_ms = time.time_ns() // 1_000_000 - resolved.age_ms
-
-        if not wants_fresh:
-            cached = self._better_cached_result(service, query, resolved, as_of_ms)
-            if cached is not None:
-                return cached
-
-        self._channel.saw(revision)
-        if query.is_plain and live_view is None:
-            entry = self._cache.new_entry(service, cluster, as_of_ms, resolved.records, revision)
-            self._cache.remember(entry)
-
-        age_s = resolved.age_ms / 1000
-        return ResolveResult(tuple(resolved.records), revision, age_s, resolved.source)
-
-    def _better_cached_result(
-        self, service: ServiceName, query: Query, resolved: wire.Resolved, as_of_ms: int
-    ) -> ResolveResult | None:
-        """Return the cached result if the client knows more than the node that has responded."""
-        cluster = self._channel.cluster
-
-        # A node without a quorum may be behind the cache.
-        if resolved.age_ms > STALE_MS:
-            known = self._cached(service)
-            if known is not None and is_older(cluster, resolved.revision, max(0, as_of_ms), known):
-                cached = self._recall(service, query)
-                if cached is not None:
-                    return cached
-
-        # After a restore, the registry may list only instances from the backup, whose providers
-        # have not reconnected yet. A view or a cache entry from before the restore is then better.
-        if resolved.records and all(map(is_awaited, resolved.records)):
-            is_watched = self._views.find(service) is not None
-            if is_watched or outranks_backup(self._cached(service), cluster, resolved.records):
-                cached = self._recall(service, query)
-                if cached is not None and not all(map(is_awaited, cached.records)):
-                    return cached
-
-        return None
+        return await Lookup(self._core, service, query, consistency, stale_ms).run()
 
     @on_client_loop
     async def services(self, site: str = "") -> ServiceList:
@@ -1031,30 +859,6 @@ class Registry:
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         self._core.note_crash(crash_of(error))
         await self.close()
-
-    def _recall(self, service: ServiceName, query: Query) -> ResolveResult | None:
-        """Return the cached instances of a service, or None if nothing is cached."""
-        live_view = self._views.find(service)
-        if live_view is not None:
-            view = live_view.view
-            source: Source = "disk" if view.source == "disk" else "cache"
-            records = select(view.records.values(), query, live_view.rule)
-            return ResolveResult(tuple(records), view.revision, live_view.age.seconds, source)
-
-        recalled = self._cache.recall(service)
-        if recalled is None:
-            return None
-
-        known, source = recalled
-        age = max(0.0, time.time() - known.as_of_ms / 1000)
-        # Getting the rule may require reading the disk. A rule only chooses among versions, so it
-        # is not needed if all instances have the same version.
-        has_versions = len({record.instance.version for record in known.records}) > 1
-        rule = None
-        if has_versions:
-            rule, _ = self._cache.routing_of(known)
-        records = select(known.records, query, rule)
-        return ResolveResult(tuple(records), revision=0, age=age, source=source)
 
 
 def core_of(registry: Registry) -> ClientCore:

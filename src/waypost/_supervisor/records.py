@@ -173,7 +173,8 @@ class Recorder:
         writes.on_unattached = self._abort_connection
         self._link = _Link(channel, writes)
 
-        channel.hurry(LEASE_MS // 3)  # Try to reconnect several times within one lease.
+        # Try to reconnect several times within one lease.
+        channel.limit_reconnect_delay(LEASE_MS // 3)
         channel.open(self)
 
     async def end(self, exit_code: int | None, failure: str) -> None:
@@ -190,7 +191,9 @@ class Recorder:
         since_s = asyncio.get_running_loop().time() if channel.has_connected else self._opened_s
         try:
             async with asyncio.timeout_at(since_s + PATIENCE_S):
-                await channel.connected(patient=self._kind == "job")
+                await channel.connected(
+                    give_up="if_never_connected" if self._kind == "job" else "always"
+                )
             async with asyncio.timeout(PATIENCE_S):
                 run = replace(self._run, exit_code=exit_code, failure=_printable(failure))
                 await _write(writes, run)

@@ -139,7 +139,7 @@ class CertificateSource:
             await wait_for_event(self._wake, _LOOK_S)
 
     async def _renew(self) -> None:
-        connection = await self._channel.connected(patient=False)
+        connection = await self._channel.connected(give_up="always")
         self._requested_at = time()
 
         key = generate_key()

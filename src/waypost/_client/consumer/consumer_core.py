@@ -217,7 +217,7 @@ class ConsumerCore:
         """
         try:
             async with asyncio.timeout(wait_s):
-                await self.channel.connected(patient=False)
+                await self.channel.connected(give_up="always")
         except (TimeoutError, Unavailable):
             self.site_names = self.site_names or ()
 

@@ -200,7 +200,7 @@ class LiveView:
             if is_cache_usable:
                 await connect_promptly(channel)
             else:
-                await channel.connected(patient=False)  # Raises once all addresses have failed.
+                await channel.connected(give_up="always")  # Raises once all addresses have failed.
         except Unavailable:
             self.load_from_cache()
             if self.is_loaded:
@@ -244,7 +244,7 @@ class LiveView:
         if not self.is_loaded:
             return
 
-        removals = self.view.retain([])
+        removals = self.view.keep_only([])
         self.view.cluster = ""
         self.view.source = None
         self.cached_revision = 0
@@ -299,20 +299,20 @@ class LiveView:
         self.load_from_cache()
 
         still_valid = error.still_valid(self.view.records.values())
-        self._notify(self.view.retain(still_valid))
+        self._notify(self.view.keep_only(still_valid))
 
     def watch_lost(self) -> None:
         """Record that the watch is no longer active. The view keeps its instances."""
         self.watch_id = 0
         self.missing_sites = None
-        self.view.lost()
+        self.view.mark_disconnected()
         self.note_whether_current()
         self.subscribers.weigh_pools({})
         self._hold_timer.cancel()
 
     def note_whether_current(self) -> None:
         """Tell ``suspects`` whether the view is current now."""
-        self.suspects.set_view_current(self._is_current)
+        self.suspects.failures.set_registry_up(self._is_current)
 
     def _publish(
         self, changes: list[Change], routing: StagedRouting, *, may_postpone: bool = False
@@ -339,7 +339,7 @@ class LiveView:
 
         They may still be running, so the pools keep calling them as suspects.
         """
-        changes = self.view.lapse()
+        changes = self.view.end_hold()
         self._notify(changes)
 
         removed = [change.record for change in changes if change.kind == "down"]
@@ -362,13 +362,13 @@ class LiveView:
         """Delay the refresh and return True, if the changes are minor for all pools.
 
         A refresh of a large service is slow. Each pool therefore registers a callback in
-        ``postponers``, which applies a single change if it can do so without a refresh.
+        ``change_appliers``, which applies a single change if it can do so without a refresh.
         """
         # The queues of watches and the lost instances depend on the full ``_notify``.
         needs_notify = self.subscribers.queues or self.suspects.lost.records
         if needs_notify or self.scheduler.is_urgent:
             return False
-        if not changes or not self.subscribers.postponers:
+        if not changes or not self.subscribers.change_appliers:
             return False
         if not self.subscribers.offer_to_pools(changes):
             return False

@@ -183,7 +183,7 @@ class PauseDetector:
     async def _wait_for_first_connection(self, time_left_s: float) -> None:
         with suppress(TimeoutError, WaypostError):
             async with asyncio.timeout(min(time_left_s, self._timeout_s)):
-                await self._channel.connected(patient=False)
+                await self._channel.connected(give_up="always")
                 await self._views.loaded()
 
     async def _wait_for_round_trip(self, deadline: Callable[[], float]) -> None:

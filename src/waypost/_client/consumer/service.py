@@ -163,7 +163,7 @@ class LiveService:
         subscribers = self.live_view.subscribers
         subscribers.on_weights.append(self._weigh)
         subscribers.refreshes.append(self.refresh)
-        subscribers.postponers.append(self._postpone)
+        subscribers.change_appliers.append(self._postpone)
 
         self.refresh()
         if self._suspects_in_pool():
@@ -190,7 +190,7 @@ class LiveService:
         subscribers = self.live_view.subscribers
         subscribers.on_weights.remove(self._weigh)
         subscribers.refreshes.remove(self.refresh)
-        subscribers.postponers.remove(self._postpone)
+        subscribers.change_appliers.remove(self._postpone)
         self.tls.close()
 
         del subscribers.suspects_by_pool[self]

@@ -6,7 +6,9 @@ written as soon as it is first loaded, because the process may exit without clos
 Later changes are written at most once per second. Files are not synced, because losing the cache is
 harmless. Their number and size are limited, and the oldest files are removed first.
 
-An entry is never replaced by an older one, even if another process wrote it (see ``successor``).
+An entry is not replaced by one with an older revision, even if another process wrote it (see
+``successor``). The exception is a registry that has lost writes, so that its revision has gone
+back. ``forget_revisions`` handles that in memory, and ``RESET_AFTER_MS`` on disk.
 
 The cache must never cause a failure, so the first I/O error is logged and all are otherwise
 ignored.

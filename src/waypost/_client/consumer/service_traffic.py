@@ -2,8 +2,13 @@
 
 A *call* is a request as the application sees it, and an *attempt* is one try of it at one instance.
 An attempt is counted under an ``AttemptKey``: the service, the instance id, the version, the status
-and the latency bucket. For example, ``("orders", "o-1", "2.14", "503", FAILED)`` has the negative
-marker ``FAILED`` in place of a bucket.
+and the latency bucket. A negative marker can replace the bucket, as in
+``("orders", "o-1", "2.14", "503", FAILED)``. The end of an attempt is counted as follows:
+
+    How the attempt ended                       Bucket              Counts as an answered call
+    With "success" or "client_error"            Latency or UNTIMED  Yes
+    Abandoned, because it was no longer needed  Latency or UNTIMED  No
+    With a failure, or with status CANCELED     FAILED              No
 
 Three kinds of attempt are treated specially:
 
@@ -20,7 +25,7 @@ from typing import Final, Protocol
 
 from waypost._balance.outcome import Outcome
 from waypost._client.consumer.live_view import LiveView
-from waypost._client.consumer.traffic import FIRST_ATTEMPTS_MAX, TrafficReporter
+from waypost._client.consumer.traffic import TrafficReporter
 from waypost._os.counter_lock import counter_lock
 from waypost._os.safe_logging import never_raises, report_fault
 from waypost._protocol.reports.attempt_keys import (
@@ -40,6 +45,11 @@ from waypost._protocol.reports.tally import CallResult, PagePart, Tally, is_earl
 from waypost._protocol.reports.traffic import bucket_of
 from waypost.model import SITE_KEY, Instance
 
+FIRST_ATTEMPTS_MAX: Final = 10
+"""The number of failed attempts after which the first call since a pause is assumed to have ended.
+
+By default, no call makes more attempts.
+"""
 _HARMLESS_OUTCOMES: Final = frozenset(("success", "client_error", None))
 """The outcomes that are no failure of the instance. None stands for an abandoned attempt."""
 
@@ -62,8 +72,8 @@ class _Attempt(Protocol):
 class ServiceTraffic:
     """Adds the attempts and calls of one ``LiveService`` to the client's ``TrafficReporter``.
 
-    A process may exit or be frozen as soon as a call has returned. The first call of each *run*,
-    which is the time between two pauses of the process, is therefore reported at once.
+    A process may exit or be frozen as soon as a call has returned. The first call is therefore
+    reported at once. So is the first call after each *pause*, in which the process was frozen.
     """
 
     def __init__(self, live_view: LiveView, reporter: TrafficReporter | None) -> None:
@@ -71,10 +81,10 @@ class ServiceTraffic:
         self._client_reporter = reporter
         self.reporter = reporter
         """The client's reporter, or None if reports are off for the client or for this service."""
-        self._reported_run = -1
-        """The latest ``TrafficReporter.pause_count`` whose first call has ended, or else -1."""
+        self._reported_pause_count: int | None = None
+        """The reporter's ``pause_count`` when the latest first call ended, or None before that."""
         self._first_call_attempts = 0
-        """The number of attempts that the first call of the current run has made."""
+        """The number of attempts that the current first call has made."""
 
     def set_enabled(self, is_enabled: bool) -> None:
         self.reporter = self._client_reporter if is_enabled else None
@@ -100,10 +110,8 @@ class ServiceTraffic:
         """Count an attempt that has had no response for ``OVERDUE_S``."""
         reporter = self.reporter
         if reporter is not None and _is_local(attempt):
-            status = "" if attempt.page_part is None else PAGE_PART
-            if attempt.is_long_poll:
-                status = LONG_POLL
-            reporter.tally.count(self._key(attempt, status, OVERDUE))
+            prefix = _status_prefix(attempt, status="", bucket=OVERDUE)
+            reporter.tally.count(self._key(attempt, prefix, OVERDUE))
 
     def forget(self, attempt: _Attempt) -> None:
         """Stop following an attempt without counting it."""
@@ -145,28 +153,30 @@ class ServiceTraffic:
             instance = attempt.instance
             tally = reporter.tally
 
-            is_harmless = outcome in _HARMLESS_OUTCOMES and status != CANCELED
-            if is_harmless:
-                bucket = UNTIMED if elapsed_ns is None else bucket_of(elapsed_ns)
-            else:
+            has_failed = outcome not in _HARMLESS_OUTCOMES or status == CANCELED
+            if has_failed:
                 bucket = FAILED
-            if is_harmless and outcome is not None:
-                with counter_lock:
-                    tally.calls[service, "answered"] += 1
+            else:
+                bucket = UNTIMED if elapsed_ns is None else bucket_of(elapsed_ns)
+                if outcome is not None:  # An abandoned attempt does not answer its call.
+                    with counter_lock:
+                        tally.calls[service, "answered"] += 1
 
             is_local = SITE_KEY not in instance.meta
-            is_prompt_success = is_harmless and not status and bucket < OVERDUE_BUCKET
+            is_slow = bucket >= OVERDUE_BUCKET  # The markers are negative, so they are never slow.
             is_page_or_stream = attempt.page_part is not None or attempt in tally.streams
-            if is_local and is_prompt_success and not is_page_or_stream:
+            is_unusual = has_failed or status != "" or is_slow or is_page_or_stream
+            if is_local and is_unusual:
+                self._count_unusual(tally, attempt, status, bucket, request)
+            elif is_local:
                 with counter_lock:
                     tally.attempts[service, instance.id, instance.version, status, bucket] += 1
-            elif is_local:
-                self._count_unusual(tally, attempt, status, bucket, request)
 
             if not reporter.is_scheduled:
                 reporter.schedule()
-            if self._reported_run != reporter.pause_count:
-                self._report_first_call(reporter, has_failed=not is_harmless)
+            is_first_call_since_pause = self._reported_pause_count != reporter.pause_count
+            if is_first_call_since_pause:
+                self._report_first_call(reporter, has_failed=has_failed)
         except Exception:  # noqa: BLE001
             report_fault("the traffic counts")
 
@@ -179,14 +189,11 @@ class ServiceTraffic:
         request: tuple[str, str] | None,
     ) -> None:
         """Count an attempt that has failed, was slow, or is a page part or a stream."""
-        is_slow = bucket >= OVERDUE_BUCKET  # The markers are negative, so they are never slow.
-        if (status or is_slow) and attempt.is_long_poll:
-            status = long_poll_status(status, bucket)
-        if attempt.page_part is not None and not status.startswith(LONG_POLL):
+        prefix = _status_prefix(attempt, status, bucket)
+        if prefix == PAGE_PART:
             self._judge_page(tally, attempt, status)
-            status = PAGE_PART + status
 
-        key = self._key(attempt, status, bucket)
+        key = self._key(attempt, prefix + status, bucket)
         failed_route = _route_of_request(request) if bucket == FAILED else ""
         if attempt in tally.streams:
             tally.end_stream(attempt, key, monotonic_ns(), failed_route)
@@ -225,20 +232,31 @@ class ServiceTraffic:
         with counter_lock:
             reporter.tally.calls[self._live_view.service, result] += 1
         reporter.schedule()
-        if self._reported_run != reporter.pause_count:
+        is_first_call_since_pause = self._reported_pause_count != reporter.pause_count
+        if is_first_call_since_pause:
             self._report_first_call(reporter, has_failed=True)
 
     def _report_first_call(self, reporter: TrafficReporter, *, has_failed: bool) -> None:
-        """Send a report at once, after an attempt of the first call of a run.
+        """Send a report at once, after an attempt of the first call since a pause.
 
         A failed attempt may be retried, so the first call lasts until an attempt does not fail, or
         for ``FIRST_ATTEMPTS_MAX`` attempts.
         """
         self._first_call_attempts += 1
         if not has_failed or self._first_call_attempts >= FIRST_ATTEMPTS_MAX:
-            self._reported_run = reporter.pause_count
+            self._reported_pause_count = reporter.pause_count
             self._first_call_attempts = 0
         reporter.report_now()
+
+
+def _status_prefix(attempt: _Attempt, status: str, bucket: int) -> str:
+    """Return ``LONG_POLL``, ``PAGE_PART`` or "", in that order of precedence."""
+    is_normal_for_long_poll = long_poll_status(status, bucket) != status  # It is slow or canceled.
+    if is_normal_for_long_poll and attempt.is_long_poll:
+        return LONG_POLL
+    if attempt.page_part is not None:
+        return PAGE_PART
+    return ""
 
 
 def _is_local(attempt: _Attempt) -> bool:

@@ -63,8 +63,8 @@ class SuspectProbes:
             self._running[target] = start_task("suspect test", probe)
 
     async def _probe(self, target: Target, record: Record) -> None:
-        # An instance whose health check times out is not tested. Its server may be busy, and the
-        # tests would fill the server's backlog until connections fail.
+        # ``may_be_gone`` is False if the instance is suspect only because its health check times
+        # out. Its server may be busy, and tests would fill its backlog until connections fail.
         is_testable = may_be_gone(record) and record.instance.port != NO_PORT
         if is_testable and await _fails(record.instance, self._names):
             self._on_failure(record)

@@ -10,29 +10,24 @@ dead, or only cut off from the registry, so the consumer judges it by its own ex
   address, so it gets no calls even if it is the last instance. It is used again once the registry
   hears from its provider.
 
-A failed connection is remembered even if the instance is not suspect yet, because a consumer often
-notices a crash before the registry does.
+``FailedConnections`` decides which failures are recent enough to drop a suspect.
 
-While the registry is down, a failure of such an instance is *deferred*: it counts only once the
-registry has been back for ``RECONNECT_S``. Suppose that a power failure has stopped all machines,
-and a provider works again before the registry does. The registry then reports the instance as
-suspect until the provider reconnects. If the old failure counted at once, the consumer would drop
-an instance that works.
+An instance also counts as a suspect if it is *lost*: the registry has lost its data, and the
+provider has not registered the instance again (see ``LostInstances``).
 """
 
 import asyncio
-import time
 from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
+from waypost._client.consumer.failed_connections import FailedConnections
 from waypost._client.consumer.lost_instances import LostInstances
 from waypost._client.consumer.suspect_probes import SuspectProbes
 from waypost._client.consumer.suspect_records import (
     Target,
     last_heard_ms,
-    may_be_gone,
     target_of,
     was_heard_after,
 )
@@ -43,13 +38,6 @@ from waypost.model import Record, is_resolvable
 log = SafeLogger("waypost.client")
 
 WHY_DROPPED: Final = "it has lost the registry, and this consumer could not reach it"
-MARGIN_MS: Final = 1_000
-"""How long before the provider was last heard a failed connection still counts.
-
-A consumer can notice a crash before the registry does.
-"""
-RECONNECT_S: Final = 10.0
-"""How long a provider may take to be heard after an outage. It is the default lease."""
 SKIP_S: Final = 30.0
 """How long a suspect is avoided after timeouts. It is not dropped, because it may only be slow."""
 
@@ -69,26 +57,19 @@ class Suspects:
         self._view = view
         self._on_change = on_change
         self.lost = LostInstances()
-        """The instances that the registry has lost with its data. They count as suspects."""
+        self.failures = FailedConnections(on_deferral_ended=on_change)
+        """The failed connections to the instances that are not dropped."""
         self._in_use: dict[Target, Record] = {}
         """The suspects that the pools use or skip."""
         self._probes = SuspectProbes(on_failure=self.note_failure, on_tick=self._expire)
 
         self._skipped_until: dict[Target, float] = {}
         """The event loop time until which each skipped instance is avoided."""
-        self._failed_ms: dict[Target, int] = {}
-        """The Unix time of the last failed connection to each instance that is not dropped."""
         self.dropped: dict[Target, int] = {}
         """The dropped instances, each with a Unix time in milliseconds.
 
         An instance is used again once the registry has heard its provider after that time.
         """
-
-        self._is_view_current = False
-        """Whether the view follows a node that has a quorum. If not, the registry is down."""
-        self._deferred: set[Target] = set()
-        """The instances in ``_failed_ms`` whose failure does not count yet."""
-        self._deferral_timer: asyncio.TimerHandle | None = None
 
     # Reports
 
@@ -98,16 +79,7 @@ class Suspects:
         if target in self.dropped:
             return
 
-        # ``_drop_failed`` ignores a failure from before the provider was last heard. That time
-        # comes from the cluster's clock, so use it as the minimum in case this clock is behind.
-        self._failed_ms[target] = max(time.time_ns() // 1_000_000, last_heard_ms(record))
-
-        is_registry_down = not self._is_view_current
-        if is_registry_down and not record.suspect:
-            self._deferred.add(target)
-        else:
-            self._deferred.discard(target)
-
+        self.failures.add(record)
         if target in self._in_use:
             self._on_change()
 
@@ -121,33 +93,18 @@ class Suspects:
             self._skipped_until[target] = asyncio.get_running_loop().time() + SKIP_S
             self._on_change()
 
-    def set_view_current(self, is_current: bool) -> None:
-        """Record whether the registry is up, and time the end of the deferral once it is back."""
-        if is_current == self._is_view_current:
-            return
-
-        self._is_view_current = is_current
-        if self._deferral_timer is not None:
-            self._deferral_timer.cancel()
-        if is_current and self._deferred:
-            loop = asyncio.get_running_loop()
-            self._deferral_timer = loop.call_later(RECONNECT_S, self._end_deferral)
-
-    def _end_deferral(self) -> None:
-        self._deferred.clear()
-        self._on_change()
-
     # Filling the pools
 
     def update(self) -> None:
         """Compare the failures with the view's records, and drop or readmit instances."""
-        if not (self.dropped or self._failed_ms or self._skipped_until):
+        if not (self.dropped or self.failures or self._skipped_until):
             return
 
         records = {target_of(record): record for record in self._view.records.values()}
         records |= self.lost.records
         self._readmit_heard(records)
-        self._drop_failed(records)
+        for target, failed_ms in self.failures.take_gone(records).items():
+            self._drop(target, records[target], failed_ms)
 
         # An instance is no longer skipped once it is dropped, or has stopped being suspect.
         skippable = {target for target, record in records.items() if record.suspect}
@@ -162,23 +119,9 @@ class Suspects:
             if target not in records or was_heard_after(records[target], dropped_ms):
                 del self.dropped[target]
 
-    def _drop_failed(self, records: dict[Target, Record]) -> None:
-        """Drop the suspects to which a connection has failed since they were last heard."""
-        for target, failed_ms in list(self._failed_ms.items()):
-            record = records.get(target)
-            if record is None:
-                del self._failed_ms[target]
-                self._deferred.discard(target)
-                continue
-
-            has_failed_since_heard = failed_ms >= last_heard_ms(record) - MARGIN_MS
-            if may_be_gone(record) and has_failed_since_heard and target not in self._deferred:
-                self._drop(target, record)
-
-    def _drop(self, target: Target, record: Record) -> None:
-        failed_ms = self._failed_ms.pop(target)
-        # The provider may have been heard up to ``MARGIN_MS`` after the failure. Store the later
-        # time, or else that same contact would readmit the instance at once.
+    def _drop(self, target: Target, record: Record, failed_ms: int) -> None:
+        # Only a new contact with the provider readmits the instance. The last known contact must
+        # not, even if it came shortly after the failure.
         self.dropped[target] = max(failed_ms, last_heard_ms(record))
 
         instance = record.instance
@@ -228,7 +171,7 @@ class Suspects:
 
     def stop(self) -> None:
         """End all connection tests, and cancel the timer for deferred failures."""
-        self.set_view_current(False)
+        self.failures.stop()
         self._skipped_until.clear()
         self.set_in_use(())
 

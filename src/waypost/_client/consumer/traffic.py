@@ -47,11 +47,6 @@ That normally takes 0.1 ms, and does not depend on the registry. The limit preve
 garbage collector can end an abandoned call, and so run ``report_now``, at any point of any thread.
 That thread may hold a lock that the client loop needs in order to send the report.
 """
-FIRST_ATTEMPTS_MAX: Final = 10
-"""The number of failed attempts after which ``service_traffic`` assumes a first call has ended.
-
-Until then, it reports each attempt at once. By default, no call makes more attempts.
-"""
 
 
 class _OpenAttempt(Protocol):
@@ -72,7 +67,7 @@ class TrafficReporter:
         self.is_scheduled = False
         """Whether a report will follow, so that ``schedule`` has nothing to do."""
         self.pause_count = 0
-        """The number of pauses so far. When it changes, each service reports its next call."""
+        """How often the process has been frozen or its machine asleep."""
         self.source: TrafficSource = "python"
         """The kind of program that has counted the attempts, which each report names."""
         self.proxied: dict[ServiceName, TrafficSource] = {}

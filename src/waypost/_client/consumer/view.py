@@ -4,18 +4,21 @@ A view accepts snapshots and changes from any node and any number of connections
 change once and in order, as if there had been one uninterrupted watch. Duplicate and outdated
 changes are ignored.
 
-An in-memory registry restarts with a new cluster id and no instances. To hide the restart from
-consumers, the view keeps the instances that are missing from the first snapshot for a while. These
-instances are *held*. They are reported as removed only if their providers do not register them
-again.
+The view also hides a loss of the registry's data, as after the restart of an in-memory registry:
 
-A registry that was restored from a backup lists instances whose providers have not reconnected yet.
-Such a record is *unconfirmed*, and it is *awaited* if the instance could otherwise be called. The
-view prefers its own record of a held instance to an awaited record.
+1. A snapshot arrives with a new cluster id. The view *holds* the instances that the snapshot lacks,
+   which means that it keeps its own records of them, and reports no removal.
+2. The providers register again. Each such instance is *released*, and so is no longer held.
+3. The owner, which has the timer, calls ``end_hold``. That removes the instances that are still
+   held.
+
+If the registry was restored from a backup, the snapshot in step 1 also lists instances whose
+providers have not reconnected yet. If such an instance is callable, its record is called *awaited*.
+An awaited record does not release an instance, because it is older than the view's own record. It
+is set aside, and replaces the view's record in step 3.
 
 Invariants: Within one cluster, only ``roll_back`` decreases ``revision``. ``held`` is a subset of
-the keys of ``records``. This module reads no clock, so the owner must call ``lapse`` to expire
-held instances.
+the keys of ``records``.
 """
 
 from collections.abc import Iterable, Sequence
@@ -37,7 +40,7 @@ class View:
     The copy reflects the state of the cluster ``cluster`` at revision ``revision``.
     """
 
-    __slots__ = ("_awaited_of_held", "cluster", "held", "records", "revision", "source")
+    __slots__ = ("_set_aside", "cluster", "held", "records", "revision", "source")
 
     def __init__(self) -> None:
         self.records: dict[Key, Record] = {}
@@ -47,13 +50,16 @@ class View:
         """The origin of the records, or None before the view is loaded."""
         self.held: set[Key] = set()
         """The instances that the view keeps temporarily after the registry has lost its data."""
-        self._awaited_of_held: dict[Key, Record] = {}
-        """The registry's awaited records of held instances, which ``lapse`` will put into use."""
+        self._set_aside: dict[Key, Record] = {}
+        """The awaited records that the last snapshot has set aside for ``end_hold``.
+
+        An entry stays when its instance is released, so it counts only if its key is in ``held``.
+        """
 
     @property
     def awaits_providers(self) -> bool:
         """Whether a restored registry still waits for the provider of a usable instance."""
-        is_held_instance_awaited = not self.held.isdisjoint(self._awaited_of_held)
+        is_held_instance_awaited = not self.held.isdisjoint(self._set_aside)
         return is_held_instance_awaited or any(map(is_awaited, self.records.values()))
 
     def resume_at(self, cluster: str) -> Revision:
@@ -62,7 +68,7 @@ class View:
 
     def load(self, cluster: str, records: Sequence[Record], source: Source) -> list[Change]:
         """Fill a view that has not been loaded with cached records."""
-        changes = self._become(records, 0)
+        changes = self._set_records(records, revision=0)
         # Leave the revision at 0 so that the next watch starts with a full snapshot. The cached
         # records may be incomplete, because they can omit unhealthy instances.
         self.cluster = cluster
@@ -75,22 +81,27 @@ class View:
         if is_new_cluster:
             self.held = set(self.records)
 
-        self._awaited_of_held = {}
-        # A held instance is released once the registry lists it, unless that record is still
-        # waiting for its provider. Such a record is set aside for ``lapse``.
+        self._set_aside = {}
         if self.held:
-            for record in records:
-                key = _key(record)
-                if not is_awaited(record):
-                    self.held.discard(key)
-                elif key in self.held:
-                    self._awaited_of_held[key] = record
+            self._release_listed(records)
 
-        changes = self._become(records, revision)
+        changes = self._set_records(records, revision)
         self.cluster = cluster
         self.revision = revision
         self.source = FROM_WATCH
         return changes
+
+    def _release_listed(self, records: Sequence[Record]) -> None:
+        """Release the held instances that a snapshot lists, except those with an awaited record."""
+        for record in records:
+            key = _key(record)
+            if key not in self.held:
+                continue
+
+            if is_awaited(record):
+                self._set_aside[key] = record
+            else:
+                self.held.remove(key)
 
     def apply(self, revision: Revision, changes: Iterable[Change]) -> list[Change]:
         """Apply the changes up to and including ``revision``.
@@ -127,7 +138,7 @@ class View:
         self.source = FROM_WATCH
         return reported
 
-    def lost(self) -> None:
+    def mark_disconnected(self) -> None:
         """Set the view's source to "cache" after the watch has been disconnected."""
         if self.source == FROM_WATCH:
             self.source = "cache"
@@ -137,35 +148,34 @@ class View:
         self.revision = 0
         self.held = set(self.records)
 
-    def retain(self, records: Sequence[Record]) -> list[Change]:
+    def keep_only(self, records: Sequence[Record]) -> list[Change]:
         """Keep only ``records``, even at the expense of held instances, and return the changes.
 
         The owner calls this method when it learns outside of a watch that records no longer apply,
         for example because the view now follows another service. The revision does not change.
         """
         self.held = set()
-        return self._become(records, self.revision)
+        return self._set_records(records, self.revision)
 
-    def lapse(self) -> list[Change]:
-        """Remove the stale instances listed in ``held``, and return the resulting changes.
+    def end_hold(self) -> list[Change]:
+        """Remove the instances that are still held, and return the changes.
 
-        An instance is stale if its provider did not register it again after the registry lost its
-        data. If the registry lists it as unconfirmed, that record replaces the view's own.
+        If an awaited record of an instance was set aside, the instance stays, with that record.
         """
         held = self.held
-        awaited = self._awaited_of_held
+        set_aside = self._set_aside
         self.held = set()
-        self._awaited_of_held = {}
+        self._set_aside = {}
 
         remaining: list[Record] = []
         for key, record in self.records.items():
             if key not in held:
                 remaining.append(record)
-            elif key in awaited:
-                remaining.append(awaited[key])
-        return self._become(remaining, self.revision)
+            elif key in set_aside:
+                remaining.append(set_aside[key])
+        return self._set_records(remaining, self.revision)
 
-    def _become(self, records: Sequence[Record], revision: Revision) -> list[Change]:
+    def _set_records(self, records: Sequence[Record], revision: Revision) -> list[Change]:
         """Replace the records except the held ones, and return the changes.
 
         The removals are reported with ``revision``.

@@ -1,4 +1,8 @@
-"""Turns the changes of a view into the events of its watches, which also report roles."""
+"""Turns the changes of a view into the events of its watches, which also report roles.
+
+The *role* of an instance says whether it should get calls, as in "serving" or "down". It depends on
+the other instances and on the service's routing rule, so one change can alter several roles.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable

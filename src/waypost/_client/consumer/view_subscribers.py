@@ -44,8 +44,8 @@ class ViewSubscribers:
 
         self.refreshes: list[Callable[[], None]] = []
         """Callbacks that fill a pool again from the view."""
-        self.postponers: list[Callable[[Change], bool]] = []
-        """Callbacks that pass a change to a pool, and return True if it needs no refresh yet."""
+        self.change_appliers: list[Callable[[Change], bool]] = []
+        """Callbacks that try to apply one change to a pool. False means that it needs a refresh."""
         self.on_weights: list[Callable[[dict[str, float]], None]] = []
         """Callbacks that receive the load-balancing weights that the node sends."""
         self.suspects_by_pool: dict[object, list[Record]] = {}
@@ -70,9 +70,9 @@ class ViewSubscribers:
 
         The offering stops at the first change that needs a refresh, which then covers the rest.
         """
-        for postpone in self.postponers:
+        for try_to_apply in self.change_appliers:
             for change in changes:
-                if not postpone(change):
+                if not try_to_apply(change):
                     return False
         return True
 

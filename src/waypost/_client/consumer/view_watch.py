@@ -1,11 +1,10 @@
 """The watch on the registry that keeps one ``LiveView`` up to date.
 
-The watch resumes after a reconnect. When a drain is waiting, the node requests a confirmation,
-which the client sends once no subscriber of the view uses the drained instance any more.
+The node sends a snapshot of the service, and then its changes. After a reconnect, the watch resumes
+from the last revision, unless the new node is behind the client (see ``catch_up``).
 
-A view never goes back to an older state. If the connected node is behind the view or the cache, the
-view keeps its data, and the watch starts once the node has caught up. If the node proves to be
-current instead, the registry has lost writes, and the view starts again from a snapshot.
+When an instance is being drained, the node requests a confirmation. The client sends it once none
+of its *pools*, from which it picks the instances for calls, can pick that instance any more.
 """
 
 import asyncio
@@ -16,10 +15,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost._balance.explanation import Choice
-from waypost._client.consumer.cached_service import is_older, site_ages_ms
+from waypost._client.consumer.cached_service import site_ages_ms
+from waypost._client.consumer.catch_up import CatchUpWait, NodeVerdict
 from waypost._client.consumer.consumer_name import own_name
 from waypost._client.consumer.live_view import LiveView
-from waypost._client.consumer.node_progress import NodeProgress
 from waypost._client.consumer.staged_routing import StagedRouting
 from waypost._client.consumer.view_context import ViewContext
 from waypost._client.link.connection import NodeConnection, error_of
@@ -53,12 +52,20 @@ REPORTED_WHY_CHARS_MAX: Final = 200
 class ViewWatch:
     """Starts the watch of a view, and handles the frames that the node sends on it.
 
-    The watch is active while ``live_view.watch_id`` is not 0. ``begin`` is called again after every
-    reconnect, status response of the node and retry delay. It starts no watch in these cases:
+    The data is in ``live_view``, whose attribute ``view`` holds the records and their revision.
+    ``live_view`` also stores the state of the watch, so that its subscribers can read it:
 
-    - The view has static instances, or has been stopped.
-    - The registry has rejected the watch (``_is_rejected``).
-    - The node is behind the view (``_waiting_since``).
+    - ``watch_id`` is not 0 while the watch is active. ``live_view.watch_lost()`` resets it, and
+      also marks the data as no longer live.
+    - ``error`` is set here if the registry rejects the watch. The next event clears it.
+
+    ``begin`` is called again after every reconnect, status response of the node and retry delay. It
+    starts no watch in these cases:
+
+    - The instances are *static*, which means that they come from the client's configuration.
+    - The view has been stopped.
+    - The registry has rejected the watch.
+    - The node is behind the client's data.
     """
 
     def __init__(
@@ -87,10 +94,10 @@ class ViewWatch:
 
         self._is_rejected = False
         """Whether the registry has rejected the watch. Only a denial is retried later."""
-        self._waiting_since: float | None = None
-        """The event loop time since which the watch has been waiting for a node to catch up."""
+        self._catch_up = CatchUpWait(live_view)
 
         self._routing = StagedRouting()
+        """The routing rules and call settings received so far. They apply with the next event."""
         self._snapshot_records: list[Record] = []
         """The records of a multi-frame snapshot that have been received so far."""
         self._revision_to_confirm: Revision = 0
@@ -120,16 +127,14 @@ class ViewWatch:
 
         node = self._context.node
         assert node is not None
-        if self._is_behind_view(node):
-            waiting_since = self._start_waiting()
-            has_been_current_since = node.current_at >= waiting_since
-            if not has_been_current_since:
-                live_view.watch_lost()
-                node.poll()  # The response leads to another call of this method.
-                return
-            # The node has every committed write, so the registry has lost the view's newer state.
-            live_view.view.roll_back()
+        verdict = self._catch_up.check(node)
+        if verdict is NodeVerdict.BEHIND:
+            live_view.watch_lost()
+            node.poll()  # The response leads to another call of this method.
+            return
 
+        if verdict is NodeVerdict.LOST_WRITES:
+            live_view.view.roll_back()
         self._start(connection)
 
     def _load_static_instances(self) -> None:
@@ -138,29 +143,10 @@ class ViewWatch:
             self.live_view.unload()
             self.live_view.load_from_cache()
 
-    def _is_behind_view(self, node: NodeProgress) -> bool:
-        """Return True if watching on this node would replace the data with an older state."""
-        # A node with a quorum resumes a watch correctly even if it lags behind the view. The
-        # revisions need comparing only if the node has no quorum, if the view comes from the cache
-        # and cannot resume, or if the watch is already waiting.
-        is_waiting = self._waiting_since is not None
-        if not (node.is_stale or self.live_view.cached_revision or is_waiting):
-            return False
-
-        entry = self.live_view.cached()
-        return entry is not None and is_older(node.cluster, node.revision, node.as_of_ms, entry)
-
-    def _start_waiting(self) -> float:
-        """Start to wait for the node unless that has begun, and return the time at which it did."""
-        if self._waiting_since is None:
-            self._waiting_since = asyncio.get_running_loop().time()
-            self.live_view.load_from_cache()
-        return self._waiting_since
-
     def _start(self, connection: NodeConnection) -> None:
         live_view = self.live_view
         self._snapshot_records = []
-        self._waiting_since = None
+        self._catch_up.end()
         self._revision_to_confirm = 0
         live_view.watch_id = connection.next_id()
         self._active[live_view.watch_id] = self
@@ -182,22 +168,26 @@ class ViewWatch:
             # The age is at least 1, because 0 means that it is unknown.
             since_age_ms = max(1, time.time_ns() // 1_000_000 - live_view.age.checkpoint_ms)
 
-        # The node must learn of the client's instances from remote sites if it has such sites, or
-        # if the watch resumes, because ``since`` covers only the local site.
+        # ``since`` covers only the local site, so tell the node the age of the instances that the
+        # client has cached from remote sites. A new watch on a node without such sites skips that.
         remote_ages_ms = None
         if since or has_sites:
             remote_ages_ms = site_ages_ms(live_view.cached())
         has_remote_instances = remote_ages_ms is not None
 
+        # A *guess* is a service that the client watches only to find out what a host name means.
+        # The client does not call it, and so does not name itself as a consumer.
+        consumer = "" if live_view.is_guess else own_name(self._context.namespace.name)
+
         return wire.Watch(
             live_view.service,
             since,
-            weights=True,
-            consumer="" if live_view.is_guess else own_name(self._context.namespace.name),
+            weights=True,  # Also send the load-balancing weights.
+            rule=True,  # Also send the routing rules.
+            consumer=consumer,
             holds_other_sites=has_remote_instances,
             site_ages_ms=remote_ages_ms,
             since_age_ms=since_age_ms,
-            rule=True,
         )
 
     async def wait_until_loaded(self) -> None:
@@ -267,7 +257,8 @@ class ViewWatch:
         is_node_behind = snapshot.revision < self.live_view.view.resume_at(cluster)
         if is_node_behind:
             self._unwatch()
-            self._waiting_since = asyncio.get_running_loop().time()
+            # Discard the snapshot. ``begin`` watches again as soon as the node has caught up.
+            self._catch_up.start()
             self.begin()
         else:
             self.live_view.apply_snapshot(cluster, snapshot.revision, records, self._routing)
@@ -300,6 +291,7 @@ class ViewWatch:
     # Frames to the node
 
     def _after_refresh(self) -> None:
+        """Continue after a *refresh*, in which the pools were filled again from the view."""
         if not self.live_view.subscribers.is_empty:
             self._confirm_if_applied()
         elif self.live_view.watch_id:
@@ -311,8 +303,10 @@ class ViewWatch:
         connection = self._context.connection
         if not self._revision_to_confirm or not watch_id or connection is None:
             return
-        # The confirmation must follow an urgent refresh. It need not wait for a postponed one,
-        # because a pool that postpones a change stops picking a leaving instance at once.
+
+        # If a refresh of the pools is about to run, ``_after_refresh`` calls this method again. A
+        # refresh that is not urgent need not be awaited: the pools have then applied the changes
+        # one by one, and have already stopped picking the drained instance.
         if self.live_view.scheduler.is_urgent:
             return
 

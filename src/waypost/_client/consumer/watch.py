@@ -103,7 +103,12 @@ class Watch:
 
 
 class ChangeQueue:
-    """Buffers the changes of a ``LiveView`` for one ``Watch`` or ``BlockingWatch``."""
+    """Buffers the changes of a ``LiveView`` for one ``Watch`` or ``BlockingWatch``.
+
+    There are two queues, because the application reads on another thread than the client loop. The
+    client loop collects changes in ``_pending``. ``fill`` moves them to ``taken``, from which the
+    application reads without switching threads.
+    """
 
     def __init__(self, live_view: LiveView, client_loop: ClientLoop, timeout_s: float) -> None:
         """Subscribe to a view. This must be called on ``client_loop``."""
@@ -146,6 +151,7 @@ class ChangeQueue:
     async def _fill(self) -> None:
         await self._wait_for_change()
         self._move_to_taken()
+        # The process may exit right after the read, so write the first data to the disk cache now.
         await self.live_view.wait_until_cached()
 
     @on_client_loop
@@ -184,7 +190,9 @@ class ChangeQueue:
             if self.live_view.error is not None:
                 raise self.live_view.error
             if view.source is None and not self.live_view.awaits_site:
-                with suppress(MissingSites):  # The iteration continues once the site is copied.
+                # The view is not loaded yet. If the node first has to copy the service from a
+                # remote site, the next round of this loop waits for that instead of failing.
+                with suppress(MissingSites):
                     await self.live_view.ready(self._timeout_s)
             elif self._is_behind:
                 self._is_behind = False

@@ -48,7 +48,7 @@ async def _connect_within(channel: Channel, outage_s: float) -> NodeConnection |
     """Wait for a connection, or return None once the outage has lasted for ``outage_s``."""
     with suppress(TimeoutError):
         async with asyncio.timeout_at(channel.disconnected_at + outage_s):
-            return await channel.connected(patient=False)
+            return await channel.connected(give_up="always")
     return None
 
 

@@ -3,11 +3,8 @@
 The channel connects in the background and reconnects until it is closed, in the order that
 ``failover`` chooses. When a node announces its shutdown or stops responding, the channel connects
 to another node first (see ``node_search``), and only then closes the old connection (see
-``hand_over``). A provider therefore does not appear disconnected.
-
-Each node advertises the addresses of the other nodes. A client that discovers new nodes on its
-first connection may move once to one of them. Otherwise, all clients would stay on the addresses
-that they were configured with.
+``hand_over``). A provider therefore does not appear disconnected. A new client may also move once
+to even out the load on the nodes (see ``spread``).
 
 A client is *static* if its address lists instances instead of a registry. It never connects.
 """
@@ -15,13 +12,15 @@ A client is *static* if its address lists instances instead of a registry. It ne
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final, Protocol
+from typing import Final, Literal, Protocol
 
+from waypost._client.link.channel_signals import AttemptInterrupter, LeaveRequest
 from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost._client.link.failover import Attempt, NodeFailover, describe_failures, unreachable
 from waypost._client.link.hand_over import HandOvers
 from waypost._client.link.node_search import NodeSearch, parse_node_addresses
 from waypost._client.link.node_tls import SlowHandshake, WrongRegistry
+from waypost._client.link.spread import FirstMove
 from waypost._client.link.token_warning import TokenWarning
 from waypost._client.settings.options import ConnectOptions
 from waypost._net.host_names import server_names
@@ -47,12 +46,9 @@ CLOSE_S: Final = 1.0
 
 The timeout is short so that closing the client does not delay process exit.
 """
-SPREAD_S: Final = 2.0
-"""The average delay before a new client reconnects to a randomly chosen node.
 
-Reconnecting spreads clients evenly across the nodes. The delay lets short-lived clients exit
-without opening a second connection.
-"""
+GiveUp = Literal["always", "if_never_connected", "never"]
+"""Whether a wait for a connection raises an error once every address has failed."""
 
 
 class ChannelListener(Protocol):
@@ -74,6 +70,9 @@ class Channel:
     ``_connect`` tries one address after another. While it is connected, ``_use_until_lost`` waits
     until the connection closes or ``leave`` is called. After ``leave``, it switches to another
     node, or stays and backs off if it finds none.
+
+    Other tasks wait for a connection with ``connected``. They check the state again whenever the
+    background task calls ``_notify_waiters``.
     """
 
     def __init__(self, options: ConnectOptions, *, random: Callable[[], float] = random) -> None:
@@ -94,8 +93,8 @@ class Channel:
         """The latest rejection of the connection string since the last successful connection."""
 
         # The state of the connection
-        self._connection: NodeConnection | None = None
-        """The latest connection. It may be closed already, until ``_run`` handles its loss."""
+        self._latest_connection: NodeConnection | None = None
+        """Unlike ``connection``, this keeps a closed connection until ``_run`` handles its loss."""
         self.disconnected_at = self._loop.time()
         self._has_connected = False
         self._is_suspended = False
@@ -104,15 +103,14 @@ class Channel:
 
         # Connecting
         self._failover = NodeFailover(options.addresses, random)
-        self._attempt_timeout: asyncio.Timeout | None = None
-        """The handle that interrupts the current connection attempt, or the delay before it."""
+        self._attempts = AttemptInterrupter()
         self._has_skipped_first_node = False
 
         # Moving to another node while connected
         self.node_search = NodeSearch(self._failover, self._open_connection, random)
         self._hand_overs = HandOvers()
-        self._leave_requested: asyncio.Future[None] = self._loop.create_future()
-        self._spread_timer: asyncio.TimerHandle | None = None
+        self._leave_request = LeaveRequest(self._loop)
+        self._first_move = FirstMove(self, self._failover, random)
 
     def open(self, listener: ChannelListener) -> None:
         """Start connecting in the background."""
@@ -123,16 +121,16 @@ class Channel:
         """Flush and close the connection, and stop reconnecting."""
         self._is_closed = True
         self._token_warning.cancel()
-        if self._spread_timer is not None:
-            self._spread_timer.cancel()
+        self._first_move.cancel()
 
         self._task.cancel()
         await asyncio.wait([self._task])
         self._notify_waiters()
 
         self._hand_overs.abort_all()
-        if (connection := self._connection) is not None:
-            self._connection = None
+        connection = self._latest_connection
+        if connection is not None:
+            self._latest_connection = None
             connection.close()
             await asyncio.wait([connection.closed], timeout=CLOSE_S)
             connection.abort("closed by this client")
@@ -142,7 +140,7 @@ class Channel:
     @property
     def connection(self) -> NodeConnection | None:
         """The open connection, or None while disconnected."""
-        connection = self._connection
+        connection = self._latest_connection
         return connection if connection is not None and connection.is_open else None
 
     @property
@@ -154,6 +152,11 @@ class Channel:
     def has_connected(self) -> bool:
         """Whether the channel has ever been connected."""
         return self._has_connected
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether a call of ``leave`` is still being handled."""
+        return self._leave_request.is_set
 
     @property
     def is_starting(self) -> bool:
@@ -184,17 +187,12 @@ class Channel:
 
     # Waiting for a connection
 
-    async def connected(
-        self, *, patient: bool = True, never_give_up: bool = False
-    ) -> NodeConnection:
+    async def connected(self, *, give_up: GiveUp = "if_never_connected") -> NodeConnection:
         """Wait for an open connection and return it. The caller must apply its own timeout.
 
-        The arguments decide what happens once every address has failed. By default, the wait
-        continues if the channel has been connected before, and raises an error otherwise.
-
         Args:
-            patient: Pass False to raise the error even if the channel has been connected before.
-            never_give_up: Pass True to keep waiting even if the channel has never been connected.
+            give_up: Whether to raise an error once every address has failed, instead of waiting
+                for further attempts.
 
         Raises:
             Unavailable: The channel is closed, or all addresses have failed.
@@ -202,11 +200,13 @@ class Channel:
         while True:
             if self._is_closed:
                 raise Unavailable(CLOSED)
-            if (connection := self.connection) is not None:
+            connection = self.connection
+            if connection is not None:
                 return connection
 
-            keeps_waiting = never_give_up or (patient and self._has_connected)
-            has_failed = self._failover.has_tried_all and not keeps_waiting
+            is_first_connection = not self._has_connected
+            may_give_up = give_up == "always" or (give_up != "never" and is_first_connection)
+            has_failed = may_give_up and self._failover.has_tried_all
             if self._is_static or has_failed:
                 raise self.unavailable()
             await self._changed.wait()
@@ -221,24 +221,26 @@ class Channel:
         Raises:
             Unavailable: The channel is closed, or all addresses have failed again.
         """
+        # If the connection has just closed, let ``_run`` record the loss first. The check below
+        # would otherwise take the channel for connected, and not restart the attempts.
         while self._has_unhandled_loss and not self._is_closed:
             await self._changed.wait()
 
-        if self._connection is None:
+        if self._latest_connection is None:
             self._failover.start_over()
-            self._interrupt_attempt()  # Its packets may have been lost during the pause.
+            self._attempts.interrupt()  # Its packets may have been lost during the pause.
 
         with suppress(TimeoutError):
             async with asyncio.timeout(skip_after_s if self.has_choice else None):
-                return await self.connected(patient=False)
+                return await self.connected(give_up="always")
 
         self._skip_node()
-        return await self.connected(patient=False)
+        return await self.connected(give_up="always")
 
     @property
     def _has_unhandled_loss(self) -> bool:
         """Whether the connection is no longer open, but ``_run`` has not reacted to that yet."""
-        return self._connection is not None and not self._connection.is_open
+        return self._latest_connection is not None and not self._latest_connection.is_open
 
     def _notify_waiters(self) -> None:
         self._changed.set()
@@ -247,14 +249,17 @@ class Channel:
     # Controlling the background task
 
     def leave(self) -> None:
-        """Request a failover to another node, if one is available."""
-        if not self._leave_requested.done():
-            self._leave_requested.set_result(None)
+        """Request a failover to another node, if one is available.
+
+        This is called if the node is stopping or silent, or if requests to it keep failing.
+        """
+        self._leave_request.set()
 
     def suspend(self, why: str) -> None:
         """Drop the connection, and stay disconnected until ``resume`` is called."""
         self._set_suspended(is_suspended=True)
-        if (connection := self.connection) is not None:
+        connection = self.connection
+        if connection is not None:
             connection.abort(why)
 
     def resume(self) -> None:
@@ -264,28 +269,26 @@ class Channel:
     def _set_suspended(self, *, is_suspended: bool) -> None:
         if self._is_suspended != is_suspended:
             self._is_suspended = is_suspended
-            self._interrupt_attempt()
+            self._attempts.interrupt()
             self._notify_waiters()
 
-    def hurry(self, within_ms: int) -> None:
-        """Cap the delay between reconnection attempts at ``within_ms``."""
-        self._failover.hurry(within_ms)
+    def limit_reconnect_delay(self, delay_ms: int) -> None:
+        """Cap the delay between attempts, for a client that must reconnect before a lease ends."""
+        self._failover.limit_delay(delay_ms)
 
     def skip_first_node(self) -> None:
-        """Stop waiting for the first node, and try the next one. Later calls have no effect."""
+        """Stop waiting for the first node, and try the next one. Later calls have no effect.
+
+        A new client calls this method if a lookup is waiting, and the node is slow to respond.
+        """
         if not self._has_skipped_first_node:
             self._has_skipped_first_node = True
             self._skip_node()
 
     def _skip_node(self) -> None:
-        if self._connection is None:
+        if self._latest_connection is None:
             self._failover.skip()
-            self._interrupt_attempt()
-
-    def _interrupt_attempt(self) -> None:
-        """Make the current ``_connect`` raise ``TimeoutError``, so that ``_run`` starts another."""
-        if self._attempt_timeout is not None and not self._attempt_timeout.expired():
-            self._attempt_timeout.reschedule(0)  # A deadline in the past expires at once.
+            self._attempts.interrupt()
 
     # The background task
 
@@ -305,8 +308,8 @@ class Channel:
 
             attempt = self._failover.next()
             try:
-                connection = await self._connect(attempt)
-            except TimeoutError:  # ``_interrupt_attempt`` was called.
+                connection = await self._attempts.run(self._connect(attempt))
+            except TimeoutError:  # The attempt was interrupted.
                 continue
             except WaypostError as error:
                 self._note_failed_attempt(attempt.address, error)
@@ -332,12 +335,8 @@ class Channel:
         self._notify_waiters()
 
     async def _connect(self, attempt: Attempt) -> NodeConnection:
-        try:
-            async with asyncio.timeout(None) as self._attempt_timeout:
-                await asyncio.sleep(attempt.wait_ms / 1000)
-                return await self._open_connection(attempt.address, attempt.timeout_factor)
-        finally:
-            self._attempt_timeout = None
+        await asyncio.sleep(attempt.wait_ms / 1000)
+        return await self._open_connection(attempt.address, attempt.timeout_factor)
 
     async def _open_connection(self, address: Address, timeout_factor: int = 1) -> NodeConnection:
         timeout_s = self._connect_timeout_s * timeout_factor
@@ -351,8 +350,7 @@ class Channel:
         try:
             self._use(connection)
             while True:
-                events: list[asyncio.Future[Any]] = [connection.closed, self._leave_requested]
-                await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
+                await self._leave_request.wait_unless_closed(connection)
                 if connection.closed.done():
                     break
 
@@ -367,15 +365,15 @@ class Channel:
             # The listener may have failed halfway through its work. Disconnect, so that the
             # restarted ``_run`` opens a new connection, on which the listener restores its state.
             connection.abort(repr(error))
-            if self._connection is not None:  # This may already be the successor.
-                self._connection.abort(repr(error))
+            if self._latest_connection is not None:  # This may already be the successor.
+                self._latest_connection.abort(repr(error))
             self._note_lost(connection, repr(error))
             raise
 
         self._note_lost(connection, connection.closed.result())
 
     def _note_lost(self, connection: NodeConnection, why: str) -> None:
-        self._connection = None
+        self._latest_connection = None
         self.disconnected_at = self._loop.time()
 
         lived_ms = int((self._loop.time() - connection.opened_at) * 1000)
@@ -387,7 +385,7 @@ class Channel:
     async def _back_off(self, connection: NodeConnection) -> None:
         """Stay on the node for a while, and ignore the calls of ``leave`` that arrive meanwhile."""
         await asyncio.wait([connection.closed], timeout=self.node_search.backoff_s(connection))
-        self._leave_requested = self._loop.create_future()
+        self._leave_request.clear()
 
         # A silent or failing node causes further calls of ``leave`` for as long as the problem
         # lasts. A stopping node asks the client to leave only once, so repeat that request.
@@ -396,11 +394,11 @@ class Channel:
 
     def _use(self, connection: NodeConnection) -> None:
         """Make a connection the current one, and pass it to the waiters and the listener."""
-        self._connection = connection
+        self._latest_connection = connection
         self.node_search.reset()
         self._note_cluster(connection)
 
-        self._leave_requested = self._loop.create_future()
+        self._leave_request.clear()
         connection.on_going = self.leave
         connection.on_silent = self.leave
         connection.on_nodes = self._learn_nodes
@@ -408,8 +406,7 @@ class Channel:
         self._failover.moved(connection.address)
         discovered = self._learn_nodes(connection.welcome.members)
         if discovered and not self._has_connected:
-            wait_s = SPREAD_S * (0.5 + self._random())
-            self._spread_timer = self._loop.call_later(wait_s, self._spread, discovered)
+            self._first_move.schedule(discovered)
 
         # A client that has logged in with a JWT renews its token by itself, and needs no warning.
         self._token_warning.cancel()
@@ -456,18 +453,3 @@ class Channel:
         """Resolve all addresses in advance, so that a failover does not wait for a name server."""
         for address in self._failover.addresses:
             server_names().prefetch(address.host)
-
-    def _spread(self, discovered: list[Address]) -> None:
-        """Move to each discovered node with probability 1/n, to spread clients over n nodes.
-
-        For example, a client with one configured address discovers two more nodes. It then moves to
-        either of them, or stays, with a probability of 1/3 each.
-        """
-        index = int(self._random() * len(self._failover.addresses))
-        connection = self.connection
-        if connection is None or connection.address in discovered or self._leave_requested.done():
-            return  # The client is already changing nodes, or has done so.
-
-        if index < len(discovered):
-            connection.redirect_address = str(discovered[index])
-            self.leave()

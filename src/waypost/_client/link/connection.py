@@ -589,8 +589,9 @@ async def _log_in(connection: NodeConnection, origin: ClientOrigin, jwt_file: Pa
         try:
             return await _say_hello(connection, origin, origin.login.token)
         except TokenExpired:
-            # Keep the expired token, and send it again on the next connection if the login fails.
-            # If the token is revoked by then, the node reports it as unknown instead of expired.
+            # Keep the expired token. If the login fails, the next connection sends it again, and so
+            # learns whether it has merely expired or has been revoked meanwhile. Only an expiry is
+            # reported as ``TokenExpired`` below, because a later login can repair it.
             has_expired = True
         except Unauthenticated:
             origin.login.token = ""

@@ -12,6 +12,9 @@ Addresses are shuffled so that clients spread over all nodes. Nodes that the reg
 are added, so one configured address is enough. A node that it no longer advertises is tried last,
 because its machine may be gone. Configured addresses are never removed.
 
+A client can also search for a better node while it is still connected. ``search_wait_ms`` computes
+the delay between those searches, independently of ``NodeFailover``.
+
 Invariants: ``_at`` is the index of the next address, and ``_failures`` counts the failures since
 the last stable connection. This module reads no clock and uses an injected random source.
 """
@@ -70,9 +73,9 @@ class NodeFailover:
 
     __slots__ = (
         "_at",
+        "_delay_max_ms",
         "_failures",
         "_given",
-        "_hurry_ms",
         "_order",
         "_random",
         "_was_busy",
@@ -92,8 +95,8 @@ class NodeFailover:
         self._was_refused = False
         """Whether the last failed attempt reached a node, which refused the login."""
         self._whys: dict[Address, str] = {}
-        self._hurry_ms = REFUSED_CAP_MS
-        """The upper limit for every delay, which ``hurry`` lowers for a short lease."""
+        self._delay_max_ms = REFUSED_CAP_MS
+        """The upper limit for every delay, which ``limit_delay`` lowers for a short lease."""
 
     @property
     def has_choice(self) -> bool:
@@ -110,9 +113,9 @@ class NodeFailover:
         """All addresses in the order in which they will be tried, starting with the current one."""
         return self._order[self._at :] + self._order[: self._at]
 
-    def hurry(self, within_ms: int) -> None:
-        """Cap the backoff at ``within_ms``, so that the client reconnects before its lease ends."""
-        self._hurry_ms = min(self._hurry_ms, within_ms)
+    def limit_delay(self, delay_ms: int) -> None:
+        """Cap the backoff at ``delay_ms``, so that the client reconnects before its lease ends."""
+        self._delay_max_ms = min(self._delay_max_ms, delay_ms)
 
     def learn(self, nodes: Sequence[Address]) -> list[Address]:
         """Update the list of advertised nodes, and return the newly added addresses."""
@@ -131,21 +134,25 @@ class NodeFailover:
 
     def next(self) -> Attempt:
         """Return the next connection attempt."""
-        count = len(self._order)
+        return Attempt(self._order[self._at], self._wait_ms(), self._timeout_factor())
+
+    def _wait_ms(self) -> int:
         cap_ms = BACKOFF.cap_ms
         jitter = self._random()
         if self._was_refused:
             cap_ms = REFUSED_CAP_MS
             jitter = _narrow(jitter)
-        backoff = msgspec.structs.replace(BACKOFF, cap_ms=min(cap_ms, self._hurry_ms))
+        backoff = msgspec.structs.replace(BACKOFF, cap_ms=min(cap_ms, self._delay_max_ms))
+
         # This number is not positive until every address has failed, so the first round has no
         # delays.
-        backoff_step = self._failures - count + 1
-        wait_ms = backoff.wait_ms(backoff_step, jitter)
+        backoff_step = self._failures - len(self._order) + 1
+        return backoff.wait_ms(backoff_step, jitter)
 
-        doublings = TIMEOUT_DOUBLINGS if self._was_busy else self._failures // count
-        timeout_factor = 2 ** min(doublings, TIMEOUT_DOUBLINGS)
-        return Attempt(self._order[self._at], wait_ms, timeout_factor)
+    def _timeout_factor(self) -> int:
+        failed_rounds = self._failures // len(self._order)
+        doublings = TIMEOUT_DOUBLINGS if self._was_busy else min(failed_rounds, TIMEOUT_DOUBLINGS)
+        return int(2**doublings)
 
     def failed(
         self, address: Address, why: str, *, is_busy: bool = False, is_refused: bool = False

@@ -91,7 +91,7 @@ class Liveness:
         return self._silence_s(now) >= self._deadline_ms / 1000
 
     def double_silence_limit(self) -> None:
-        """Allow twice as much silence before ``is_silent`` returns True."""
+        """Allow twice as much silence, after a node that seemed silent has proved to be slow."""
         self._silent_pings *= 2
 
     def _silence_s(self, now: float) -> float:
@@ -114,6 +114,8 @@ class Liveness:
 
         For example, the client sends a request 2 s after the last data. That is within the
         allowance of 2.5 s, so the silence starts at 0. After 3 s, it would start at 0.5 s.
+
+        If the periodic check is overdue, the client has stalled, and that time is excused as well.
         """
         stalled_s = max(0.0, now - self._check_due_at)
         excused_until = self._silent_since + self._idle_allowance_s + stalled_s

@@ -121,7 +121,7 @@ class RequestSender:
         deadline = loop.time() + timeout_s
         failures: list[tuple[Address, str]] = []
         last_error: Unavailable | None = None
-        last_tried: NodeConnection | None = None
+        connection_to_avoid: NodeConnection | None = None
 
         try:
             async with asyncio.timeout_at(deadline):
@@ -132,10 +132,10 @@ class RequestSender:
 
                     try:
                         # If the previous attempt failed on this connection, try another node.
-                        if connection is last_tried and self._channel.has_choice:
-                            last_tried = None  # The next attempt uses the current node again.
+                        if connection is connection_to_avoid and self._channel.has_choice:
+                            connection_to_avoid = None  # The next attempt may use it again.
                             return await self._send_to_other_node(connection, kind, request)
-                        last_tried = connection
+                        connection_to_avoid = connection
                         return await connection.request(kind, _encoded(request))
                     except MissingSites:
                         raise  # A link to another site stays down for longer than retries take.
@@ -143,16 +143,13 @@ class RequestSender:
                         last_error = error
                         failures.append((connection.address, error.message))
 
-                        wait_s = BACKOFF.wait_ms(len(failures) - 1, random(), error) / 1000
-                        is_too_late = loop.time() + wait_s >= deadline
-                        # Don't charge the retry budget if the connection was lost. Such a retry
-                        # happens only once per reconnect, so it cannot multiply the load.
-                        may_retry = not connection.is_open or self._budget.spend(_now_ms())
-                        if is_too_late or not may_retry:
-                            if len(failures) > 1:
-                                raise _with_attempts(failures, error) from error
+                        wait_s = self._retry_delay_s(connection, error, len(failures), deadline)
+                        if wait_s is not None:
+                            await asyncio.sleep(wait_s)
+                        elif len(failures) > 1:
+                            raise _with_attempts(failures, error) from error
+                        else:
                             raise
-                        await asyncio.sleep(wait_s)
         except TimeoutError:
             if last_error is not None:
                 raise _with_attempts(failures, last_error) from None
@@ -160,6 +157,17 @@ class RequestSender:
                 f"The registry did not respond within {timeout_s:g} s. Try again, or increase the "
                 "timeout."
             ) from None
+
+    def _retry_delay_s(
+        self, connection: NodeConnection, error: Unavailable, failure_count: int, deadline: float
+    ) -> float | None:
+        """Charge the budget, and return the delay before a retry, or None to give up."""
+        wait_s = BACKOFF.wait_ms(failure_count - 1, random(), error) / 1000
+        is_too_late = asyncio.get_running_loop().time() + wait_s >= deadline
+        # Don't charge the retry budget if the connection was lost. Such a retry happens only once
+        # per reconnect, so it cannot multiply the load.
+        may_retry = not connection.is_open or self._budget.spend(_now_ms())
+        return wait_s if may_retry and not is_too_late else None
 
     async def _send_to_other_node(
         self, current: NodeConnection, kind: int, request: Callable[[], object] | None

@@ -64,7 +64,11 @@ class WriteBatch(Generic[_T]):
         self.body = body
         self.tags = tags
         self.may_be_applied = False
-        """Whether the registry may already have applied the batch."""
+        """Whether an earlier attempt has ended without a definite response.
+
+        That happens if the attempt times out or the sender stops. The current attempt is not
+        included, even if it still awaits its response.
+        """
         self.sent_at = 0.0
         """The event loop's time when the batch was first sent."""
 
@@ -221,11 +225,10 @@ class WriteSender:
         try:
             async with asyncio.timeout_at(deadline):
                 # Shield the future from cancellation by the timeout. Canceling the future could
-                # remove the write from the send window before ``_why_not`` has inspected it to
-                # build the error message.
+                # remove the write from the send window before ``_timeout_error`` has inspected it.
                 return await asyncio.shield(future)
         except TimeoutError:
-            raise self._why_not(future, timeout_s) from None
+            raise self._timeout_error(future, timeout_s) from None
         finally:
             if future.cancel():
                 self._window.forget(_is_pending)
@@ -243,7 +246,7 @@ class WriteSender:
         """Switch to a new connection. No writes are sent on it until ``open`` is called."""
         self.disconnected()
         self._connection = connection
-        connection.on_written = self._take
+        connection.on_written = self._on_response
 
     def open(self) -> None:
         """Resend the unacknowledged batches, and then start sending new commands."""
@@ -288,7 +291,9 @@ class WriteSender:
 
     # Receiving
 
-    def _take(self, connection: NodeConnection, kind: int, batch_id: int, body: bytes) -> None:
+    def _on_response(
+        self, connection: NodeConnection, kind: int, batch_id: int, body: bytes
+    ) -> None:
         """Handle the response to a write."""
         batch = self._window.find(batch_id)
         if batch is None:
@@ -357,7 +362,7 @@ class WriteSender:
                 self._resend(batch)
         self._flush()
 
-    def _why_not(self, future: "asyncio.Future[Written]", timeout_s: float) -> Unavailable:
+    def _timeout_error(self, future: "asyncio.Future[Written]", timeout_s: float) -> Unavailable:
         """Build the error for a write that has timed out, which says if it may still be applied."""
         batch = next((sent for sent in self._window.in_flight if future in sent.tags), None)
         # The write can have an effect only if it was sent, and not every attempt was refused.

@@ -85,16 +85,16 @@ class ProgramCheck(Check, frozen=True, kw_only=True, gc=False):
     """
 
 
-def complete_checks(given: Sequence[Check], instance: Instance) -> tuple[health_checks.Check, ...]:
+def complete_checks(checks: Sequence[Check], instance: Instance) -> tuple[CheckDefinition, ...]:
     """Resolve relative targets against an instance, and validate the checks."""
     counts: dict[str, int] = {}
-    definitions: list[health_checks.Check] = []
-    for check in given:
+    definitions: list[CheckDefinition] = []
+    for check in checks:
         kind, target = _target_of(check)
         counts[kind] = counts.get(kind, 0) + 1
         default_id = kind if counts[kind] == 1 else f"{kind}-{counts[kind]}"
 
-        definition = health_checks.Check(
+        definition = CheckDefinition(
             check.id or default_id,
             kind=kind,
             target=target,
@@ -144,47 +144,47 @@ def _target_of(check: Check) -> tuple[health_checks.CheckKind, str]:
 
 
 def _complete_target(
-    check: CheckDefinition, instance: Instance, *, requires_tls: bool
+    definition: CheckDefinition, instance: Instance, *, requires_tls: bool
 ) -> CheckDefinition:
     """Complete a relative target, so that a probe addresses the instance as a consumer does.
 
     For a plaintext instance of "orders" at 10.0.0.5:8080, the HTTP target "/health" becomes
     "http://10.0.0.5:8080/health" with the header ``Host: orders``.
     """
-    destination = _destination_of(check, instance, requires_tls=requires_tls)
+    destination = _destination_of(definition, instance, requires_tls=requires_tls)
     uses_tls = requires_tls or destination.uses_tls
 
     host = url_host(destination.host)
-    if _names_port(check):
-        target = f"{host}{check.target}"
+    if _names_port(definition):
+        target = f"{host}{definition.target}"
     else:
-        target = f"{host}:{destination.port}{check.target}"
-    server_name = _server_name(check, destination, uses_tls=uses_tls)
+        target = f"{host}:{destination.port}{definition.target}"
+    server_name = _server_name(definition, destination, uses_tls=uses_tls)
 
-    if check.kind != "http":
-        return replace(check, target=target, tls=uses_tls, tls_server_name=server_name)
+    if definition.kind != "http":
+        return replace(definition, target=target, tls=uses_tls, tls_server_name=server_name)
 
     scheme = "https" if uses_tls else "http"
-    headers = _headers_with_host(check, destination)
+    headers = _headers_with_host(definition, destination)
     return replace(
-        check, target=f"{scheme}://{target}", headers=headers, tls_server_name=server_name
+        definition, target=f"{scheme}://{target}", headers=headers, tls_server_name=server_name
     )
 
 
-def _names_port(check: CheckDefinition) -> bool:
+def _names_port(definition: CheckDefinition) -> bool:
     """Return True if a relative target has its own port, as in ":9100/health"."""
-    return check.target.startswith(":")
+    return definition.target.startswith(":")
 
 
 def _destination_of(
-    check: CheckDefinition, instance: Instance, *, requires_tls: bool
+    definition: CheckDefinition, instance: Instance, *, requires_tls: bool
 ) -> Destination:
     """Choose the port to probe, and the name by which the probe addresses the instance."""
-    if _names_port(check) or check.kind == "tcp":
+    if _names_port(definition) or definition.kind == "tcp":
         # Ignore the instance's named ports and what it declares about TLS. They say nothing about
         # a port that the check names itself, and a TCP check never uses a named port.
         instance = replace(instance, meta={}, ports={})
-    wanted_port = GrpcPort() if check.kind == "grpc" else None
+    wanted_port = GrpcPort() if definition.kind == "grpc" else None
 
     # A plaintext probe uses the service's short host, such as "orders".
     short_host = host_of(instance.service)
@@ -199,7 +199,7 @@ def _destination_of(
     return destination
 
 
-def _server_name(check: CheckDefinition, destination: Destination, *, uses_tls: bool) -> str:
+def _server_name(definition: CheckDefinition, destination: Destination, *, uses_tls: bool) -> str:
     """Return the check's ``tls_server_name``, or "" to let the probe derive it from the target."""
     if uses_tls:
         return destination.name
@@ -207,20 +207,20 @@ def _server_name(check: CheckDefinition, destination: Destination, *, uses_tls: 
     # A gRPC probe also sends this field as its ``:authority``, even without TLS. That should be the
     # service's name, unless the instance is addressed by its own DNS name, which is in the target.
     uses_own_dns_name = destination.is_renamed
-    if check.kind == "grpc" and not uses_own_dns_name:
+    if definition.kind == "grpc" and not uses_own_dns_name:
         return destination.name
     return ""
 
 
-def _headers_with_host(check: CheckDefinition, destination: Destination) -> dict[str, str]:
+def _headers_with_host(definition: CheckDefinition, destination: Destination) -> dict[str, str]:
     """Return the headers of an HTTP check, and add ``Host`` unless the user has set it."""
-    has_host_header = any(name.lower() == "host" for name in check.headers)
+    has_host_header = any(name.lower() == "host" for name in definition.headers)
     if has_host_header or not destination.name:
-        return check.headers
+        return definition.headers
 
     # ``authority`` may include the instance's port, which is wrong if the check names another one.
-    host = destination.name if _names_port(check) else destination.authority
-    return check.headers | {"host": host}
+    host = destination.name if _names_port(definition) else destination.authority
+    return definition.headers | {"host": host}
 
 
 def validate_checks(checks: Iterable[Check] | None) -> tuple[Check, ...] | None:

@@ -10,6 +10,9 @@ response arrives. Meanwhile, the client attaches its session to the new connecti
 returns the session's instances. If the response to the command is older than that list, the list
 takes precedence.
 
+The registry gives each registration of an id a higher *incarnation* number. If another process
+registers the same id, the instance with the lower number is *superseded*.
+
 Invariants:
 
 - At most one command per instance is in flight, so acknowledgments arrive in order.
@@ -19,13 +22,15 @@ This module performs no I/O and reads no clock.
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Final, Literal
+from enum import Enum, auto
+from typing import Final
 from weakref import WeakSet
 
 import msgspec
 
 from waypost._client.provider.check import Check, complete_checks
-from waypost._protocol.generated_ids import primary_id, secondary_id
+from waypost._client.provider.desired_instance import DesiredInstance, Due, RegistrationState
+from waypost._protocol.generated_ids import secondary_id
 from waypost._protocol.native.commands import (
     Deregister,
     Outcome,
@@ -45,123 +50,18 @@ from waypost.errors import (
     UnknownSession,
     WaypostError,
 )
-from waypost.model import Health, Instance, Revision, ServiceName, SessionId, validate_instance
+from waypost.model import Health, Instance, Revision, ServiceName, validate_instance
 
-RegistrationState = Literal[
-    "pending", "registered", "leaving", "left", "superseded", "refused", "disabled"
-]
-"""The state of a registration. See ``Registration.state``."""
 _GONE: Final = (UnknownService.code, UnknownInstance.code, Superseded.code)
 """The error codes that indicate that an instance has already been removed or replaced."""
-HOST_TO_FIND: Final = "to-be-found"
-"""A placeholder host, which is replaced by the local address of the first connection."""
 
 
-class DesiredInstance:
-    """The desired state of one instance, and the version that the registry has acknowledged."""
+class NextStep(Enum):
+    """What the session must do after the outcome of a command, besides sending due commands."""
 
-    __slots__ = (
-        "acknowledged",
-        "checks",
-        "crash",
-        "denial",
-        "error",
-        "has_been_sent",
-        "has_default_host",
-        "has_default_id",
-        "health",
-        "instance",
-        "is_denial_final",
-        "missed_at",
-        "name",
-        "newer",
-        "session",
-        "short_name",
-        "state",
-        "under_way",
-        "version",
-        "why",
-        "why_unable",
-    )
-
-    def __init__(
-        self,
-        instance: Instance,
-        session: SessionId,
-        health: Health,
-        checks: tuple[Check, ...] | None = None,
-    ) -> None:
-        self.instance = instance
-        """The instance to register.
-
-        Its incarnation number is 0 until the registry assigns a number.
-        """
-        self.has_default_host = instance.host == HOST_TO_FIND
-        self.has_default_id = False
-        self.name = instance.service
-        """The service's name as the program wrote it, which its checks send as ``Host``."""
-        self.short_name = ""
-        """The same as ``name`` if the default namespace was only assumed at the registration.
-
-        The first connection then computes the service's full name again from this name. The value
-        is "" if the full name was certain from the start.
-        """
-        self.session = session
-        """The session that keeps the instance registered, or "" for a permanent instance."""
-        self.health: Health = health
-        self.checks = checks
-        """The complete list of health checks, or None if the provider never specified any."""
-        self.why = ""
-        self.crash = ""
-        """How the provider has crashed, for the deregistration. Empty after a planned stop."""
-        self.why_unable = ""
-        """Why the process cannot serve requests, such as a blocked event loop, or "" if it can.
-
-        While there is a reason, the instance is reported as critical.
-        """
-        self.version = 1
-        self.acknowledged = 0
-        """The last ``version`` that the registry has stored, or 0 if it may lack the instance."""
-        self.under_way: Due | None = None
-        """The command that is in flight, if any."""
-        self.missed_at: Revision = 0
-        """The latest revision at which the instance was missing from the session, or 0.
-
-        A response with this or an earlier revision does not show that the instance is registered.
-        """
-        self.newer = 0
-        """The incarnation number of another process's registration of the same instance id.
-
-        The value is 0 if no other process has registered the id.
-        """
-        self.has_been_sent = False
-        """Whether a command was sent that may have registered the instance."""
-        self.is_denial_final = False
-        """Whether a missing grant ends the registration, instead of leaving it pending."""
-        self.denial: WaypostError | None = None
-        """The error for a missing grant, while the client keeps retrying."""
-        self.state: RegistrationState = "pending"
-        self.error: WaypostError | None = None
-        """The error that ended the registration, if any."""
-
-    @property
-    def key(self) -> tuple[str, str]:
-        return self.instance.service, self.instance.id
-
-    @property
-    def has_ended(self) -> bool:
-        """Whether the registration has reached a final state."""
-        return self.state in ("left", "superseded", "refused")
-
-
-class Due(msgspec.Struct, frozen=True, eq=False):
-    """A command to send, together with the version of the desired state that it was built from."""
-
-    desired: DesiredInstance
-    version: int
-    command: Register | RegisterChecked | Deregister
-    is_first: bool
-    """Whether no earlier command can have registered the instance."""
+    NOTHING = auto()
+    ATTACH_SESSION = auto()
+    """The registry does not know the session, so the session must be attached again."""
 
 
 class DesiredState:
@@ -235,19 +135,22 @@ class DesiredState:
         """Give an instance another id. The registry must not hold it under the current one."""
         del self._instances[desired.key]
         desired.instance = msgspec.structs.replace(desired.instance, id=instance_id)
-        desired.under_way = None
+        desired.in_flight = None
         desired.acknowledged = 0
-        desired.newer = 0
+        desired.rival_incarnation = 0
         self.add(desired)
 
     def qualify_again(self, qualify: Callable[[str], str]) -> None:
-        """Correct the services of the instances, none of which may have been sent yet."""
+        """Compute full service names again, after the first connection has told the namespace.
+
+        The caller must not have sent any command yet.
+        """
         instances = self._instances.values()
         self._instances = {}
         for desired in instances:
             try:
-                if desired.short_name:
-                    desired.instance = renamed(desired.instance, qualify(desired.short_name))
+                if desired.is_namespace_assumed:
+                    desired.instance = renamed(desired.instance, qualify(desired.name))
                 self.add(desired)
             except Invalid as error:
                 desired.error = error
@@ -275,7 +178,7 @@ class DesiredState:
     @property
     def is_busy(self) -> bool:
         """Whether any command is in flight."""
-        return any(desired.under_way is not None for desired in self._instances.values())
+        return any(desired.in_flight is not None for desired in self._instances.values())
 
     def take_due(self, limit: int | None = None) -> list[Due]:
         """Mark up to ``limit`` due commands as in flight, and return them. None means all."""
@@ -284,12 +187,12 @@ class DesiredState:
             if len(taken) == limit:
                 break
 
-            is_due = desired.version > desired.acknowledged and desired.under_way is None
+            is_due = desired.version > desired.acknowledged and desired.in_flight is None
             if is_due and desired.state != "disabled":
                 is_first = not desired.has_been_sent
-                desired.under_way = Due(desired, desired.version, _command(desired), is_first)
+                desired.in_flight = Due(desired, desired.version, _command(desired), is_first)
                 desired.has_been_sent = True
-                taken.append(desired.under_way)
+                taken.append(desired.in_flight)
         return taken
 
     def mark_all_missing(self) -> None:
@@ -301,17 +204,14 @@ class DesiredState:
     def attached(self, revision: Revision, holds: Mapping[tuple[str, str], int] | None) -> None:
         """Mark instances for re-registration if they are missing from the newly attached session.
 
-        ``holds`` maps each instance that the registry lists for the session to its incarnation
-        number. If ``holds`` is None, all of the session's instances are registered again.
+        Args:
+            revision: The revision at which the registry has listed the session's instances.
+            holds: The incarnation number of each listed instance, by service and id. None means
+                that the registry has sent no list, so that all instances count as missing.
         """
+        listed = holds or {}
         for desired in self._instances.values():
-            if not desired.session:
-                continue
-
-            incarnation = None if holds is None else holds.get(desired.key)
-            # The instance is missing if it is not listed, or is listed with another incarnation. An
-            # own incarnation of 0 is not assigned yet, and matches any.
-            if incarnation is None or desired.instance.incarnation not in (0, incarnation):
+            if desired.session and not desired.is_listed_in(listed):
                 desired.acknowledged = 0
                 desired.missed_at = revision
 
@@ -324,13 +224,14 @@ class DesiredState:
         if desired is None or desired.state == "leaving":
             return None
 
-        desired.newer = by.incarnation
-        return desired if self._end_if_superseded(desired) else None
+        desired.rival_incarnation = by.incarnation
+        self._yield_to_newer_rival(desired)
+        return desired if desired.state == "superseded" else None
 
     def failed(self, due: Due, *, had_no_effect: bool = False) -> None:
         """Make a command eligible for resending. Pass ``had_no_effect`` if that is certain."""
-        if due.desired.under_way is due:
-            due.desired.under_way = None
+        if due.desired.in_flight is due:
+            due.desired.in_flight = None
             if had_no_effect:
                 self._handle_no_effect(due)
 
@@ -353,86 +254,82 @@ class DesiredState:
 
     def end_as_refused(self, due: Due, error: WaypostError) -> None:
         """End a registration, because its command failed permanently."""
-        if due.desired.under_way is due:
-            due.desired.under_way = None
+        if due.desired.in_flight is due:
+            due.desired.in_flight = None
             due.desired.error = error
             self._end(due.desired, "refused")
 
-    def completed(self, due: Due, outcome: Outcome, revision: Revision) -> bool:
-        """Record the outcome of a command. Return True if the session must be reattached."""
+    def completed(self, due: Due, outcome: Outcome, revision: Revision) -> NextStep:
+        """Record the outcome of a command, which the registry has processed at ``revision``."""
         desired = due.desired
-        if desired.under_way is not due:
-            return False  # The command was abandoned in the meantime.
+        if desired.in_flight is not due:
+            return NextStep.NOTHING  # The command was abandoned in the meantime.
 
-        desired.under_way = None
+        desired.in_flight = None
         desired.denial = None
-        if isinstance(outcome, Refused):
-            return self._handle_refusal(due, outcome)
+        if isinstance(outcome, Refused) and outcome.code == UnknownSession.code:
+            self._handle_no_effect(due)
+            return NextStep.ATTACH_SESSION
 
-        if isinstance(due.command, Deregister):
+        if isinstance(outcome, Refused):
+            self._handle_refusal(due, outcome)
+        elif isinstance(due.command, Deregister):
             desired.acknowledged = due.version
             self._end(desired, "left")
-            return False
+        else:
+            self._handle_registration(due, outcome, revision)
+        return NextStep.NOTHING
 
+    def _handle_registration(self, due: Due, outcome: Outcome, revision: Revision) -> None:
+        """Record that the registry has stored an instance, and has assigned its incarnation."""
+        desired = due.desired
         # The write counts only if it is newer than the last report that the instance was missing.
         # Otherwise, the registry has lost the instance since, and the command stays due.
         if revision > desired.missed_at:
             desired.acknowledged = due.version
+
         # The outcome of a successful registration is the incarnation number.
         desired.instance = msgspec.structs.replace(desired.instance, incarnation=outcome)
         if desired.state == "pending" and desired.acknowledged:
             desired.state = "registered"
-        self._end_if_superseded(desired)
-        return False
+        self._yield_to_newer_rival(desired)
 
-    def _handle_refusal(self, due: Due, refused: Refused) -> bool:
-        """Handle a rejected command. Return True if the session must be reattached."""
-        desired = due.desired
-        if refused.code == UnknownSession.code:
-            self._handle_no_effect(due)
-            return True
+    def _handle_refusal(self, due: Due, refused: Refused) -> None:
+        """End the registration after a refused command, unless another command can succeed."""
         if refused.code == TooOld.code:
-            return False  # The registry has forgotten this write, so send it as a new write.
+            return  # The registry has forgotten this write, so send it as a new write.
 
+        desired = due.desired
+        is_superseded = refused.code == Superseded.code
         if isinstance(due.command, Deregister) and refused.code in _GONE:
             self._end(desired, "left")
-            return False
-        if refused.code == Superseded.code and self._switch_to_secondary(desired):
-            return False
+        elif is_superseded and desired.can_use_secondary_id:
+            self._switch_to_secondary_id(desired)
+        else:
+            desired.error = error_of(refused)
+            self._end(desired, "superseded" if is_superseded else "refused")
 
-        desired.error = error_of(refused)
-        self._end(desired, "superseded" if refused.code == Superseded.code else "refused")
-        return False
-
-    def _end_if_superseded(self, desired: DesiredInstance) -> bool:
-        """End a registration and return True, if a newer incarnation has taken over its id."""
+    def _yield_to_newer_rival(self, desired: DesiredInstance) -> None:
+        """Give up an instance's id if another process has registered it more recently."""
         own_incarnation = desired.instance.incarnation
-        if not 0 < own_incarnation < desired.newer:
-            return False  # Our incarnation is either unassigned or the most recent one.
-        if self._switch_to_secondary(desired):
-            return False
+        if not 0 < own_incarnation < desired.rival_incarnation:
+            return  # Our incarnation is either unassigned or the most recent one.
+
+        if desired.can_use_secondary_id:
+            self._switch_to_secondary_id(desired)
+            return
 
         desired.error = Superseded(
             f"Another process has taken over instance {desired.instance.id!r} with incarnation "
-            f"{desired.newer}, which is newer than {own_incarnation}. This registration has ended."
+            f"{desired.rival_incarnation}, which is newer than {own_incarnation}. This "
+            "registration has ended."
         )
         self._end(desired, "superseded")
-        return True
 
-    def _switch_to_secondary(self, desired: DesiredInstance) -> bool:
-        """Give an instance another id after a takeover, and return True if that was possible.
-
-        Two processes that serve one address, as during a reload, derive the same default id, which
-        is called the primary id. The process that loses it continues under a secondary id. This
-        does not apply to chosen ids, permanent instances or ids that are already secondary.
-        """
+    def _switch_to_secondary_id(self, desired: DesiredInstance) -> None:
+        """Keep an instance registered under another id, after a takeover of its default id."""
         instance = desired.instance
-        is_primary = primary_id(instance.id) == instance.id
-        if not (desired.has_default_id and desired.session and is_primary):
-            return False
-
         self.change_id(desired, secondary_id(instance.id, instance.incarnation))
-        return True
 
     def _check_active(self, desired: DesiredInstance) -> None:
         if desired.error is not None:

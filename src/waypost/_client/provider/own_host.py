@@ -1,7 +1,13 @@
 """Choose the host and the id of an instance that is registered without them.
 
-The local address of the connection to the registry is normally reachable by consumers. On a node's
-own machine, that address is loopback, so the node names the machine's public host instead.
+``default_host`` chooses the host in three steps:
+
+1. It takes the local address of the connection to the registry, which consumers can normally reach.
+2. On a node's own machine, that address is loopback, so it takes the node's public host instead.
+3. If the instance's port accepts only IPv6 connections, it looks for an IPv6 address that works.
+
+After a reconnect, ``current_host`` keeps that choice unless the machine has lost the address.
+``address_towards`` serves a server that does not listen yet, and needs an IP address to bind to.
 
 Probes that call ``connect`` use ``_socket``, the C module behind ``socket``, which gevent does not
 patch. Gevent's sockets would resolve the address on a thread pool, which can crash at exit.
@@ -17,7 +23,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from waypost._client.link.connection import NodeConnection
-from waypost._client.provider.desired_state import HOST_TO_FIND
+from waypost._client.provider.desired_instance import HOST_TO_FIND
 from waypost._net.host_names import address_family, is_ip_address, server_names
 from waypost._net.ip import is_loopback
 from waypost._os.safe_logging import SafeLogger
@@ -29,12 +35,7 @@ from waypost.model import Instance
 log = SafeLogger("waypost.client")
 
 _OTHER_LOOPBACK: Final = "127.0.0.2"
-"""An address at which a server is reachable if it listens on 0.0.0.0, but not on 127.0.0.1.
-
-To find out whether a server listens only on loopback, the client probes it at the public host. If
-that host is a name, a lookup would block the client's loop, so the client probes this address
-instead. macOS has no such address, so the address of the default route is used there.
-"""
+"""A second loopback address, at which a server that is bound to 127.0.0.1 is not reachable."""
 _REMOTE_HOSTS: Final = {"ipv4": "192.0.2.1", "ipv6": "2001:db8::1"}
 """Addresses that are reserved for documentation, so only a default route leads to them."""
 _CONNECT_S: Final = 0.1
@@ -91,41 +92,89 @@ def current_host(connection: NodeConnection, instance: Instance) -> str:
 
 def default_host(connection: NodeConnection, port: int) -> str:
     """Return the host at which consumers can reach a port of this machine."""
-    host = _host_for_registry(connection, port)
+    host = _local_or_public_host(connection, port)
     # An asyncio server on "::", such as uvicorn, accepts no IPv4 connections.
     needs_ipv6 = is_ip_address(host) and _accepts("::1", port) and not _accepts(host, port)
-    if not needs_ipv6:
-        return host
+    return _ipv6_host(port, instead_of=host) if needs_ipv6 else host
 
+
+def _local_or_public_host(connection: NodeConnection, port: int) -> str:
+    """Return the connection's local address, or the node's public host on the node's machine.
+
+    If the port is reachable only at the loopback address, return that address and log a warning.
+    """
+    local = connection.local_host
+    public = connection.welcome.public_host
+    is_on_nodes_machine = local in ("127.0.0.1", "::1")
+    if not public or not is_on_nodes_machine:
+        return local
+
+    if may_be_local(public) and not _listens_only_on_loopback(port, local, public):
+        return public
+    warn_about_loopback(local, port)
+    return local
+
+
+def _listens_only_on_loopback(port: int, loopback: str, public: str) -> bool:
+    """Return True if a port accepts connections at the loopback address, but not at another one."""
+    if not _accepts(loopback, port):
+        return False  # The server may not have started yet.
+
+    if is_ip_address(public):
+        other = public
+    elif may_be_local(_OTHER_LOOPBACK):
+        other = _OTHER_LOOPBACK  # Resolving the name ``public`` would block the client's loop.
+    else:  # macOS has only one loopback address.
+        other = routed_address("ipv4")
+    return not other or not _accepts(other, port)
+
+
+def _ipv6_host(port: int, *, instead_of: str) -> str:
+    """Return a host for a port that accepts connections at "::1", but not at ``instead_of``.
+
+    The result is the first of these that applies:
+
+    1. A global IPv6 address at which the port accepts connections.
+    2. "::1", if ``instead_of`` is the IPv4 loopback address.
+    3. ``instead_of``, because there is nothing better.
+    """
     for address in _global_ipv6_addresses():
         if _accepts(address, port):
             return address
-    if host == "127.0.0.1":
+    if instead_of == "127.0.0.1":
         return "::1"
 
-    # A port that also accepts IPv4 connections on loopback is not IPv6-only, so this warning would
-    # be wrong for it.
-    if not _accepts("127.0.0.1", port):
+    is_ipv6_only = not _accepts("127.0.0.1", port)
+    if is_ipv6_only:
         log.warning(
             "Port %d accepts only IPv6 connections, and has no IPv6 address that other machines "
             "can reach. Listen on 0.0.0.0, or pass a reachable address as the host.",
             port,
         )
-    return host
+    return instead_of
 
 
 async def address_towards(connection: NodeConnection | None, nodes: Sequence[Address]) -> str:
-    """Return the IP address of this machine for the registry's clients, even in an outage."""
-    if connection is not None:
-        local = connection.local_host
-        public = connection.welcome.public_host
-        is_on_nodes_machine = public and is_loopback(local) and may_be_local(public)
-        if not is_on_nodes_machine:
-            return local
-        if is_ip_address(public):
-            return public
-        return routed_address("ipv4") or local
+    """Return an IP address of this machine that a new server can bind to, and consumers can reach.
 
+    Unlike ``default_host``, this function probes no port and never returns a name. It also works
+    without a connection, by looking up the route to one of ``nodes``.
+    """
+    if connection is None:
+        return await _address_on_route_to(nodes)
+
+    local = connection.local_host
+    public = connection.welcome.public_host
+    is_on_nodes_machine = public and is_loopback(local) and may_be_local(public)
+    if not is_on_nodes_machine:
+        return local
+    if is_ip_address(public):
+        return public
+    return routed_address("ipv4") or local
+
+
+async def _address_on_route_to(nodes: Sequence[Address]) -> str:
+    """Return the local address for reaching the first routable node, or else a default address."""
     for node in nodes:
         with suppress(OSError):
             host = (await server_names().resolve(node.host))[0]
@@ -166,36 +215,6 @@ def _global_ipv6_addresses() -> list[str]:
         if is_global and not is_unstable:
             addresses.append(str(IPv6Address(int(hex_address, 16))))
     return addresses
-
-
-def _host_for_registry(connection: NodeConnection, port: int) -> str:
-    """Return the connection's local address, or the node's public host on the node's machine.
-
-    If the port is reachable only at the loopback address, return that address and log a warning.
-    """
-    local = connection.local_host
-    public = connection.welcome.public_host
-    if not public or local not in ("127.0.0.1", "::1"):
-        return local
-
-    if may_be_local(public) and not _listens_only_on_loopback(port, local, public):
-        return public
-    warn_about_loopback(local, port)
-    return local
-
-
-def _listens_only_on_loopback(port: int, loopback: str, public: str) -> bool:
-    """Return True if a port accepts connections at the loopback address, but not at another one."""
-    if not _accepts(loopback, port):
-        return False  # The server may not have started yet.
-
-    if is_ip_address(public):
-        other = public
-    elif may_be_local(_OTHER_LOOPBACK):
-        other = _OTHER_LOOPBACK
-    else:
-        other = routed_address("ipv4")
-    return not other or not _accepts(other, port)
 
 
 def warn_about_loopback(host: str, port: int) -> None:

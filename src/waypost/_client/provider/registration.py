@@ -1,7 +1,8 @@
 """The provider's handle to a registered instance.
 
 ``Registry.register`` returns a ``PendingRegistration``, and awaiting that yields a
-``Registration``.
+``Registration``. Its methods change the desired state in the client's session, and then call
+``ClientSession.settle``, which waits until the registry has acknowledged the change.
 """
 
 import asyncio
@@ -12,7 +13,8 @@ from typing import Final
 import msgspec
 
 from waypost._client.provider.check import Check, complete_checks, validate_checks
-from waypost._client.provider.desired_state import DesiredInstance, RegistrationState, renamed
+from waypost._client.provider.desired_instance import DesiredInstance, RegistrationState
+from waypost._client.provider.desired_state import renamed
 from waypost._client.provider.own_host import random_id
 from waypost._client.provider.session import GOODBYE_S, ClientSession
 from waypost._client.settings.arguments import (
@@ -410,14 +412,9 @@ class RegistrationRequest:
             checks=self._checks,
             has_default_id=self._has_default_id,
         )
-        # A caller that waits for the result gets a denial as an error. After this method has
-        # returned, nobody could receive that error, so the client retries instead.
+        # A caller that waits for the result gets a denial as an error.
         desired.is_denial_final = not self._allows_background
-
-        # If the default namespace is only assumed, the first connection must be able to correct the
-        # service's full name, and needs the short name for that.
-        if not session.namespace.is_certain(self._name):
-            desired.short_name = self._name
+        desired.is_namespace_assumed = not session.namespace.is_certain(self._name)
 
         try:
             if is_reached:
@@ -431,8 +428,9 @@ class RegistrationRequest:
                 error,
             )
 
+        # From now on, nobody could receive a denial as an error, so the client retries instead.
         desired.is_denial_final = False
-        session.verify(desired)
+        session.verify(desired)  # Log a warning later if the registry cannot reach the instance.
         return Registration(session, desired)
 
     async def _wait_for_registry(self) -> bool:
@@ -446,7 +444,9 @@ class RegistrationRequest:
         timeout_s = self._wait_s if has_own_timeout else self._session.timeout_s
         try:
             async with asyncio.timeout(timeout_s):
-                await channel.connected(never_give_up=has_own_timeout)
+                await channel.connected(
+                    give_up="never" if has_own_timeout else "if_never_connected"
+                )
         except (TimeoutError, Unavailable):
             error = channel.unavailable()
             if not self._allows_background:

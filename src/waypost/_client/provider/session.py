@@ -1,35 +1,34 @@
 """The client's session, which keeps its instances registered.
 
 Each client has one session, whose lease and grace period are the shortest that any registration
-requested. ``desired_state`` knows which commands are *due*, meaning that the registry has not
-acknowledged the current state of their instances. This module sends those commands, and handles
-their outcomes.
+requested. An instance goes through these steps:
 
-On each new connection, the session is first attached to the connection with an ATTACH request (see
-``attachment``). The due commands follow without waiting for the response, so that the node can
-store both in one log entry. The response lists the instances that the registry has, and the session
-registers any missing ones again.
+1. ``begin`` adds it to the ``DesiredState``, as "pending". Each later change increases the
+   instance's ``version``.
+2. ``CommandSender`` sends the latest version to the registry, and records it as ``acknowledged``
+   once the registry has stored it. ``settle`` waits for that.
+3. ``leave`` makes the instance "leaving", and the acknowledgment of its removal makes it "left".
 
-Commands are normally sent in batches. If the node rejects a whole batch, the session sends one
-command at a time, to find the command that caused the rejection.
+On each new connection, the session is *attached* to the connection with an ATTACH request. The
+response lists the instances that the registry has, and the session registers any missing ones
+again.
 """
 
 import asyncio
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
 from waypost._client.consumer.live_views import LiveViews
-from waypost._client.link.backoff import Retry
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.request_sender import RequestSender
-from waypost._client.link.write_sender import WriteSender, Written
-from waypost._client.provider.attachment import AttachState, SessionAttachment
+from waypost._client.link.write_sender import WriteSender
 from waypost._client.provider.check import Check
-from waypost._client.provider.desired_state import HOST_TO_FIND, DesiredInstance, DesiredState, Due
+from waypost._client.provider.command_sender import CommandSender
+from waypost._client.provider.desired_instance import HOST_TO_FIND, DesiredInstance
+from waypost._client.provider.desired_state import DesiredState
 from waypost._client.provider.own_host import current_host, default_id
 from waypost._client.provider.verification import AddressVerifier
 from waypost._client.settings.variables import NOT_REGISTERED
@@ -38,7 +37,7 @@ from waypost._os.crashes import crash_at_exit
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost._protocol.native import provider_wire, wire
-from waypost.errors import Denied, Invalid, TimedOut, Unavailable, UnknownSession, WaypostError
+from waypost.errors import WaypostError
 from waypost.model import Health, Instance, InstanceId, ServiceName
 
 log = SafeLogger("waypost.client")
@@ -57,10 +56,7 @@ Several attempts must fit into that time, in case one fails.
 
 
 class ClientSession:
-    """Synchronizes the registry with this client's desired state.
-
-    Every change ends in a call of ``push``, which sends whatever is missing.
-    """
+    """The operations on a client's instances. Each change ends with ``CommandSender.push``."""
 
     def __init__(
         self,
@@ -82,28 +78,20 @@ class ClientSession:
         """The default time to wait for an acknowledgment."""
         self.desired_state = DesiredState()
 
-        self._writes = writes
         self._requests = requests
         self._views = views
-        self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
         self._cluster = ""
-        self._connection: NodeConnection | None = None
 
-        self._retry = Retry(self.push, channel.leave)
-        """Calls ``push`` again after an ATTACH request or a command has failed.
-
-        The write sender has its own scheduler, ``_writes.retry``, which resends a whole batch after
-        a temporary error. The session does not see those errors.
-        """
-        self._attachment = SessionAttachment(self._retry, self._on_attached)
-        self._verifier = AddressVerifier(lambda: self._connection, self._wait_while_pending)
-        writes.on_unattached = self._on_write_needs_attachment
-
-        self._sends_singly = False
-        """Whether commands are currently sent one at a time instead of in batches."""
-        self._sent_alone: Due | None = None
-        """The latest command that was sent on its own, so that a rejection must be its fault."""
+        self._sender = CommandSender(
+            self.desired_state,
+            channel,
+            writes,
+            on_attached=self._on_attached,
+            on_progress=self._notify_waiters,
+        )
+        self._attachment = self._sender.attachment
+        self._verifier = AddressVerifier(lambda: self._sender.connection, self._wait_while_pending)
 
     # Operations on instances
 
@@ -135,9 +123,9 @@ class ClientSession:
             desired.state = "disabled"
             log.warning("%s %s", instance.service, NOT_REGISTERED)
         elif ttl_ms:
-            self.channel.hurry(ttl_ms // ATTEMPTS_PER_LEASE)
+            self.channel.limit_reconnect_delay(ttl_ms // ATTEMPTS_PER_LEASE)
             self._attachment.shorten_lease(ttl_ms, min(grace_ms, ttl_ms))
-        self.push()
+        self._sender.push()
         return desired
 
     def _fill_in_defaults(self, desired: DesiredInstance) -> None:
@@ -147,16 +135,17 @@ class ClientSession:
         is known, the instance keeps its random id.
         """
         instance = desired.instance
-        if desired.has_default_host and self._connection is not None and desired.state != "leaving":
-            host = current_host(self._connection, instance)
+        connection = self._sender.connection
+        if desired.has_default_host and connection is not None and desired.state != "leaving":
+            host = current_host(connection, instance)
             if host != instance.host:
                 instance = replace(instance, host=host)
                 self.desired_state.alter(desired, instance=instance)
 
         # Only an instance that the registry has never seen gets a new id. If the host of any other
         # instance changes, it keeps its id, so that one write replaces the old address.
-        is_new = not (desired.has_been_sent or instance.incarnation)
-        if desired.has_default_id and is_new and instance.host != HOST_TO_FIND:
+        may_be_registered = desired.has_been_sent or instance.incarnation != 0
+        if desired.has_default_id and not may_be_registered and instance.host != HOST_TO_FIND:
             instance_id = default_id(instance)
             if self.desired_state.find(instance.service, instance_id) is None:
                 self.desired_state.change_id(desired, instance_id)
@@ -172,16 +161,17 @@ class ClientSession:
 
         version = desired.version
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
-        self.push()
+        self._sender.push()
 
         try:
             async with asyncio.timeout(timeout_s):
-                while desired.acknowledged < version and not desired.has_ended:
+                while desired.awaits_acknowledgment(version):
                     await self.channel.connected()
-                    if desired.acknowledged < version and not desired.has_ended:
+                    # The acknowledgment may have arrived during that wait.
+                    if desired.awaits_acknowledgment(version):
                         await self._changed.wait()
         except TimeoutError:
-            raise self._timeout_error(desired, timeout_s) from None
+            raise self._sender.timeout_error(desired, timeout_s) from None
 
         if desired.error is not None:
             raise desired.error
@@ -232,7 +222,7 @@ class ClientSession:
         """Start deregistering an instance."""
         self.desired_state.leave(desired)
         self._notify_waiters()
-        self.push()
+        self._sender.push()
 
     async def ended(self, desired: DesiredInstance) -> WaypostError | None:
         """Wait until a registration ends, and return the error that ended it, if any."""
@@ -250,9 +240,14 @@ class ClientSession:
             self._verifier.start(desired)
 
     def refusal(self, desired: DesiredInstance) -> WaypostError | None:
-        """Return the error with which the registry refuses an instance or the token, if any.
+        """Return the registry's reason for not accepting an instance, if it has given one.
 
-        An outage neither causes nor ends a refusal.
+        These reasons are checked in order. An unreachable registry is none of them.
+
+        1. An error has ended the registration.
+        2. The node has rejected the client's connection string.
+        3. The token may not register this instance.
+        4. The token may not attach the session.
         """
         return desired.error or self.channel.refusal or desired.denial or self._attachment.denial
 
@@ -267,51 +262,7 @@ class ClientSession:
     def set_unable(self, why: str) -> None:
         """Report this process's instances as critical for a reason, or pass "" to end that."""
         self.desired_state.set_unable(why)
-        self.push()
-
-    # Sending commands
-
-    def push(self) -> None:
-        """Send all due commands, after attaching the session to the connection if necessary."""
-        if self._connection is None or self._retry.is_scheduled:
-            return  # The next connection or the retry will call this method again.
-
-        state = self._attachment.state
-        if state is AttachState.ATTACHING_OLD_LEASE:
-            return  # A new instance needs a shorter lease, which must be attached first.
-        if state is AttachState.DETACHED:
-            self._attachment.attach(self._connection)
-
-        # The write sender holds its batches on a new connection until it is opened. Opening it only
-        # now ensures that they follow the ATTACH request.
-        self._writes.open()
-        if self._sends_singly:
-            self._send_next_alone()
-        else:
-            self._send_all_due()
-
-    def _send_all_due(self) -> None:
-        due_now = self.desired_state.take_due()
-        self._sent_alone = None
-        for due in due_now:
-            self._send(due)
-
-    def _send_next_alone(self) -> None:
-        """Send one command unless another is in flight. Resume batching if none is left."""
-        if self.desired_state.is_busy:
-            return
-
-        due_now = self.desired_state.take_due(limit=1)
-        if due_now:
-            self._sent_alone = due_now[0]
-            self._send(self._sent_alone)
-        else:
-            self._sent_alone = None
-            self._sends_singly = False
-
-    def _send(self, due: Due) -> None:
-        future = self._writes.enqueue(due.command)
-        future.add_done_callback(partial(self._on_write_done, due))
+        self._sender.push()
 
     # Events of the connection
 
@@ -322,49 +273,22 @@ class ClientSession:
             self._cluster = connection.welcome.cluster
             self.desired_state.mark_all_missing()
 
-        self._connection = connection
+        self._sender.connected(connection)
         for desired in self.desired_state:
             if not desired.has_ended:
                 self._fill_in_defaults(desired)
-
-        connection.on_moved = partial(self._on_session_moved, connection)
-        connection.on_superseded = self._on_id_taken_over
-        self.push()
+        self._sender.push()
 
     def disconnected(self) -> None:
         """Stop sending commands until the next connection is established."""
-        self._connection = None
-        self._attachment.disconnected()
-        self._retry.cancel()
+        self._sender.disconnected()
         self._notify_waiters()
 
     def _on_attached(self, attached: provider_wire.Attached) -> None:
         """Register the instances again that are missing from the response to an ATTACH request."""
         self._verifier.note_node_capacity(can_verify=attached.can_verify)
         self.desired_state.attached(attached.revision, _incarnations_by_key(attached.holds))
-        self.push()
-
-    def _on_write_needs_attachment(self) -> None:
-        """Schedule a new ATTACH request, after the node has rejected a write for lack of one."""
-        self._attachment.mark_detached()
-        self._retry.later(UnknownSession("The session is not attached to this connection."))
-
-    def _on_session_moved(self, connection: NodeConnection) -> None:
-        """Reattach the session after the node reports that another connection has taken it over."""
-        if connection is self._connection and self._attachment.is_attached:
-            log.warning(
-                "The session was attached to another connection. Reattaching it at %s.",
-                connection.address,
-            )
-            self._attachment.mark_detached()
-            self.push()
-
-    def _on_id_taken_over(self, by: wire.Holding) -> None:
-        """Handle the takeover of an instance's id by another process."""
-        if (desired := self.desired_state.superseded(by)) is not None:
-            _log_end(desired)
-            self._notify_waiters()
-        self.push()
+        self._sender.push()
 
     # Closing
 
@@ -379,7 +303,7 @@ class ClientSession:
         # A DETACH request would make an unreported crash look like a planned stop. Without the
         # request, the lease expires, and the registry removes the instances as lost.
         should_detach = self._attachment.is_attached and are_crashes_reported
-        connection = self._connection
+        connection = self._sender.connection
         self.disconnected()
         if connection is not None and should_detach:
             with suppress(TimeoutError, WaypostError):
@@ -405,124 +329,11 @@ class ClientSession:
                     await self.ended(desired)
         return all(desired.has_ended for desired in crashed)
 
-    # Results of commands
-
-    def _on_write_done(self, due: Due, future: "asyncio.Future[Written]") -> None:
-        """Handle the end of the write that contained a command."""
-        if future.cancelled():
-            self._make_due_again(due, was_denied=False)
-            return
-
-        error = future.exception()
-        if error is None:
-            self._on_outcome(due, future.result())
-        elif isinstance(error, Invalid | Denied):
-            if due is self._sent_alone:
-                self._on_command_rejected(due, error)
-            else:
-                self._on_batch_rejected(due, error)
-        elif isinstance(error, WaypostError):
-            self._make_due_again(due, was_denied=False)
-            self._retry.later(error)
-        else:
-            raise error
-
-    def _on_outcome(self, due: Due, written: Written) -> None:
-        """Record the outcome of a command, and send what is due as a result."""
-        # If the retries so far were caused by a denied command, this successful write resets their
-        # count. If they were caused by a denied ATTACH request, only a successful ATTACH does.
-        if isinstance(self._retry.error, Denied) and self._attachment.denial is None:
-            self._retry.succeeded()
-
-        must_attach = self.desired_state.completed(due, written.outcome, written.revision)
-        if must_attach:
-            self._attachment.mark_detached()
-
-        desired = due.desired
-        if desired.error is not None:
-            _log_end(desired)
-        self._notify_waiters()
-
-        # The instance may need another command, for example if it changed during the write. While
-        # commands are sent singly, those of other instances have been waiting for this outcome.
-        is_still_due = desired.version > desired.acknowledged
-        if must_attach or is_still_due or self._sends_singly:
-            self.push()
-
-    def _on_batch_rejected(self, due: Due, error: Invalid | Denied) -> None:
-        """Send the commands one at a time, because any of them may have caused the rejection."""
-        self._make_due_again(due, was_denied=isinstance(error, Denied))
-        self._sends_singly = True
-        self._loop.call_soon(self.push)
-
-    def _on_command_rejected(self, due: Due, error: Invalid | Denied) -> None:
-        """Handle the rejection of a command that was sent alone."""
-        desired = due.desired
-        if isinstance(error, Denied) and not desired.is_denial_final:
-            # Keep retrying, because an admin may grant the permission later. Move this instance to
-            # the back of the queue so that it does not block the others.
-            self._make_due_again(due, was_denied=True)
-            self.desired_state.postpone(desired)
-            desired.denial = error
-            self._retry.later(error)
-            return
-
-        self.desired_state.end_as_refused(due, error)
-        if isinstance(error, Invalid):
-            log.error("Cannot register %s. %s", desired.instance.id, error)
-        self._notify_waiters()
-        self.push()
-
-    def _make_due_again(self, due: Due, *, was_denied: bool) -> None:
-        # The registry does not apply a denied write. If the instance is leaving and was never
-        # registered, there is then nothing to deregister, and its registration ends here.
-        self.desired_state.failed(due, had_no_effect=was_denied)
-        if due.desired.has_ended:
-            self._notify_waiters()
-
-    def _timeout_error(self, desired: DesiredInstance, timeout_s: float) -> Unavailable:
-        """Build the error for a change that the registry has not acknowledged in time."""
-        name = f"{desired.instance.service}/{desired.instance.id}"
-        if self._connection is None:
-            return Unavailable(
-                f"Could not send the change to {name} within {timeout_s:g} s. "
-                f"{self.channel.unavailable()}"
-            )
-
-        retry = self._blocking_retry()
-        if retry.error is None:
-            return TimedOut(
-                f"The registry did not acknowledge the change to {name} within {timeout_s:g} s. "
-                "The change may still be applied."
-            )
-
-        message = f"{retry.error} Tried {retry.failures} times in {timeout_s:g} s."
-        if isinstance(retry.error, Unavailable):
-            return type(retry.error)(message)  # Keep the subclass, such as Overloaded.
-        return Unavailable(message)
-
-    def _blocking_retry(self) -> Retry:
-        """Return the scheduler whose retries are holding up the session's changes."""
-        # The session retries ATTACH requests and denied commands. The write sender retries the
-        # writes that have failed temporarily.
-        if not self._attachment.is_attached or isinstance(self._retry.error, Denied):
-            return self._retry
-        return self._writes.retry
+    # Waiting tasks
 
     def _notify_waiters(self) -> None:
         self._changed.set()
         self._changed.clear()
-
-
-def _log_end(desired: DesiredInstance) -> None:
-    instance = desired.instance
-    log.error(
-        "Instance %s of %s is %s registered. %s",
-        instance.id,
-        instance.service,
-        "no longer" if instance.incarnation else "not",
-        desired.error,
-    )
 
 
 def _incarnations_by_key(holds: list[wire.Holding] | None) -> dict[tuple[str, str], int] | None:

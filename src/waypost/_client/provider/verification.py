@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 
 from waypost._client.link.connection import NodeConnection
-from waypost._client.provider.desired_state import DesiredInstance
+from waypost._client.provider.desired_instance import DesiredInstance
 from waypost._client.provider.own_host import warn_about_loopback, warn_about_translation
 from waypost._net.host_port import join_host_port
 from waypost._net.ip import is_loopback

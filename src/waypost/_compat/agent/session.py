@@ -249,7 +249,7 @@ class AgentSession:
 
     async def run(self) -> None:
         """Connect to the registry, and run all parts until the task is canceled."""
-        self._channel.hurry(within_ms=round(REPORT_S * 1000))
+        self._channel.limit_reconnect_delay(round(REPORT_S * 1000))
         self._channel.open(listener=self)
         loops = (
             self.reporter.run(),

@@ -219,7 +219,7 @@ class Authorizer:
         )
 
     async def _poll(self, certificate_age_s: int) -> None:
-        connection = await self._core.channel.connected(patient=False)
+        connection = await self._core.channel.connected(give_up="always")
         report = self._report(certificate_age_s)
         body = await connection.request(wire.ADMISSION, wire.encode(report))
 

@@ -67,7 +67,9 @@ async def test_one_slow_refresh_does_not_hide_the_next_drain() -> None:
     """The first instance with mutual TLS imports a library, which a busy machine does slowly."""
     async with client_and_node() as (registry, node):
         orders, stalls_s = registry.service("orders"), [0.0, 0.8]
-        registry._views.follow("orders").subscribers.refreshes.append(lambda: stall(stalls_s.pop()))
+        registry._core.views.follow("orders").subscribers.refreshes.append(
+            lambda: stall(stalls_s.pop())
+        )
         watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
         await node.confirmed(watch_id, 4)
@@ -301,7 +303,7 @@ async def test_every_view_is_updated_before_a_change_is_delivered() -> None:
 
         up = change(2, "up", record("o1", revision=2))
         body = wire.encode(wire.Changes(2, [up]))
-        registry._views._take(wire.CHANGES, watch_id, body)  # Do not yield to the event loop.
+        registry._core.views._take(wire.CHANGES, watch_id, body)  # Do not yield to the event loop.
         changes = await anext(watch)
 
         assert changes.record == up.record
@@ -321,7 +323,7 @@ async def test_slow_refreshes_are_throttled() -> None:
             refreshed.append(orders.revision)
             stall(0.002)
 
-        registry._views.follow("orders").subscribers.refreshes.append(refresh_slowly)
+        registry._core.views.follow("orders").subscribers.refreshes.append(refresh_slowly)
         began = time.monotonic()
         for revision in range(2, 202):
             updated = record("o1", port=revision, revision=revision)
@@ -347,7 +349,7 @@ async def test_call_waits_until_the_pool_is_refreshed() -> None:
         orders = registry.service("orders")
         watch_id, _ = await node.expect_watch()
         body = wire.encode(wire.Snapshot(1, [record("o1")]))
-        registry._views._take(wire.SNAPSHOT, watch_id, body)  # Do not yield to the event loop.
+        registry._core.views._take(wire.SNAPSHOT, watch_id, body)  # Do not yield to the event loop.
 
         async with orders.call() as instance:
             assert instance.id == "o1"

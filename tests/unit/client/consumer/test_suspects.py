@@ -15,7 +15,7 @@ import waypost
 from tests.support.scripted_node import Peer, ScriptedNode, connect_here, reports_status, scripted
 from tests.support.waiting import wait_until
 from tests.unit.client.records import record
-from waypost._client.consumer import lost_instances, suspect_probes, suspects
+from waypost._client.consumer import failed_connections, lost_instances, suspect_probes, suspects
 from waypost._client.consumer.hold_timer import HOLD_S
 from waypost._client.registry import core_of
 from waypost._protocol.native import wire
@@ -239,11 +239,11 @@ async def test_failure_during_an_outage_counts_once_the_provider_could_reconnect
             await harness.fail(ConnectionRefusedError)
         elif end == "unused":
             await harness.publish(suspect := harness.records[0], record("o-2"))
-            await asyncio.sleep(suspects.RECONNECT_S)
+            await asyncio.sleep(failed_connections.RECONNECT_S)
             await harness.publish(suspect)
         else:
             await harness.publish(*([HEARD] if end == "heard" else harness.records))
-            await asyncio.sleep(suspects.RECONNECT_S)
+            await asyncio.sleep(failed_connections.RECONNECT_S)
         assert bool(orders.instances) == (end == "heard")
 
 
@@ -261,5 +261,5 @@ async def test_second_outage_restarts_the_time_to_reconnect(harness: Harness) ->
         assert orders.instances
 
         node.stale_ms = 0  # The quorum returns on the same connection.
-        await asyncio.sleep(2 * suspects.RECONNECT_S)
+        await asyncio.sleep(2 * failed_connections.RECONNECT_S)
         assert not orders.instances

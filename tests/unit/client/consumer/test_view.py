@@ -103,7 +103,7 @@ def test_instance_that_returns_after_data_loss_causes_no_change() -> None:
     view.replace("c2", 1, [record("a", revision=1)])
 
     changes = view.apply(2, [change(2, "up", record("b", revision=2))])
-    changes += view.lapse()
+    changes += view.end_hold()
 
     assert changes == []
     assert view.records["orders", "b"].revision == 2
@@ -113,8 +113,8 @@ def test_instance_that_does_not_return_in_time_is_reported_down() -> None:
     view = view_of(record("a"), record("b"), revision=100, cluster="c1")
     view.replace("c2", 1, [record("a")])
 
-    assert kinds(view.lapse()) == [("down", "b")]
-    assert view.lapse() == []
+    assert kinds(view.end_hold()) == [("down", "b")]
+    assert view.end_hold() == []
 
 
 def test_instance_that_returns_modified_is_reported_changed() -> None:
@@ -131,7 +131,7 @@ def test_instance_that_leaves_after_data_loss_is_reported_down_once() -> None:
     view.replace("c2", 1, [])
 
     changes = view.apply(3, [change(2, "up", record("a")), change(3, "down", record("a"))])
-    changes += view.lapse()
+    changes += view.end_hold()
 
     assert kinds(changes) == [("down", "a")]
 
@@ -160,7 +160,7 @@ def test_disconnect_changes_only_a_live_source_to_cache() -> None:
     stored.load("c1", [record("a")], "disk")
 
     for view in (live, stored, empty):
-        view.lost()
+        view.mark_disconnected()
 
     assert (live.source, stored.source, empty.source) == ("cache", "disk", None)
 
@@ -239,11 +239,11 @@ def test_replaying_the_changes_reproduces_the_registry_state(
             case "bookmark" if view.cluster == registry.cluster and view.revision == at:
                 receive(view.apply(at, ()))
             case _:
-                view.lost()
+                view.mark_disconnected()
 
     end = registry.revision
     receive(view.replace(registry.cluster, end, list(registry.states[end].values())))
-    receive(view.lapse())
+    receive(view.end_hold())
 
     assert {name: one.instance for name, one in replayed.items()} == {
         name: one.instance for name, one in registry.states[end].items()

@@ -414,9 +414,9 @@ async def test_connecting_fails_fast_if_no_node_was_ever_reachable() -> None:
     dead = Address("127.0.0.1", free_port())
     channel = open_channel(RecordingListener(), dead)
     try:
-        for patient in (False, True):  # The option applies only after a first connection.
+        for give_up in ("always", "if_never_connected"):  # They differ only after a connection.
             with pytest.raises(Unavailable, match=f"{dead}: connection refused"):
-                await channel.connected(patient=patient)
+                await channel.connected(give_up=give_up)
     finally:
         await channel.close()
 
@@ -428,7 +428,7 @@ async def test_patient_connect_waits_for_a_previously_reachable_registry() -> No
         nodes[0].peer.close()
         await wait_until(lambda: channel.connection is None, "the connection is lost")
         with pytest.raises(Unavailable):
-            await channel.connected(patient=False)
+            await channel.connected(give_up="always")
 
         waiting = asyncio.create_task(channel.connected())
         nodes[0].responders[wire.HELLO] = ScriptedNode.welcome

@@ -74,7 +74,7 @@ def test_delay_doubles_up_to_its_cap() -> None:
 
 def test_short_lease_caps_the_reconnect_delay() -> None:
     failover = NodeFailover([A], almost_one)
-    failover.hurry(300)
+    failover.limit_delay(300)
 
     waits = failed_round(failover, 40)
 
@@ -235,7 +235,7 @@ def test_refused_logins_back_off_further_than_failed_connections() -> None:
         failover.failed(address, "expired", is_refused=True)
     assert failover.next().wait_ms == 4_000
 
-    failover.hurry(1_000)
+    failover.limit_delay(1_000)
     assert failover.next().wait_ms == 800
 
     failover.failed(address, "connection refused")

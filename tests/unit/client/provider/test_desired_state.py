@@ -4,7 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._client.provider.desired_state import DesiredInstance, DesiredState, Due
+from waypost._client.provider.desired_instance import DesiredInstance, Due
+from waypost._client.provider.desired_state import DesiredState, NextStep
 from waypost._protocol.native.commands import (
     Attach,
     Command,
@@ -169,7 +170,7 @@ def test_response_to_an_abandoned_write_is_ignored() -> None:
     registrations.failed(old)
     (new,) = registrations.take_due()
 
-    assert registrations.completed(old, 3, 1) is False
+    assert registrations.completed(old, 3, 1) is NextStep.NOTHING
     registrations.failed(old)
 
     assert registrations.take_due() == [], "the new command is still in flight"
@@ -217,9 +218,9 @@ def test_unknown_session_triggers_attach_and_resend() -> None:
     registrations.alter(wanted, health="warning")
     (due,) = registrations.take_due()
 
-    must_attach = registrations.completed(due, Refused("unknown-session", "it ended"), 2)
+    next_step = registrations.completed(due, Refused("unknown-session", "it ended"), 2)
 
-    assert must_attach
+    assert next_step is NextStep.ATTACH_SESSION
     assert len(registrations.take_due()) == 1
 
 
@@ -327,7 +328,7 @@ def test_registry_converges_to_the_desired_state_despite_failures(data: st.DataO
 
     def respond(number: int, due: Due) -> None:
         revision, outcome = apply_write(number, due)
-        if registrations.completed(due, outcome, revision):
+        if registrations.completed(due, outcome, revision) is NextStep.ATTACH_SESSION:
             attach()
 
     attach()

@@ -406,7 +406,7 @@ async def test_invalid_registration_does_not_fail_its_batch() -> None:
             waypost.Registration,
             waypost.Registration,
         ]
-        assert not registry._session._sends_singly, "batching must resume"
+        assert not registry._session._sender._sends_singly, "batching must resume"
 
 
 async def test_session_is_reattached_after_an_invalid_session_fault() -> None:

@@ -1,0 +1,277 @@
+"""Sends the commands that register, update and deregister a client's instances.
+
+A command is *due* if the registry has not acknowledged the current state of its instance.
+``DesiredState`` builds those commands. This module sends them, and handles their results.
+
+On each new connection, the client's session must first be *attached* to the connection with an
+ATTACH request. The due commands follow without waiting for the response, so that the node can store
+both in one log entry.
+
+Commands are normally sent in batches. A node *rejects* a whole batch if one of its commands is
+malformed (``Invalid``) or not permitted (``Denied``). The commands are then sent one at a time, to
+find the one that caused the rejection.
+"""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+
+from waypost._client.link.backoff import Retry
+from waypost._client.link.channel import Channel
+from waypost._client.link.connection import NodeConnection
+from waypost._client.link.write_sender import WriteSender, Written
+from waypost._client.provider.attachment import AttachState, SessionAttachment
+from waypost._client.provider.desired_instance import DesiredInstance, Due
+from waypost._client.provider.desired_state import DesiredState, NextStep
+from waypost._os.safe_logging import SafeLogger
+from waypost._protocol.native import provider_wire, wire
+from waypost.errors import Denied, Invalid, TimedOut, Unavailable, UnknownSession, WaypostError
+
+log = SafeLogger("waypost.client")
+
+
+class CommandSender:
+    """Sends the due commands of one session.
+
+    ``push`` sends whatever is missing. It is called after each local change, on each new
+    connection, after each result that leaves a command due, and by ``_retry`` after a failure.
+    """
+
+    def __init__(
+        self,
+        desired_state: DesiredState,
+        channel: Channel,
+        writes: WriteSender,
+        *,
+        on_attached: Callable[[provider_wire.Attached], None],
+        on_progress: Callable[[], None],
+    ) -> None:
+        """Create a sender without a connection.
+
+        Args:
+            desired_state: The instances whose commands to send.
+            channel: The client's channel, which moves to another node if failures persist.
+            writes: The client's write sender, which packs the commands into batches.
+            on_attached: Receives the response to each successful ATTACH request.
+            on_progress: Is called if a command has an outcome, or a registration has ended.
+        """
+        self._desired_state = desired_state
+        self._channel = channel
+        self._writes = writes
+        self._on_progress = on_progress
+        self._loop = asyncio.get_running_loop()
+        self.connection: NodeConnection | None = None
+
+        self._retry = Retry(self.push, channel.leave)
+        """Calls ``push`` again after an ATTACH request or a command has failed.
+
+        The write sender has its own scheduler, ``_writes.retry``, which resends a whole batch after
+        a temporary error. This class does not see those errors.
+        """
+        self.attachment = SessionAttachment(self._retry, on_attached)
+        writes.on_unattached = self._on_write_needs_attachment
+
+        self._sends_singly = False
+        """Whether commands are currently sent one at a time instead of in batches."""
+        self._sent_alone: Due | None = None
+        """The latest command that was sent on its own, so that a rejection must be its fault."""
+
+    # Sending commands
+
+    def push(self) -> None:
+        """Send all due commands, after attaching the session to the connection if necessary."""
+        if self.connection is None or self._retry.is_scheduled:
+            return  # The next connection or the retry will call this method again.
+
+        state = self.attachment.state
+        if state is AttachState.ATTACHING_OLD_LEASE:
+            return  # A new instance needs a shorter lease, which must be attached first.
+        if state is AttachState.DETACHED:
+            self.attachment.attach(self.connection)
+
+        # The write sender holds its batches on a new connection until it is opened. Opening it only
+        # now ensures that they follow the ATTACH request.
+        self._writes.open()
+        if self._sends_singly:
+            self._send_next_alone()
+        else:
+            self._send_all_due()
+
+    def _send_all_due(self) -> None:
+        due_now = self._desired_state.take_due()
+        self._sent_alone = None
+        for due in due_now:
+            self._send(due)
+
+    def _send_next_alone(self) -> None:
+        """Send one command unless another is in flight. Resume batching if none is left."""
+        if self._desired_state.is_busy:
+            return
+
+        due_now = self._desired_state.take_due(limit=1)
+        if due_now:
+            self._sent_alone = due_now[0]
+            self._send(self._sent_alone)
+        else:
+            self._sent_alone = None
+            self._sends_singly = False
+
+    def _send(self, due: Due) -> None:
+        future = self._writes.enqueue(due.command)
+        future.add_done_callback(partial(self._on_write_done, due))
+
+    # Results of commands
+
+    def _on_write_done(self, due: Due, future: "asyncio.Future[Written]") -> None:
+        """Handle the end of the write that contained a command."""
+        if future.cancelled():
+            self._make_due_again(due, was_denied=False)
+            return
+
+        error = future.exception()
+        if error is None:
+            self._on_outcome(due, future.result())
+        elif isinstance(error, Invalid | Denied):
+            if due is self._sent_alone:
+                self._on_command_rejected(due, error)
+            else:
+                self._on_batch_rejected(due, error)
+        elif isinstance(error, WaypostError):
+            self._make_due_again(due, was_denied=False)
+            self._retry.later(error)
+        else:
+            raise error
+
+    def _on_outcome(self, due: Due, written: Written) -> None:
+        """Record the outcome of a command, and send what is due as a result."""
+        # A successful write ends the retries of a denied command. The retries of a denied ATTACH
+        # request end only with a successful ATTACH.
+        was_attach_denied = self.attachment.denial is not None
+        was_command_denied = isinstance(self._retry.error, Denied) and not was_attach_denied
+        if was_command_denied:
+            self._retry.succeeded()
+
+        next_step = self._desired_state.completed(due, written.outcome, written.revision)
+        must_attach = next_step is NextStep.ATTACH_SESSION
+        if must_attach:
+            self.attachment.mark_detached()
+
+        desired = due.desired
+        if desired.error is not None:
+            _log_end(desired)
+        self._on_progress()
+
+        # The instance may need another command, for example if it changed during the write. While
+        # commands are sent singly, those of other instances have been waiting for this outcome.
+        is_still_due = desired.version > desired.acknowledged
+        if must_attach or is_still_due or self._sends_singly:
+            self.push()
+
+    def _on_batch_rejected(self, due: Due, error: Invalid | Denied) -> None:
+        """Send the commands one at a time, because any of them may have caused the rejection."""
+        self._make_due_again(due, was_denied=isinstance(error, Denied))
+        self._sends_singly = True
+        self._loop.call_soon(self.push)
+
+    def _on_command_rejected(self, due: Due, error: Invalid | Denied) -> None:
+        """Handle the rejection of a command that was sent alone."""
+        desired = due.desired
+        if isinstance(error, Denied) and not desired.is_denial_final:
+            # Keep retrying, because an admin may grant the permission later. Move this instance to
+            # the back of the queue so that it does not block the others.
+            self._make_due_again(due, was_denied=True)
+            self._desired_state.postpone(desired)
+            desired.denial = error
+            self._retry.later(error)
+            return
+
+        self._desired_state.end_as_refused(due, error)
+        if isinstance(error, Invalid):
+            log.error("Cannot register %s. %s", desired.instance.id, error)
+        self._on_progress()
+        self.push()
+
+    def _make_due_again(self, due: Due, *, was_denied: bool) -> None:
+        # The registry does not apply a denied write. If the instance is leaving and was never
+        # registered, there is then nothing to deregister, and its registration ends here.
+        self._desired_state.failed(due, had_no_effect=was_denied)
+        if due.desired.has_ended:
+            self._on_progress()
+
+    # Events of the connection
+
+    def connected(self, connection: NodeConnection) -> None:
+        """Switch to a new connection. Nothing is sent on it until the next ``push``."""
+        self.connection = connection
+        connection.on_moved = partial(self._on_session_moved, connection)
+        connection.on_superseded = self._on_id_taken_over
+
+    def disconnected(self) -> None:
+        """Stop sending commands until the next connection is established."""
+        self.connection = None
+        self.attachment.disconnected()
+        self._retry.cancel()
+
+    def _on_write_needs_attachment(self) -> None:
+        """Schedule a new ATTACH request, after the node has rejected a write for lack of one."""
+        self.attachment.mark_detached()
+        self._retry.later(UnknownSession("The session is not attached to this connection."))
+
+    def _on_session_moved(self, connection: NodeConnection) -> None:
+        """Reattach the session after the node reports that another connection has taken it over."""
+        if connection is self.connection and self.attachment.is_attached:
+            log.warning(
+                "The session was attached to another connection. Reattaching it at %s.",
+                connection.address,
+            )
+            self.attachment.mark_detached()
+            self.push()
+
+    def _on_id_taken_over(self, by: wire.Holding) -> None:
+        """Handle the takeover of an instance's id by another process."""
+        ended = self._desired_state.superseded(by)
+        if ended is not None:
+            _log_end(ended)
+            self._on_progress()
+        self.push()
+
+    # Errors for waiting callers
+
+    def timeout_error(self, desired: DesiredInstance, timeout_s: float) -> Unavailable:
+        """Build the error for a change that the registry has not acknowledged in time."""
+        name = f"{desired.instance.service}/{desired.instance.id}"
+        if self.connection is None:
+            return Unavailable(
+                f"Could not send the change to {name} within {timeout_s:g} s. "
+                f"{self._channel.unavailable()}"
+            )
+
+        retry = self._blocking_retry()
+        if retry.error is None:
+            return TimedOut(
+                f"The registry did not acknowledge the change to {name} within {timeout_s:g} s. "
+                "The change may still be applied."
+            )
+
+        message = f"{retry.error} Tried {retry.failures} times in {timeout_s:g} s."
+        if isinstance(retry.error, Unavailable):
+            return type(retry.error)(message)  # Keep the subclass, such as Overloaded.
+        return Unavailable(message)
+
+    def _blocking_retry(self) -> Retry:
+        """Return the scheduler whose retries are holding up the session's changes."""
+        is_retrying_denial = isinstance(self._retry.error, Denied)
+        if not self.attachment.is_attached or is_retrying_denial:
+            return self._retry
+        return self._writes.retry  # Only temporary errors remain, which the write sender retries.
+
+
+def _log_end(desired: DesiredInstance) -> None:
+    instance = desired.instance
+    log.error(
+        "Instance %s of %s is %s registered. %s",
+        instance.id,
+        instance.service,
+        "no longer" if instance.incarnation else "not",
+        desired.error,
+    )
