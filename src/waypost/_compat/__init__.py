@@ -2,5 +2,5 @@
 
 Each folder is an extension (see ``waypost._extensions``), which may import the core freely.
 ``agent`` also imports ``consul`` and ``xds``, and ``sync`` imports ``eureka`` and ``nacos``.
-Several of them share the module ``facts``.
+Several of them share the modules ``facts`` and ``listings``.
 """

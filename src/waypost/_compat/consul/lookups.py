@@ -24,7 +24,7 @@ from waypost._compat.consul.call import Call, encode_json
 from waypost._compat.consul.catalog_view import CatalogView, Render, is_passing
 from waypost._compat.consul.filters import Datum, Test
 from waypost._compat.consul.state import ConsulState
-from waypost._compat.facts import default_weight_meta
+from waypost._compat.listings import default_weight_meta
 from waypost._protocol.routing.offers import Candidate, Offer, candidate_of
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.rows import Row, pack, unpack

@@ -13,7 +13,8 @@ from msgspec import structs
 from waypost._compat.consul.check_forms import CheckForm
 from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.names import Extras, Int, ServiceAddress, with_extras, without_extras
-from waypost._compat.facts import from_addresses, own_weights, with_facts
+from waypost._compat.facts import from_addresses, with_facts
+from waypost._compat.listings import weights_to_restore
 from waypost._server.registry.namespaces import full_name
 from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance, ServiceName, validate_instance, validate_service
@@ -196,7 +197,7 @@ def _with_original_weights(form: ServiceForm) -> ServiceForm:
     """
     if form.weights is None:
         return form
-    recorded = own_weights(form.weights.passing, form.meta)
+    recorded = weights_to_restore(form.weights.passing, form.meta)
     has_both_weights = len(recorded) == 2
     if not has_both_weights:
         return form

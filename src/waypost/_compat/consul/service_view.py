@@ -20,7 +20,8 @@ from waypost._compat.consul.names import (
     without_extras,
 )
 from waypost._compat.consul.node_view import NodesView, ip_family
-from waypost._compat.facts import added_tags, equivalent_weight_meta, to_consul, whole_weight
+from waypost._compat.facts import added_tags, to_consul, whole_weight
+from waypost._compat.listings import equivalent_weight_meta
 from waypost._net.host_port import split_host_port
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost.model import Instance, Record, Revision

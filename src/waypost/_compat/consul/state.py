@@ -1,8 +1,14 @@
-"""Caches, indexes and blocking-query topics that the Consul handlers share."""
+"""Caches, indexes and blocking-query topics that the Consul handlers share.
+
+A *blocking query* is a request that waits until its data changes. A *topic* stands for that data:
+it has an index that grows with each change, and wakes the waiting queries. Consul's datacenters are
+Waypost's sites.
+"""
 
 import copy
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterable
 from functools import partial
+from typing import Final
 
 from waypost._compat.consul.blocking_queries import CONSTANT, Topic, Waits
 from waypost._compat.consul.catalog_view import CatalogView
@@ -12,6 +18,7 @@ from waypost._compat.consul.spill_over import SpillTopic, TimedIndexes
 from waypost._compat.consul.table_topics import DigestTable, Table, nodes_digest, tags_digest
 from waypost._compat.consul.topics import ServiceTopics, service_index
 from waypost._protocol.health_checks import NodeName
+from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
@@ -19,6 +26,11 @@ from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, list_cooperatively, sorted_cooperatively
 from waypost._server.runtime.key_locks import KeyLocks
 from waypost.model import AT_SITE, Record, Revision, ServiceName, is_pickable
+
+_ALL_SERVICES: Final = ""
+"""The name with which ``catalog.shows`` tests whether every service is visible."""
+_NODE_CHECKS: Final = ""
+"""The name with which ``catalog.shows_checks`` tests the checks of nodes, not of a service."""
 
 
 class ConsulState:
@@ -38,6 +50,8 @@ class ConsulState:
         self.audience = object()
         """The part of a cache key that identifies this state's principal and its permissions."""
 
+        # The last argument of each table returns the revision of the data that it depends on in
+        # addition to the instances. The tags depend on no such data.
         self.tags = DigestTable(reads, tags_digest, lambda: 0)
         """The topic for the list of services and their tags."""
         self.nodes = DigestTable(reads, nodes_digest, lambda: reads.catalog.nodes.revision)
@@ -60,15 +74,16 @@ class ConsulState:
         Look them up with ``find(True)``.
         """
 
-        others = reads.site_names[1:]
-        self._is_elsewhere = datacenter in others
+        remote_sites = reads.site_names[1:]  # The first name is that of the local site.
+        self._is_remote = datacenter in remote_sites
         """True if this state describes a remote site."""
-        sites = () if self._is_elsewhere else others
+        sites = () if self._is_remote else remote_sites
         self.sites: dict[str, ConsulState] = {
             name: ConsulState(reads.at_site(name), address, name, nomad_history) for name in sites
         }
-        """The state of every other datacenter, by name."""
+        """The state of each remote datacenter, by name. Only the local state has entries."""
         self.timed_indexes = TimedIndexes()
+        """The time-based indexes of the topics that involve remote sites."""
         self.registering = KeyLocks()
         """The locks that order the registrations of one service id. See ``Call.in_turn``."""
 
@@ -88,7 +103,7 @@ class ConsulState:
 
     def servers(self) -> list[tuple[str, str]]:
         """Return the name and native address of each registry server, sorted by name."""
-        if self._is_elsewhere:
+        if self._is_remote:
             return []
         return self.reads.servers() or [(self.reads.name, self.address)]
 
@@ -99,26 +114,23 @@ class ConsulState:
     async def on_node(self, name: NodeName, service_id: str = "") -> list[Record]:
         """Return the instances on a node, optionally only those with the given service id.
 
-        An instance without a node name belongs to the node that is named after its host. The
-        result is in order of precedence.
+        An instance without a node name belongs to the node that is named after its host. Clients
+        with different tokens can use the same id on a node, so the instances that this client may
+        change come first in the result (see ``precedence``).
         """
-        records = services_on(self.reads.catalog, name, service_id) if service_id else []
-        if records and may_change(self.reads.catalog, records[0]):
-            return records
+        named = services_on(self.reads.catalog, name, service_id) if service_id else []
+        if named and may_change(self.reads.catalog, named[0]):
+            return named  # The client has found its own instance, so skip the search by host.
 
-        nameless = await self._hosts.find(name)
+        at_host = await self._hosts.find(name)
         catalog = self.reads.catalog
-        nameless = [
-            record
-            async for record in cooperatively(nameless)
-            if catalog.shows(record.instance.service)
-        ]
+        without_node = await _only_visible(catalog, at_host)
 
         if service_id:
-            records += [record for record in nameless if record.instance.id == service_id]
+            without_node = [record for record in without_node if record.instance.id == service_id]
         else:
-            records = [*await self.named_on(name), *nameless]
-        ordered = await sorted_cooperatively(records, partial(precedence, catalog))
+            named = await self.named_on(name)
+        ordered = await sorted_cooperatively(named + without_node, partial(precedence, catalog))
         return await list_cooperatively(ordered)
 
     async def named_on(self, name: NodeName) -> list[Record]:
@@ -139,17 +151,30 @@ class ConsulState:
         the principal may read the service.
         """
         catalog = self.reads.catalog
-        checks = catalog.shows_checks(service), catalog.shows_checks("")
-        return service, namespace, *checks, catalog.shows_check_results(), catalog.shows("")
+        return (
+            service,
+            namespace,
+            catalog.shows_checks(service),
+            catalog.shows_checks(_NODE_CHECKS),
+            catalog.shows_check_results(),
+            catalog.shows(_ALL_SERVICES),
+        )
 
     def service_version(self, service: ServiceName) -> Version:
-        """Return the version of the data in the responses about a service."""
+        """Return the version that a cached response about a service must have.
+
+        A response can be reused if its ``revision`` is at least as high and its ``state`` is equal.
+        """
         catalog = self.reads.catalog
-        if service == OWN_SERVICE:
-            return Version(catalog.revision, self.servers())
+        if service == OWN_SERVICE:  # This is the built-in service that lists the servers.
+            return Version(revision=catalog.revision, state=self.servers())
+
         revision = max(service_index(catalog, service), catalog.nodes.revision)
-        # The revisions of a remote site decrease if that site is restored from a backup.
-        return Version(revision, revision if self._is_elsewhere else None)
+        if self._is_remote:
+            # Require an exact match, because the revisions of a remote site decrease if that site
+            # is restored from a backup.
+            return Version(revision=revision, state=revision)
+        return Version(revision)
 
     def topic(self, service: str) -> Topic:
         """Return the blocking-query topic for a service.
@@ -170,16 +195,26 @@ class ConsulState:
         after the remote site has been restored or has lost its data.
         """
         topic = self.topic(service)
-        if not self._is_elsewhere or service == OWN_SERVICE:
+        if not self._is_remote or service == OWN_SERVICE:
             return topic
         name = service + AT_SITE + self.datacenter
         return SpillTopic(self.reads, self.timed_indexes, name, topic, since)
 
     def topic_across_sites(self, name: ServiceName, since: Revision) -> Topic:
-        """Return the topic of a name that may resolve to instances at other sites."""
+        """Return the topic of a name that may *spill over*, or use instances at other sites.
+
+        ``since`` is the index that the client has sent.
+        """
         # Check access now, so that a denied request fails before it blocks.
         self.reads.locate(name)
         return SpillTopic(self.reads, self.timed_indexes, name, self._services.topic(name), since)
+
+
+async def _only_visible(catalog: CatalogReader, records: Iterable[Record]) -> list[Record]:
+    """Return the records of the services that the client may see."""
+    return [
+        record async for record in cooperatively(records) if catalog.shows(record.instance.service)
+    ]
 
 
 def _host_without_node(record: Record) -> list[str]:

@@ -159,6 +159,8 @@ class DigestTable(Table, Generic[_Digest]):
         return max(own_index, self._others())
 
     async def refresh(self) -> None:
+        # The catalog's revision advances with every write, but the history's revision is that of
+        # the last change to an instance. Only such a change requires a refresh.
         needed = self._reads.catalog.history.revision
         if self._processed_up_to >= needed:
             return
@@ -167,7 +169,7 @@ class DigestTable(Table, Generic[_Digest]):
             if self._processed_up_to >= needed:
                 return  # Another task has refreshed the table while this one waited for the lock.
             catalog = self._reads.catalog
-            began = catalog.revision
+            began = catalog.revision  # The pass below sees all changes up to this revision.
 
             # The first refresh has no earlier digests to compare with, so it cannot detect removed
             # services. Assume that the table changed at the current revision.

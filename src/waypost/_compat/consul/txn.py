@@ -5,8 +5,9 @@ is committed to the log as a single command, and the catalog decides whether eac
 succeeds. The only lookup done here is for a service without an address. It inherits its node's
 address, taken from an earlier operation in the transaction or from the catalog.
 
-A *step* is one entry of the request, as the client sent it. It is converted to a *part*, which is
-an operation of the registry. A *miss* is the catalog's reason why a part failed.
+A *step* is one entry of the request, as the client sent it. It is converted to an *operation* of
+the registry. A *miss* is the catalog's reason why an operation failed. The entry point is
+``transact``.
 
 The lowercase error messages are Consul's own and must not be reworded.
 
@@ -46,10 +47,10 @@ from waypost._protocol.native.commands import (
     OnCheck,
     OnNode,
     OnService,
+    Operation,
     PutKey,
     ReadKey,
 )
-from waypost._protocol.native.commands import Operation as Part
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.draft import Miss
 from waypost._server.catalog.transactions import Transacted, TransactionEntry, is_read
@@ -133,7 +134,7 @@ class NodeAddresses:
 
 
 def _needs_address(step: Any) -> bool:
-    """Return True if the operation registers a service that inherits its node's address."""
+    """Return True if the step registers a service that inherits its node's address."""
     if not isinstance(step, ServiceStep):
         return False
     return _VERBS.get(step.verb) == "set" and not step.service.address
@@ -306,7 +307,7 @@ class _StepForm(msgspec.Struct):
 
 
 _Step = _Kv | NodeStep | ServiceStep | CheckStep | None
-"""One operation in a transaction request, or None if the JSON object contained no operation."""
+"""One step of a transaction request, or None if the JSON object named no operation."""
 
 
 class _Error(msgspec.Struct, rename="pascal", frozen=True):
@@ -328,16 +329,20 @@ async def transact(call: Call) -> BufferedResponse:
 
     nodes = call.view().nodes
     addresses = NodeAddresses(lambda name: nodes.address(name, "127.0.0.1"), nodes.servers)
-    parts = [_part(step, addresses, call.namespace) for step in steps]
-    operations = [part for part in parts if not isinstance(part, str)]
-    if len(operations) < len(parts):
-        errors = [
-            _Error(number, part) for number, part in enumerate(parts) if isinstance(part, str)
-        ]
+    operations: list[Operation] = []
+    errors: list[_Error] = []
+    for number, step in enumerate(steps):
+        converted = _operation_or_error(step, addresses, call.namespace)
+        if isinstance(converted, str):
+            errors.append(_Error(number, converted))
+        else:
+            operations.append(converted)
+    if errors:
         return _conflict(call, errors)
 
     is_reading = all(is_read(operation) for operation in operations)
-    # Reading the constant topic applies the request's consistency mode.
+    # ``call.read`` applies the request's consistency mode. ``CONSTANT`` stands for data that never
+    # changes, because a transaction has no particular data to watch.
     index = await call.read(CONSTANT) if is_reading else 0
     revision, done = await call.features.keys.transact(operations)
     await call.wait_until_applied(revision)
@@ -358,7 +363,7 @@ def _decode_steps(content: bytes) -> list[_StepForm]:
     return forms
 
 
-def _part(step: _Step, addresses: NodeAddresses, namespace: str) -> Part | str:
+def _operation_or_error(step: _Step, addresses: NodeAddresses, namespace: str) -> Operation | str:
     """Convert one entry of the request to a registry operation.
 
     If the entry is invalid, return an error message instead.

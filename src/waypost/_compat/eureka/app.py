@@ -5,18 +5,14 @@ and ``/eureka/v2``, with or without a trailing slash. Clients depend on Eureka's
 registration returns 204 with no body, a heartbeat returns 404 if the client must register again,
 and the response is XML unless the client accepts JSON.
 
-An instance reports its own status, and ``PUT …/status`` sets an *override* for it, where UNKNOWN
-means no override. An operator's override to OUT_OF_SERVICE or DOWN puts the instance into
-*maintenance*, which the catalog retains when the instance restarts. Any other override is stored
-with the instance's health. A registration first reads the latest revision of the catalog, so that
-it cannot undo that override.
+An instance reports its own status, for which ``PUT …/status`` can set an *override* (see
+``status_overrides``).
 
 A client's ``lastDirtyTimestamp`` ("dirty" below) is the time at which its instance last changed.
 
 Source: "Eureka REST operations" in the Netflix/eureka wiki, and ``com.netflix.eureka.resources``.
 """
 
-import contextlib
 import re
 from functools import partial
 from typing import Final
@@ -24,17 +20,22 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from waypost._compat.eureka.bodies import InstanceInfo, Status, read_status
+from waypost._compat.eureka.bodies import InstanceInfo, read_status
 from waypost._compat.eureka.catalog_view import CatalogView, Listing
 from waypost._compat.eureka.encoding import Form, compress, is_worth_compressing
 from waypost._compat.eureka.instances import dirty_ms_of, instance_of, own_meta, ttl_ms_of
 from waypost._compat.eureka.names import id_of, service_of
 from waypost._compat.eureka.request_body import read_posted_instance
-from waypost._compat.eureka.statuses import health_of, overridden, override_of
+from waypost._compat.eureka.status_overrides import (
+    LINEARIZABLE_READ,
+    override_to_keep,
+    remove_override,
+    set_override,
+)
+from waypost._compat.eureka.statuses import health_with_override
+from waypost._compat.eureka.view_selector import NO_REGIONS, ViewSelector
 from waypost._compat.eureka.vip_addresses import full_address, with_addresses
 from waypost._protocol.native.commands import Deregister, OperatorValues, SetHealth
-from waypost._protocol.native.wire import Resolve
-from waypost._protocol.overrides import is_maintenance
 from waypost._server.api.http_server.app import ChunkedResponse, Handler, HttpApi, Response
 from waypost._server.api.http_server.errors import NotSupported, UnknownRoute
 from waypost._server.api.http_server.request import Request
@@ -47,11 +48,13 @@ from waypost._server.registry.namespaces import full_name
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.key_locks import KeyLocks
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
-from waypost.model import Instance, Record, ServiceName
+from waypost.model import Instance, ServiceName
 
 _MILLIS = re.compile(r"[0-9]{1,18}")
-_LINEARIZABLE_READ: Final = Resolve("", consistency="linearizable")
-"""A lookup that makes ``make_fresh`` wait until this node has applied all committed writes."""
+_CAUSE_SELF_DISABLED: Final = "eureka_disabled"
+"""The ``Record.cause`` of an instance that has itself reported the status OUT_OF_SERVICE."""
+_CAUSE_STATUS_UNKNOWN: Final = "eureka_unknown"
+"""The ``Record.cause`` for the status UNKNOWN, which the removal of an override leaves behind."""
 _MEDIA: Final[dict[Form, bytes]] = {"json": b"application/json", "xml": b"application/xml"}
 _GZIPPED: Final = (b"content-encoding", b"gzip")
 _MAY_BE_EMPTY: Final[dict[str, str]] = dict.fromkeys(("app", "instance", "address"), "[^/]*+")
@@ -64,7 +67,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
     name = "eureka"
 
     def __init__(
-        self, features: Features, reads: ReadView, view: CatalogView | None = None
+        self, features: Features, reads: ReadView, views: ViewSelector | None = None
     ) -> None:
         instance = "apps/{app}/{instance}"
         routes: list[Route[Handler]] = [
@@ -75,8 +78,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
             Route("GET", instance, self._instance),
             Route("PUT", instance, self._heartbeat),
             Route("DELETE", instance, self._cancel),
-            Route("PUT", f"{instance}/status", self._override),
-            Route("DELETE", f"{instance}/status", self._end_override),
+            Route("PUT", f"{instance}/status", self._set_override),
+            Route("DELETE", f"{instance}/status", self._remove_override),
             Route("PUT", f"{instance}/metadata", self._merge_metadata),
             Route("GET", "instances/{instance}", self._instance_in_any_service),
             Route("GET", "vips/{address}", partial(self._with_address, "vipAddress")),
@@ -86,13 +89,13 @@ class EurekaApi(HttpApi[Route[Handler]]):
         super().__init__(Router(with_heads(routes), _MAY_BE_EMPTY), reads)
         self.features = features
         self.registry = features.registry
-        self._view = CatalogView(self.reads) if view is None else view
+        self._views = ViewSelector(self.reads) if views is None else views
         self._registering = KeyLocks()
         """A lock for each instance whose registration is in progress on this node."""
 
     def filtered_for(self, reads: ReadView) -> "EurekaApi":
         """Return a copy of the API that only exposes the data visible through ``reads``."""
-        filtered = EurekaApi(self.features, reads, CatalogView(reads, self._view))
+        filtered = EurekaApi(self.features, reads, ViewSelector(reads, unfiltered=self._views))
         filtered._registering = self._registering
         return filtered
 
@@ -146,10 +149,10 @@ class EurekaApi(HttpApi[Route[Handler]]):
         return frozenset(other_sites).intersection(regions)
 
     def _view_for(self, request: Request) -> CatalogView:
-        return self._view.variant(self._regions(request), request.namespace)
+        return self._views.view(self._regions(request), request.namespace)
 
     def _local_view(self, request: Request) -> CatalogView:
-        return self._view.variant(frozenset(), request.namespace)
+        return self._views.view(NO_REGIONS, request.namespace)
 
     async def _applications_response(self, listing: Listing, request: Request) -> Response:
         form = _form(request)
@@ -159,7 +162,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         if listing == "delta":
             await self.registry.node.freshness.require_majority()
         note_listing()
-        view = self._view.most_shared(self._regions(request), request.namespace)
+        view = self._views.most_shared_view(self._regions(request), request.namespace)
         body = await view.encoded(listing, form, gzip=gzip)
         return ChunkedResponse(body, _MEDIA[form], [_GZIPPED] if gzip else [])
 
@@ -197,7 +200,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
         instance = msgspec.structs.replace(instance_of(info), service=_service_of(request, app))
         instance = with_addresses(instance, full_address, request.namespace)
-        await self.reads.make_fresh(_LINEARIZABLE_READ)
+        # Catch up with the log, so that the registration cannot undo a recent override.
+        await self.reads.make_fresh(LINEARIZABLE_READ)
 
         # The lock does not order registrations at different nodes. If the older one wins there, the
         # client's next heartbeat has a newer timestamp, and makes the client register again.
@@ -212,18 +216,23 @@ class EurekaApi(HttpApi[Route[Handler]]):
         """Register an instance, unless the catalog has it with a later ``lastDirtyTimestamp``."""
         existing = self.reads.catalog.find(instance.service, instance.id)
         # A timestamp of 0 means that the client sent none.
-        if existing is not None and 0 < info.dirty_ms < dirty_ms_of(existing):
+        is_request_outdated = existing is not None and 0 < info.dirty_ms < dirty_ms_of(existing)
+        if is_request_outdated:
             # The request was delayed or retried. As in Eureka, it only renews the newer lease.
-            with contextlib.suppress(UnknownService, UnknownInstance, UnknownSession):
+            try:
                 await self.registry.renew(instance.service, instance.id, sender=sender)
+            except (UnknownService, UnknownInstance, UnknownSession):
+                pass  # The newer registration has ended meanwhile, so store this one after all.
+            else:
                 return
 
-        override = _override_to_keep(existing, info)
-        health, why, cause = overridden(info.status, override)
+        override = override_to_keep(existing, info)
+        health, why, cause = health_with_override(info.status, override)
 
-        if existing is not None and existing.cause == "eureka_disabled" and health != "draining":
-            # The instance started this drain by reporting OUT_OF_SERVICE. Unlike a drain started by
-            # an operator, this drain ends when the instance registers with another status.
+        was_self_disabled = existing is not None and existing.cause == _CAUSE_SELF_DISABLED
+        if was_self_disabled and health != "draining":
+            # The instance started a drain by reporting OUT_OF_SERVICE, and now reports another
+            # status. Registering again does not end a drain, so end it explicitly.
             await self.registry.set_health(instance.service, instance.id, health, why, cause=cause)
 
         await self.registry.register(
@@ -256,12 +265,14 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
         record = self.reads.record(service, waypost_id)
         dirty = _query(request).get("lastDirtyTimestamp", "")
-        if record.cause == "eureka_unknown":
+        if record.cause == _CAUSE_STATUS_UNKNOWN:
             raise UnknownInstance(
                 "The instance's status override was removed. Register it again to report its "
                 "status."
             )
-        if _MILLIS.fullmatch(dirty) and 0 < dirty_ms_of(record) < int(dirty):
+        # The stored timestamp is 0 if the registration had none.
+        is_record_outdated = _MILLIS.fullmatch(dirty) and 0 < dirty_ms_of(record) < int(dirty)
+        if is_record_outdated:
             raise UnknownInstance(
                 "The instance has changed since it was registered. Register it again."
             )
@@ -275,67 +286,30 @@ class EurekaApi(HttpApi[Route[Handler]]):
             await self.registry.deregister(service, waypost_id)
         return BufferedResponse.of()
 
-    async def _override(self, request: Request, app: str, instance: str) -> Response:
-        """Override an instance's status. An operator who disables it starts maintenance."""
-        key = (_service_of(request, app), id_of(instance))
+    async def _set_override(self, request: Request, app: str, instance: str) -> Response:
+        key = _service_of(request, app), id_of(instance)
         query = _query(request)
-        status = read_status(query.get("value", ""), "value")
-        overrides = self.features.overrides
-
-        require(SetHealth(*key, "passing"))
-        await self.reads.make_fresh(_LINEARIZABLE_READ)
-        record = self.reads.catalog.find(*key)
-        # Guess whether the instance is changing its own status. Eureka's client libraries add
-        # their timestamp when they do that.
-        is_from_own_host = record is not None and record.instance.host == request.client.address
-        looks_like_provider = "lastDirtyTimestamp" in query or is_from_own_host
-
-        disables = status in ("OUT_OF_SERVICE", "DOWN")
-        if disables and overrides.is_from_operator(key, looks_like_provider=looks_like_provider):
-            await overrides.begin_maintenance(
-                key, f"Eureka status {status}", is_down=status == "DOWN"
-            )
-            return BufferedResponse.of()
-
-        health, why, cause = overridden(status, status)
-        await self.registry.set_health(*key, health, why, cause=cause)
-        if not disables:
-            await overrides.end_maintenance(key)
+        await set_override(
+            self.features,
+            self.reads,
+            key,
+            read_status(query.get("value", ""), "value"),
+            client_address=request.client.address,
+            has_dirty_timestamp="lastDirtyTimestamp" in query,
+        )
         return BufferedResponse.of()
 
-    async def _end_override(self, request: Request, app: str, instance: str) -> Response:
-        """Remove an instance's override, and set its status to the ``value`` parameter."""
+    async def _remove_override(self, request: Request, app: str, instance: str) -> Response:
         key = _service_of(request, app), id_of(instance)
-        value = _query(request).get("value", "UNKNOWN")
-        health, why, cause = health_of(read_status(value, "value"))
-        require(SetHealth(*key, health, why))
-
-        await self.reads.make_fresh(_LINEARIZABLE_READ)
-        record = self.reads.record(*key)
-
-        # By default the status becomes UNKNOWN, which makes a Eureka client register again. An
-        # instance without a dirty timestamp may have no such client and would stay UNKNOWN, so it
-        # keeps its health when maintenance ends.
-        keeps_health = is_maintenance(record.cause) and not dirty_ms_of(record)
-        if override_of(record) != "UNKNOWN" and not keeps_health:
-            await self.registry.set_health(*key, health, why, cause=cause)
-        await self.features.overrides.end_maintenance(key)
+        new_status = read_status(_query(request).get("value", "UNKNOWN"), "value")
+        await remove_override(self.features, self.reads, key, new_status)
         return BufferedResponse.of()
 
     async def _merge_metadata(self, request: Request, app: str, instance: str) -> Response:
+        """Change an instance's metadata. The changes are stored as an operator's values."""
         values = OperatorValues(meta=own_meta(_query(request)))
         await self.features.overrides.change(_service_of(request, app), id_of(instance), values)
         return BufferedResponse.of()
-
-
-def _override_to_keep(existing: Record | None, info: InstanceInfo) -> Status:
-    """Return the override for a registration: the current one, or else the one in the request."""
-    # Maintenance is not copied, because the catalog applies it itself, and a copy in the
-    # registration would remain after the maintenance has ended.
-    if existing is None or is_maintenance(existing.cause):
-        return info.overridden
-    current = override_of(existing)
-    return info.overridden if current == "UNKNOWN" else current
 
 
 def _service_of(request: Request, app: str) -> ServiceName:

@@ -29,7 +29,7 @@ from waypost._server.registry.namespaces import is_listed, short_name
 from waypost._server.registry.reads.offers import offers_for
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, in_slices, sorted_cooperatively
-from waypost.model import InstanceId, Record, Revision, ServiceName
+from waypost.model import InstanceId, Record, Revision, Role, ServiceName
 
 WINDOW_MS: Final = 180_000
 """The period covered by a delta, the response with the recent changes. It is Eureka's default."""
@@ -144,14 +144,7 @@ class Renderer:
             gets_calls = role == "serving"
             status = status_of(record, is_resolvable=gets_calls)
 
-            # If the sites have different splits, a spare appears as a healthy instance whose
-            # weight is 0, both in its record and in the weights across the sites.
-            is_spare_across_sites = (
-                record.instance.weight == 0
-                and weights_across_sites.get((record.site, key)) == 0
-                and record.health in ("passing", "warning")
-            )
-            is_spare = is_spare_across_sites or (role == "spare" and not record.suspect)
+            is_spare = _is_spare(record, role, weights_across_sites)
             if is_spare:
                 status = "UNKNOWN"
                 view.list_all_until_ms = math.inf
@@ -184,3 +177,18 @@ class Renderer:
             override=override_of(record),
             ttl_ms=catalog.ttl_ms_of(record),
         )
+
+
+def _is_spare(
+    record: Record, role: Role, weights_across_sites: Mapping[tuple[str, InstanceId], int]
+) -> bool:
+    """Return True if an instance is healthy, but gets no calls because of a traffic split."""
+    if role == "spare" and not record.suspect:
+        return True
+    # If the sites have different splits, these are converted to weights, and a spare gets the
+    # weight 0. A provider can also register that weight, so check that the splits have set it.
+    return (
+        record.instance.weight == 0
+        and weights_across_sites.get((record.site, record.instance.id)) == 0
+        and record.health in ("passing", "warning")
+    )

@@ -30,8 +30,7 @@ from waypost._compat.eureka.vip_addresses import addresses_of, full_address
 from waypost._protocol.native.commands import Deregister
 from waypost._protocol.routing.offers import Offers
 from waypost._server.catalog.rows import unpack
-from waypost._server.catalog.service_access import sees_one_namespace
-from waypost._server.registry.auth.principals import PRINCIPAL, is_allowed
+from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.namespaces import full_name, is_listed, short_name
 from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
@@ -40,103 +39,58 @@ from waypost._server.runtime.chunking import cooperatively
 from waypost.model import InstanceId, Record, ServiceName, written_name
 
 Listing = Literal["all", "delta"]
-_VARIANTS_MAX: Final = 1_024
-"""The number of cached variants of a view. Each namespace that ever existed would leave one."""
+WITHOUT_NAMESPACE: Final = "/"
+"""The value that selects only the services that are in no namespace."""
 
 
-class _Cache:
-    """The rendered applications and responses, which all views of one node share."""
+class NodeCaches:
+    """The indexes, rendered applications and responses that all catalog views of a node share."""
 
     def __init__(self, unfiltered: ReadView) -> None:
+        remote_sites = unfiltered.site_names[1:]  # The first name is that of the local site.
+        sites = [unfiltered, *map(unfiltered.at_site, remote_sites)]
+        self.by_id = [InstanceIndex(site, _id_of) for site in sites]
+        self.by_address = [InstanceIndex(site, addresses_of) for site in sites]
         self.responses = SharedResponses()
         self._unfiltered = unfiltered
-        self._views: dict[tuple[frozenset[str], bool], dict[ServiceName, ApplicationView]] = {}
+        self._rendered: dict[tuple[frozenset[str], bool], dict[ServiceName, ApplicationView]] = {}
 
-    def application_views(
+    def applications(
         self, regions: frozenset[str], *, omits_namespace: bool
     ) -> dict[ServiceName, ApplicationView]:
-        """Return the cached views for some sites, with or without the namespace in their names."""
+        """Return the cached applications for some sites, named with or without their namespace."""
         key = (regions, omits_namespace)
-        views = self._views.get(key)
-        if views is None:
-            views = {}
-            self._views[key] = views
-            self._unfiltered.across_sites(regions).on_removal(views, views.pop)
-        return views
+        applications = self._rendered.get(key)
+        if applications is None:
+            applications = {}
+            self._rendered[key] = applications
+            self._unfiltered.across_sites(regions).on_removal(applications, applications.pop)
+        return applications
 
 
 class CatalogView:
-    """The catalog as one group of Eureka clients sees it.
+    """The catalog as one group of Eureka clients sees it. ``ViewSelector`` creates these objects.
 
-    A node has one root view, which shows all local services. Other views are derived from it:
-
-    - A filtered view shows only the services that one identity may see.
-    - A *variant* of a view has a default namespace, or includes other sites, which Eureka calls
-      regions.
-
-    A derived view shares its parent's indexes and caches, so the memory does not grow with the
-    number of identities.
+    Args:
+        reads: The services that the clients may see, at the local site and in ``regions``.
+        caches: The node's caches.
+        regions: The other sites that the clients have asked for, which Eureka calls regions.
+        namespace: The namespace whose services are listed. The value "" lists all services, and
+            ``WITHOUT_NAMESPACE`` lists those that have no namespace.
     """
 
     def __init__(
-        self,
-        reads: ReadView,
-        parent: "CatalogView | None" = None,
-        regions: frozenset[str] = frozenset(),
-        namespace: str = "",
+        self, reads: ReadView, caches: NodeCaches, regions: frozenset[str], namespace: str
     ) -> None:
-        self._by_id: list[InstanceIndex[str]]
-        self._by_address: list[InstanceIndex[str]]
-        other_sites = reads.site_names[1:]
-        sites = [reads, *map(reads.at_site, other_sites)]
-        if parent:
-            self._by_id = parent._by_id
-            self._by_address = parent._by_address
-        else:
-            self._by_id = [InstanceIndex(site, _id_of) for site in sites]
-            self._by_address = [InstanceIndex(site, addresses_of) for site in sites]
-
-        self._parent = parent
-        self._reads = reads.across_sites(regions)
-        self._renderer = Renderer(self._reads, namespace)
-        self._variants: dict[tuple[frozenset[str], str], CatalogView] = {(regions, namespace): self}
-        self._cache: _Cache = parent._cache if parent else _Cache(reads)
+        self._reads = reads
+        self._caches = caches
         self._regions = regions
+        self._renderer = Renderer(reads, namespace)
         self._listed_namespace = namespace
-        """The namespace whose services are listed: "" for all, or "/" for those without one."""
-        self._namespace = namespace.removeprefix("/")
-        """The default namespace, which is omitted from the names in responses."""
+        self._default_namespace = namespace.removeprefix(WITHOUT_NAMESPACE)
+        """The namespace that the clients omit from names, if any."""
         self._cache_key = object()
         """The part of a cached response's key that identifies this view."""
-
-    def most_shared(self, regions: frozenset[str], namespace: str) -> "CatalogView":
-        """Return the variant on which to call ``encoded``, so that many clients share responses.
-
-        That is a variant of the unfiltered parent if the client may see everything in it. A
-        client's grants for health checks do not matter, because Eureka responses contain no checks.
-        """
-        if self._parent is None:
-            return self.variant(regions, namespace)
-
-        sees_all_services = self._reads.catalog.shows("")
-        if sees_all_services:
-            return self._parent.variant(regions, namespace)
-
-        if principal := PRINCIPAL.get():
-            grants = principal.identity.grants
-            if grants.namespace == namespace and sees_one_namespace(grants):
-                return self._parent.variant(regions, namespace or "/")
-        return self.variant(regions, namespace)
-
-    def variant(self, regions: frozenset[str], namespace: str) -> "CatalogView":
-        """Return the view for a default namespace, with all instances of the given sites."""
-        view = self._variants.get((regions, namespace))
-        if view is None:
-            if len(self._variants) >= _VARIANTS_MAX:
-                self._variants.clear()
-            view = CatalogView(self._reads, self, regions, namespace)
-            self._variants[regions, namespace] = view
-        return view
 
     async def encoded(self, listing: Listing, form: Form, *, gzip: bool) -> list[bytes]:
         """Return the encoded response with either the full registry or the recent changes.
@@ -154,37 +108,37 @@ class CatalogView:
             return Version(self._reads.catalog.revision)
 
         key = self._cache_key, listing, form, gzip
-        return await self._cache.responses.get(key, version, build, lane=key)
+        return await self._caches.responses.get(key, version, build, lane=key)
 
     async def _all(self, form: Form) -> list[bytes]:
         revision = self._reads.catalog.revision
         counts = Counter[Status]()
         parts = list[list[bytes]]()
-        async for _, view in self._listed_views():
-            counts.update(view.counts)
-            parts.append(await view.application(form))
+        async for _, rendered in self._listed_applications():
+            counts.update(rendered.counts)
+            parts.append(await rendered.application(form))
         return await encode_applications(revision, counts, parts, form)
 
     async def _delta(self, form: Form) -> list[bytes]:
         revision = self._reads.catalog.revision
         counts = Counter[Status]()
-        views: dict[ServiceName, ApplicationView] = {}
-        async for service, view in self._listed_views():
-            views[service] = view
-            counts.update(view.counts)
+        applications: dict[ServiceName, ApplicationView] = {}
+        async for service, rendered in self._listed_applications():
+            applications[service] = rendered
+            counts.update(rendered.counts)
 
         catalog = self._reads.catalog
         history = catalog.history.at_or_after(catalog.now_ms - WINDOW_MS)
         if history is None:  # The history does not cover the whole window.
-            entries: Iterable[DeltaEntry] = all_as_added(views)
+            entries: Iterable[DeltaEntry] = all_as_added(applications)
         else:
-            entries = await recent_changes(history, views, catalog.now_ms)
+            entries = await recent_changes(history, applications, catalog.now_ms)
 
         by_app: dict[str, list[bytes]] = {}
         async for entry in cooperatively(entries):
             if is_listed(entry.service, self._listed_namespace):
-                encoded = self._encode_entry(entry, views.get(entry.service), form)
-                app = app_of(short_name(entry.service, self._namespace))
+                encoded = self._encode_entry(entry, applications.get(entry.service), form)
+                app = app_of(short_name(entry.service, self._default_namespace))
                 by_app.setdefault(app, []).append(encoded)
 
         parts = [
@@ -193,12 +147,14 @@ class CatalogView:
         ]
         return await encode_applications(revision, counts, parts, form)
 
-    def _encode_entry(self, entry: DeltaEntry, view: ApplicationView | None, form: Form) -> bytes:
-        # The history may be newer than the view. The view decides whether the instance exists, so
-        # that the delta agrees with the hash code.
-        if view is not None and entry.instance_id in view.infos:
+    def _encode_entry(
+        self, entry: DeltaEntry, rendered: ApplicationView | None, form: Form
+    ) -> bytes:
+        # The history may be newer than the rendered application. The latter decides whether the
+        # instance exists, so that the delta agrees with the hash code.
+        if rendered is not None and entry.instance_id in rendered.infos:
             action = "MODIFIED" if entry.action == "DELETED" else entry.action
-            return with_action(view.instance(entry.instance_id, form), action, form)
+            return with_action(rendered.instance(entry.instance_id, form), action, form)
 
         assert entry.last_row is not None, "An instance without a view must be in the history."
         info = self._renderer.info_of(unpack(entry.last_row), is_resolvable=True)
@@ -207,12 +163,12 @@ class CatalogView:
     async def application(self, service: ServiceName, form: Form) -> list[bytes] | None:
         """Encode one application, or return None if it has no instances."""
         self._reads.require_providers(service)
-        view = await self._view_of(service)
-        if view is None:
+        rendered = await self._render(service)
+        if rendered is None:
             self._reads.require_sites(service)
             return None
 
-        encoded = await view.application(form)
+        encoded = await rendered.application(form)
         return encoded if form == "xml" else [b'{"application":', *encoded, b"}"]
 
     def instance(self, service: ServiceName, instance_id: InstanceId, form: Form) -> bytes | None:
@@ -235,7 +191,7 @@ class CatalogView:
         Several services can use the same id, so the services that the client may change come first.
         Return None if no visible service has such an instance.
         """
-        services = await _services_with(self._by_id, instance_id)
+        services = await _services_with(self._caches.by_id, instance_id)
 
         def rank(service: ServiceName) -> int:
             return 0 if is_allowed(Deregister(service, instance_id)) else 1
@@ -257,46 +213,55 @@ class CatalogView:
         counts = Counter[Status]()
         parts = list[list[bytes]]()
 
-        names = set(await _services_with(self._by_address, full_address(address, self._namespace)))
-        # Instances registered through other APIs use their service name as the VIP address.
-        names |= {full_name(name, self._namespace) for name in (written_name(address), address)}
-
+        names = await self._services_for_address(address)
         visible_names = sorted(filter(self._reads.catalog.shows, names))
-        async for _, view in self._listed_views(visible_names):
+        async for _, rendered in self._listed_applications(visible_names):
             instances = list[bytes]()
             app = ""
-            async for key, info in cooperatively(view.infos.items()):
+            async for key, info in cooperatively(rendered.infos.items()):
                 if address in info.texts.get(field, "").split(","):
                     counts[info.status] += 1
                     app = app or info.app
-                    instances.append(view.instance(key, form))
+                    instances.append(rendered.instance(key, form))
             if instances:
                 parts.append(await encode_application(app, instances, form))
 
         if not parts:
+            # Fail instead of returning an empty list if a site with such instances is missing.
             self._reads.require_sites(*filter(self._reads.catalog.shows, sorted(names)))
         return await encode_applications(revision, counts, parts, form)
 
-    async def _listed_views(
+    async def _services_for_address(self, address: str) -> set[ServiceName]:
+        """Return the services that may have instances with a VIP address, visible or not."""
+        namespace = self._default_namespace
+        stored_address = full_address(address, namespace)
+        services = set(await _services_with(self._caches.by_address, stored_address))
+        # Instances from other APIs are not in the index. Their address is their service's name,
+        # possibly in the dotted form: "orders.service.team-a.ns" stands for "team-a/orders".
+        services.add(full_name(written_name(address), namespace))
+        services.add(full_name(address, namespace))
+        return services
+
+    async def _listed_applications(
         self, names: list[ServiceName] | None = None
     ) -> AsyncIterator[tuple[ServiceName, ApplicationView]]:
-        """Yield an up-to-date view of each named service, or of every service."""
+        """Yield the up-to-date application of each named service, or of every service."""
         if names is None:
             names = self._reads.catalog.service_names()
         async for service in cooperatively(names):
             if not is_listed(service, self._listed_namespace):
                 continue
-            if view := await self._view_of(service):
-                yield service, view
+            if rendered := await self._render(service):
+                yield service, rendered
 
     def _lists(self, service: ServiceName) -> bool:
         return is_listed(service, self._listed_namespace) and self._reads.catalog.shows(service)
 
-    async def _view_of(self, service: ServiceName) -> ApplicationView | None:
-        """Return a view that is at least as recent as this call, or None without instances."""
+    async def _render(self, service: ServiceName) -> ApplicationView | None:
+        """Return a service as an up-to-date application, or None if it has no instances."""
         catalog = self._reads.catalog
         omits_namespace = self._renderer.omits_namespace(service)
-        cached = self._cache.application_views(self._regions, omits_namespace=omits_namespace)
+        cached = self._caches.applications(self._regions, omits_namespace=omits_namespace)
         revision = catalog.service_revision(service)
         before = cached.get(service)
         if revision is None:
@@ -304,14 +269,14 @@ class CatalogView:
         if before is not None and before.revision >= revision:
             return before
 
-        view = await self._renderer.render(service, revision, before)
+        rendered = await self._renderer.render(service, revision, before)
 
-        # Other tasks may have stored a newer view or removed the service meanwhile.
+        # Other tasks may have stored a newer application or removed the service meanwhile.
         latest = cached.get(service)
         is_gone = self._reads.catalog.service(service) is None
         if not is_gone and (latest is None or latest.revision < revision):
-            cached[service] = view
-        return view
+            cached[service] = rendered
+        return rendered
 
 
 async def _services_with(indexes: list[InstanceIndex[str]], key: str) -> list[ServiceName]:

@@ -13,6 +13,9 @@ its default.
 Eureka has a plain and a secure (TLS) port, each with an ``enabled`` flag. The plain port becomes
 the instance's main port, unless only the secure port is enabled. An enabled secure port also
 becomes the named port ``secure``.
+
+The *facts* of an instance are well-known fields such as its version, zone and weight, which Eureka
+clients keep in the metadata (see ``_compat.facts``).
 """
 
 from typing import Final
@@ -34,7 +37,7 @@ from waypost._compat.eureka.bodies import (
     class_of,
 )
 from waypost._compat.eureka.names import app_of, id_of, instance_id_of, service_of
-from waypost._compat.facts import facts_of, missing_facts, with_facts
+from waypost._compat.facts import facts_of, facts_to_add, with_facts
 from waypost._net.host_port import join_host_port
 from waypost._protocol.schemes import declares_tls
 from waypost.model import NO_PORT, Instance, Record, validate_instance
@@ -197,7 +200,7 @@ def info_of_record(
     meta = instance.meta
     # An operator may have changed the weight since the client registered its metadata.
     if instance.weight is not None:
-        meta = meta | missing_facts(instance, {"weight": facts_of(instance)["weight"]})
+        meta = meta | facts_to_add(instance, {"weight": facts_of(instance)["weight"]})
     port, secure_port = _eureka_ports(instance)
     plain_meta = {key: value for key, value in meta.items() if not key.startswith(PREFIX)}
 
@@ -282,7 +285,7 @@ def _info_of_foreign_record(
     secure = instance.port if has_tls else named_secure
 
     metadata = {key: value for key, value in instance.meta.items() if not key.startswith(PREFIX)}
-    metadata |= missing_facts(instance, facts_of(instance))
+    metadata |= facts_to_add(instance, facts_of(instance))
     if instance.tags:
         metadata.setdefault("tags", ",".join(instance.tags))
     if instance.node:

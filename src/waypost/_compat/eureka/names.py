@@ -101,5 +101,6 @@ def _unescaped(waypost_id: InstanceId) -> str | None:
         return None
 
     # Accept the result only if ``id_of`` would convert it back to the same Waypost id.
+    # ``_is_plain`` calls this function again. The recursion ends, as each round strips a prefix.
     converts_back = _escaped(original) == waypost_id and not _is_plain(original)
     return original if converts_back else None

@@ -47,7 +47,7 @@ def health_of(status: Status) -> tuple[Health, str, Cause]:
     return _HEALTHS[status], "", ""
 
 
-def overridden(status: Status, override: Status) -> tuple[Health, str, Cause]:
+def health_with_override(status: Status, override: Status) -> tuple[Health, str, Cause]:
     """Combine an instance's Eureka status and status override into a health, reason and cause."""
     if override == "UNKNOWN":
         return health_of(status)

@@ -11,7 +11,7 @@ from typing import Final, Self
 
 import msgspec
 
-from waypost._compat.facts import without_additions
+from waypost._compat.listings import without_additions
 from waypost._compat.nacos.admin_routes import AdminRoutes
 from waypost._compat.nacos.catalog_view import POLL_MS, CatalogView, page_of
 from waypost._compat.nacos.config_listeners import ConfigListeners
@@ -188,10 +188,11 @@ class NacosApi(HttpApi[_Route]):
         return request.path.lstrip("/").removeprefix("nacos").rstrip("/")
 
     async def token_hashes_of(self, request: Request) -> list[bytes]:
-        """Return the hash of the access token with which to authenticate a request, if any.
+        """Return a list with the hash of the request's access token, or an empty list.
 
         A login request sends the access token as its password. Other requests send the short-lived
-        login token that the login has returned.
+        login token that the login has returned. If the Authorization header holds a login token,
+        this method also clears that header in ``request.headers``.
         """
         params = await read_parameters(request, is_authenticated=False)
         if self.path_of(request) in _LOGINS:
@@ -278,7 +279,9 @@ class NacosApi(HttpApi[_Route]):
         await hosts.prepare()
         hosts.require_complete()
         clusters = params.clusters or params.cluster_name
-        info = hosts.info_with(clusters, LongArray(hosts.hosts(clusters, params.healthy_only)))
+        selected = LongArray(hosts.hosts(clusters, params.healthy_only))
+        hosts.advance_timestamp()
+        info = hosts.info_with(clusters, selected)
         return info | {"name": params.name().grouped, "cacheMillis": POLL_MS, "allIPs": False}
 
     async def _hosts(self, params: NacosParameters) -> object:

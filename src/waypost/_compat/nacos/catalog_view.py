@@ -44,6 +44,7 @@ class CatalogView:
         """
         self._reads = reads
         self._across = reads.across_sites()
+        """A view that includes the other sites. Without other sites, it is ``reads`` itself."""
         self._wall_ms = wall_ms
         self._host_lists: WeakValueDictionary[object, HostList] = WeakValueDictionary()
         """The lists that a subscription, a request or ``_budget`` still refers to."""
@@ -59,10 +60,12 @@ class CatalogView:
         has_other_sites = self._across is not self._reads
         if has_other_sites:
             list_class = HostsAcrossSites
+            # The name "orders.b" can also mean "orders" at site b, for which the principal needs
+            # a grant for "orders".
             without_site, site = split_site(self._reads, name)
-            visible_at_site = _visible_services(principal, without_site)
+            visible_without_site = _visible_services(principal, without_site)
             if site:
-                services += tuple(service + AT_SITE + site for service in visible_at_site)
+                services += tuple(service + AT_SITE + site for service in visible_without_site)
 
         if principal is not None and not services:
             raise denied_lookup(principal.identity, name.plain or name.hashed)

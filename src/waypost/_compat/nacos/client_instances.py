@@ -1,7 +1,7 @@
 """Register and deregister the instances of one Nacos gRPC connection.
 
-Ephemeral instances belong to a registry *session*, and are removed when it ends. A connection opens
-one session for each principal that registers such an instance.
+Nacos calls an instance a *host*. Ephemeral instances belong to a registry *session*, and are
+removed when it ends. A connection opens one session for each principal that registers one.
 
 A registration takes one of two paths. The *fast path* submits ("offers") a simple registration
 directly to the log, without an asyncio task, which would double its cost. Every other write takes
@@ -154,6 +154,7 @@ class ClientInstances:
     async def deregister(self, name: NacosName, host: Host, connection: Client) -> None:
         """Deregister a host, unless another connection's registration of it should remain."""
         registrations = self._clients.registrations
+        # The client may have omitted the host's cluster, which is needed to find the record.
         host = await self._clients.finder.locate(name, host)
         record = await self._clients.finder.find_latest(name, host)
         was_on_standby = False
@@ -165,6 +166,8 @@ class ClientInstances:
 
         owned = self._node.owned(record.session)
         holder = None if owned is None else owned.connection
+        # Nothing is removed if another connection on this node holds the instance, or if another
+        # connection has taken it over from this one.
         if holder is connection:
             await registrations.remove(record)
         elif not was_on_standby and holder not in self._clients.open:

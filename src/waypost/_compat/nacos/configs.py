@@ -40,9 +40,11 @@ def key_of(config: ConfigId, principal: Principal | None) -> str:
 
 def config_of(key: str) -> ConfigId | None:
     """Return the configuration that a full key stores, or None if it stores none."""
+    # A full key starts with its Waypost namespace, as in "dev/nacos/public/GROUP/DATA-ID".
     match [unquote(part) for part in key.split("/", 5)]:
-        case [namespace, "nacos", tenant, group, data_id] if tenant and group and data_id:
-            tenant = namespace if namespace and tenant == PUBLIC else tenant
+        case [namespace, "nacos", segment, group, data_id] if segment and group and data_id:
+            # Within a namespace, "public" stands for the tenant with the namespace's name.
+            tenant = namespace if namespace and segment == PUBLIC else segment
             # A Consul client can write a key that names the tenant of another namespace.
             is_canonical = key == config_key(tenant, group, data_id)
             return ConfigId(tenant=tenant, group=group, data_id=data_id) if is_canonical else None
@@ -79,7 +81,7 @@ async def publish(features: Features, request: ConfigPublishRequest) -> None:
     """Store a configuration. With ``cas_md5``, only replace content that has this MD5 hash."""
     key = key_of(request, PRINCIPAL.get())
     additions = request.addition_map or {}
-    require(PutKey(key, b""))
+    require(PutKey(key, b""))  # This only checks the permission.
     for field in _UNSUPPORTED_ADDITIONS:
         if additions.get(field):
             raise Invalid(

@@ -1,20 +1,13 @@
 """Handle the requests of one Nacos gRPC connection.
 
-The fate of the client's instances depends on how the connection ends:
-
-- If the client ends its stream, they are removed immediately.
-- If the connection breaks, they are suspect, and are removed as soon as their port is known to be
-  closed (see ``sessions.leases``).
-- If the node closes the connection or crashes, they remain for one lease period. During that time
-  the client connects to another node and registers them again.
-
-Queries and most registrations are handled without an asyncio task, which would double their cost.
-For a registration, this *fast path* submits ("offers") the write directly to the log. All other
-writes of instances wait for their turn in a queue.
+A Nacos client keeps one connection open. It uses the connection to register instances, to look up
+and subscribe to services, and to read and publish configurations. Its instances normally stay
+registered for as long as the connection lasts.
 """
 
 import asyncio
 import contextlib
+import enum
 import logging
 import secrets
 from functools import partial
@@ -52,7 +45,7 @@ from waypost.model import Record
 
 log = logging.getLogger("waypost.api.nacos")
 
-UNREAD_BYTES_MAX: Final = 4 << 20
+UNDELIVERED_BYTES_MAX: Final = 4 << 20
 """The maximum number of buffered request bytes per connection.
 
 The default message size limit in gRPC has the same value.
@@ -88,12 +81,38 @@ _NODE_ERRORS: Final = (Unavailable, CutOff, TimedOut, UnknownSession)
 """The errors that a client may avoid by reconnecting, possibly to another node."""
 
 
+class _Ending(enum.Enum):
+    """The way in which a connection has ended, which decides what happens to its instances."""
+
+    CLOSED = enum.auto()
+    """The client has ended its stream or violated the protocol. The instances are removed now."""
+    BROKEN = enum.auto()
+    """The connection has broken, and the client may still be running.
+
+    The instances are marked as suspect, and are removed as soon as their port is known to be closed
+    (see ``sessions.leases``).
+    """
+    FAILOVER = enum.auto()
+    """This node has sent the client away, or has lost quorum.
+
+    The instances remain for one lease period, in which the client can reconnect, possibly to
+    another node, and register them again.
+    """
+
+
 class ConnectedClient(GrpcConnection):
     """The connection of one Nacos gRPC client.
 
     The client first sends a setup request on the bidirectional stream. It then makes unary calls,
-    each identified by its HTTP/2 stream id (``call``). This class dispatches the calls, and three
-    helpers hold the client's state: ``_logins``, ``_instances`` and ``_subscriber``.
+    each identified by its HTTP/2 stream id (``call``). A call takes one of three routes:
+
+    1. Most queries are answered immediately, by ``_immediate_response``.
+    2. Most registrations take the *fast path*, which submits ("offers") the write directly to the
+       replicated log. The node reports the result by calling ``completed`` or ``failed``.
+    3. Any other call is *deferred* to ``_run_deferred``, which runs in an asyncio task. Writes of
+       instances wait in a queue for that, so that they stay in order.
+
+    The first two routes exist because a task would double the cost of these frequent calls.
     """
 
     def __init__(self, clients: ConnectedClients) -> None:
@@ -103,20 +122,17 @@ class ConnectedClient(GrpcConnection):
         self._id = f"nacos-{secrets.token_hex(8)}"
         self._set_up_by_ns = self.last_contact_ns + _SET_UP_NS
         self._subscriber: Subscriber | None = None
-        """The client's subscriptions.
-
-        This is None until the client has sent its setup request, and again after the connection is
-        lost.
-        """
+        """The client's subscriptions, which exist from the setup request until the disconnect."""
         self._logins: ConnectionLogins  # This is set by ``connection_made``.
         self._instances = ClientInstances(clients, self._id, LEASE_MS)
-        self._keeps_instances = False
+        self._was_sent_away = False
         """Whether the node has closed the connection and expects the client to reconnect."""
         self.was_reset = False
         """Whether the connection has ended with an error. The node reads this for the leases."""
-        self._in_flight = 0
-        """The number of calls whose response will be sent later."""
-        self._unread_bytes = 0
+        self._deferred_calls = 0
+        """The number of deferred calls that are queued or running."""
+        self._undelivered_bytes = 0
+        """The size that was last passed to ``hold_undelivered``."""
 
     # Connection lifecycle
 
@@ -131,8 +147,7 @@ class ConnectedClient(GrpcConnection):
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        # ``close`` sets ``is_closed``, also when the client ends its stream in an orderly way.
-        is_broken = not self.is_closed
+        ending = self._classify_ending()
         self.is_closed = True
         self.was_reset = exc is not None
 
@@ -149,29 +164,36 @@ class ConnectedClient(GrpcConnection):
             self._subscriber = None
         self._instances.close_standby()
 
-        # Remove the client's instances, unless this node has lost quorum. Without quorum, the
-        # client is probably failing over to another node, so its instances should stay registered.
-        if not self._keeps_instances and not self._node.is_cut_off:
-            self._instances.end_sessions(self, is_broken=is_broken)
+        if ending is not _Ending.FAILOVER:
+            self._instances.end_sessions(self, is_broken=ending is _Ending.BROKEN)
+
+    def _classify_ending(self) -> _Ending:
+        if self._was_sent_away or self._node.is_cut_off:
+            return _Ending.FAILOVER
+        # ``close`` sets ``is_closed``. It is also called when the client ends its stream.
+        return _Ending.CLOSED if self.is_closed else _Ending.BROKEN
 
     def send_away(self) -> None:
         """Close the connection to make the client reconnect. Its instances stay registered."""
         if not self.is_closed:
-            self._keeps_instances = True
+            self._was_sent_away = True
             self.client_info.is_dropped = True
             self.close()
 
-    def hold_unread(self, size: int) -> None:
-        if size == self._unread_bytes:
+    def hold_undelivered(self, size: int) -> None:
+        """Count the buffered bytes of incomplete or waiting requests toward the client's limits."""
+        if size == self._undelivered_bytes:
             return
-        if size > UNREAD_BYTES_MAX:
-            raise Invalid(f"A connection may buffer at most {UNREAD_BYTES_MAX} bytes of requests.")
-        self.client_info.hold_more(UNFINISHED, size - self._unread_bytes)
-        self._unread_bytes = size
+        if size > UNDELIVERED_BYTES_MAX:
+            raise Invalid(
+                f"A connection may buffer at most {UNDELIVERED_BYTES_MAX} bytes of requests."
+            )
+        self.client_info.hold_more(UNFINISHED, size - self._undelivered_bytes)
+        self._undelivered_bytes = size
 
     def tick(self, now_ns: int) -> None:
         """Check the connection's timeouts, and resend the unacknowledged pushes."""
-        if self._subscriber is None:
+        if self._subscriber is None:  # The setup request has not arrived yet.
             if now_ns > self._set_up_by_ns:
                 self.close()
         elif now_ns - self.last_contact_ns > _SILENT_NS:
@@ -185,17 +207,20 @@ class ConnectedClient(GrpcConnection):
         """Handle the setup request, and afterwards the acknowledgements of pushes."""
         header, body = payloads.split_payload(message)
         received = header.read(body)
-        if self._subscriber is not None:
-            if type(received) is payloads.Acknowledgement and received.result_code == 200:
-                self._subscriber.acknowledged(received.request_id or "")
-        elif type(received) is payloads.ConnectionSetupRequest:
-            self._subscriber = Subscriber(self._clients.pusher, self, self._logins.client_info_of)
-            if "Python" in (received.client_version or ""):
-                self._instances.lease_ms = PYTHON_LEASE_MS
-            # Only acknowledge the setup if the client sent an ability table. Older clients send
-            # none and do not understand the acknowledgement.
-            if received.ability_table is not None:
-                self.push(_SETUP_ACK)
+        if self._subscriber is None:
+            if type(received) is payloads.ConnectionSetupRequest:
+                self._set_up(received)
+        elif type(received) is payloads.Acknowledgement and received.result_code == 200:
+            self._subscriber.acknowledged(received.request_id or "")
+
+    def _set_up(self, request: payloads.ConnectionSetupRequest) -> None:
+        self._subscriber = Subscriber(self._clients.pusher, self, self._logins.entry_of)
+        if "Python" in (request.client_version or ""):
+            self._instances.lease_ms = PYTHON_LEASE_MS
+        # Only acknowledge the setup if the client sent an ability table. Older clients send none
+        # and do not understand the acknowledgement.
+        if request.ability_table is not None:
+            self.push(_SETUP_ACK)
 
     def reauthorize(self) -> None:
         """Disconnect the client if it has lost a permission that it uses.
@@ -235,54 +260,59 @@ class ConnectedClient(GrpcConnection):
             header, body = payloads.split_payload(message)
             kind = header.kind
             request = header.read(body)
-            response = self._respond_without_login(request)
-            if response is None:
+
+            response: bytes | None
+            if kind is payloads.ServerCheckRequest:
+                response = success(kind, connectionId=self._id, supportAbilityNegotiation=True)
+            elif self._subscriber is None:
+                raise payloads.NotSetUp("Connection is unregistered.")
+            elif kind is payloads.HealthCheckRequest:
+                response = _HEALTHY
+            else:
                 principal = self._logins.principal_of(header.token, self)
-                response = self._respond(call, request, principal)
+                response = self._immediate_response(request, principal)
+
+            if response is None:
+                self._offer_or_defer(call, request, principal)
+                return
         except WaypostError as error:
             self._refuse(call, kind, error, principal)
         else:
-            if response is not None:
-                self.respond(call, response)
+            self.respond(call, response)
 
-    def _respond_without_login(self, request: Message) -> bytes | None:
-        """Return the response to a request about the connection, or None for other requests."""
-        kind = type(request)
-        if kind is payloads.ServerCheckRequest:
-            return success(kind, connectionId=self._id, supportAbilityNegotiation=True)
-        if self._subscriber is None:
-            raise payloads.NotSetUp("Connection is unregistered.")
-        return _HEALTHY if kind is payloads.HealthCheckRequest else None
-
-    def _respond(self, call: int, request: Message, principal: Principal | None) -> bytes | None:
-        """Handle a request and return the response, or None if the response will be sent later."""
-        kind = type(request)
+    def _immediate_response(self, request: Message, principal: Principal | None) -> bytes | None:
+        """Answer a query that needs no waiting. Return None for any other request."""
         if isinstance(request, _NAMING_READS):
             hosts = self._clients.view.host_list(request.name(principal), principal)
-            # A large list that has changed is encoded in a task, by ``_respond_later``.
-            if not hosts.is_costly:
-                return self._query_or_subscribe(request, hosts, principal)
+            if hosts.is_costly:
+                return None  # The list is large and has changed, so a task must encode it.
+            return self._query_or_subscribe(request, hosts, principal)
         if type(request) is payloads.ConfigQueryRequest:
-            return success(kind, **configs.query(self._clients.features, request, principal))
+            fields = configs.query(self._clients.features, request, principal)
+            return success(type(request), **fields)
+        return None
 
-        # The HTTP/2 stream limit is not sufficient, so count the calls here too. HTTP/2 stops
-        # counting a call when the client cancels it, even if the server is still processing the
-        # call.
-        if self._in_flight >= CALLS_MAX:
+    def _offer_or_defer(self, call: int, request: Message, principal: Principal | None) -> None:
+        """Start a call whose response is sent later."""
+        instances = self._instances
+        # The HTTP/2 stream limit is not sufficient, because HTTP/2 stops counting a call when the
+        # client cancels it, even if the server is still processing the call.
+        if instances.writes.offers + self._deferred_calls >= CALLS_MAX:
             raise Overloaded(
                 f"This connection already has {CALLS_MAX} requests in flight. Wait for their "
                 "responses."
             )
 
-        if isinstance(request, _NAMING_WRITES):
-            instances = self._instances
-            may_use_fast_path = not instances.writes.waiting  # It must not overtake a queued write.
-            if not (may_use_fast_path and instances.offer(call, request, principal, self)):
-                instances.enqueue(partial(self._write_in_turn, call, request, principal))
+        is_write = isinstance(request, _NAMING_WRITES)
+        may_offer = is_write and not instances.writes.waiting  # Do not overtake a queued write.
+        if may_offer and instances.offer(call, request, principal, self):
+            return
+
+        self._deferred_calls += 1
+        if is_write:
+            instances.enqueue(partial(self._run_deferred, call, request, principal))
         else:
-            self._clients.run(self._respond_later(call, request, principal))
-        self._in_flight += 1
-        return None
+            self._clients.run(self._run_deferred(call, request, principal))
 
     def _refuse(
         self, call: int, kind: type[Message], error: WaypostError, principal: Principal | None
@@ -300,12 +330,26 @@ class ConnectedClient(GrpcConnection):
             # reconnecting.
             self.send_away()
 
-    async def _respond_later(
+    async def _run_deferred(self, call: int, request: Message, principal: Principal | None) -> None:
+        """Run a deferred call. For a write, this happens when it reaches the front of the queue."""
+        try:
+            if isinstance(request, _NAMING_WRITES):
+                # With no queued write ahead of it, the write may now qualify for the fast path.
+                # Ignore errors here, because ``_perform_and_respond`` hits and reports them too.
+                with contextlib.suppress(WaypostError):
+                    if not self.is_closed and self._instances.offer(call, request, principal, self):
+                        return
+                await self._instances.writes.wait_for_offers()
+            await self._perform_and_respond(call, request, principal)
+        finally:
+            self._deferred_calls -= 1
+
+    async def _perform_and_respond(
         self, call: int, request: Message, principal: Principal | None
     ) -> None:
-        """Handle a request in a task, and send its response."""
+        """Execute a request on behalf of its principal, and send the response or the error."""
         PRINCIPAL.set(principal)
-        ACCOUNT.set(self._logins.client_info_of(principal).account)
+        ACCOUNT.set(self._logins.entry_of(principal).account)
         PROTOCOL.set(NACOS)
 
         try:
@@ -322,14 +366,8 @@ class ConnectedClient(GrpcConnection):
             self._refuse(call, type(request), error, principal)
         except Exception:
             log.exception("Unexpected error while handling a Nacos request.")
-            self._refuse(
-                call,
-                type(request),
-                WaypostError("Internal server error. See this node's log for details."),
-                principal,
-            )
-        finally:
-            self._in_flight -= 1
+            internal_error = WaypostError("Internal server error. See this node's log for details.")
+            self._refuse(call, type(request), internal_error, principal)
 
     async def _perform(self, request: Message, principal: Principal | None) -> dict[str, object]:
         """Execute a request and return the fields of its response."""
@@ -410,18 +448,6 @@ class ConnectedClient(GrpcConnection):
                 changed.append(config.as_sent())
         return changed
 
-    async def _write_in_turn(
-        self, call: int, request: Message, principal: Principal | None
-    ) -> None:
-        """Handle a write that has reached the front of the queue."""
-        # Try the fast path first. Errors can be ignored here, because ``_respond_later`` below will
-        # hit the same error and report it to the client.
-        with contextlib.suppress(WaypostError):
-            if not self.is_closed and self._instances.offer(call, request, principal, self):
-                return
-        await self._instances.writes.wait_for_offers()
-        await self._respond_later(call, request, principal)
-
     # The node reports the results of the fast path. ``request_id`` is the id of the call.
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
@@ -430,12 +456,10 @@ class ConnectedClient(GrpcConnection):
         except WaypostError as error:
             self.failed(request_id, error)
         else:
-            self._in_flight -= 1
             self._instances.writes.offer_completed(request_id)
             self.respond(request_id, _REGISTERED)
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        self._in_flight -= 1
         principal = self._instances.writes.offer_completed(request_id)
         self._refuse(request_id, InstanceRequest, error, principal)
 

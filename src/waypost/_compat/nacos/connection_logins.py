@@ -26,25 +26,33 @@ _NO_LOGIN: Final = ("", 0, None)
 
 
 class ConnectionLogins:
-    """The principals that use one connection. The principal None is an anonymous client."""
+    """The principals that use one connection.
+
+    The node's connection tracker enforces limits through *entries* (``ClientInfo`` objects). The
+    connection has its own entry from the start, which holds the buffered bytes. A request has one
+    of three kinds of principal:
+
+    - None is an anonymous client, while authentication is not enforced. It uses the own entry.
+    - A principal without a token has the access that needs no login. It also uses the own entry.
+    - A principal with a token gets a further entry for its identity.
+    """
 
     __slots__ = (
-        "_by_identity",
         "_cached_login",
-        "_client_info",
+        "_identity_entries",
         "_is_shared",
         "_node",
+        "_own_entry",
         "_tracker",
         "principals",
     )
 
-    def __init__(self, clients: ConnectedClients, client_info: ClientInfo) -> None:
+    def __init__(self, clients: ConnectedClients, own_entry: ClientInfo) -> None:
         self._node = clients.node
         self._tracker = clients.registry.connection_tracker
-        self._client_info = client_info
-        """The connection's own entry in the tracker, which holds the buffered bytes."""
-        self._by_identity: dict[str, ClientInfo] = {}
-        """A further entry in the tracker for each identity that has sent a token, by name."""
+        self._own_entry = own_entry
+        self._identity_entries: dict[str, ClientInfo] = {}
+        """The entry of each identity that has sent a token, by name."""
         self._is_shared = False
         """Whether a request with another identity, or with none, has followed the first login."""
         self._cached_login: tuple[str, int, Principal | None] = _NO_LOGIN
@@ -71,22 +79,18 @@ class ConnectionLogins:
         principal = None
         try:
             token_hashes = [token_hash] if token else []
-            principal = self._admit(self._client_info.authenticate("", token_hashes), connection)
+            authenticated = self._own_entry.authenticate("", token_hashes)
+            principal = self._admit(authenticated, connection)
         finally:
-            # Decide whose limit the buffered bytes count toward, even if the token was rejected.
-            if self._by_identity:
-                is_anonymous = self.client_info_of(principal) is self._client_info
-                if len(self._by_identity) > 1 or is_anonymous:
-                    self._is_shared = True
-                self._client_info.hold_for(None if self._is_shared else principal)
+            self._attribute_buffered_bytes(principal)  # This is None if the token was rejected.
 
         self._cached_login = token, expiry_ms, principal
         return principal
 
-    def client_info_of(self, principal: Principal | None) -> ClientInfo:
+    def entry_of(self, principal: Principal | None) -> ClientInfo:
         """Return the tracker entry of a principal's identity, or else the connection's own."""
         name = principal.identity.name if principal else ""
-        return self._by_identity.get(name, self._client_info)
+        return self._identity_entries.get(name, self._own_entry)
 
     def clear_cache(self) -> None:
         """Make the next request verify its token again."""
@@ -94,8 +98,8 @@ class ConnectionLogins:
 
     def close(self) -> None:
         """Stop counting the connection toward any limit."""
-        for client_info in self._client_info, *self._by_identity.values():
-            client_info.leave()
+        for entry in self._own_entry, *self._identity_entries.values():
+            entry.leave()
 
     def _admit(self, principal: Principal | None, connection: Client) -> Principal | None:
         """Count the connection toward a principal, and return the stored one for its token."""
@@ -105,21 +109,34 @@ class ConnectionLogins:
             raise Overloaded("This connection has used too many tokens. Open a new connection.")
 
         if principal is None or not principal.has_token:
-            if not self._by_identity:
-                self._client_info.count_toward(principal)
-        elif principal.identity.name not in self._by_identity:
+            # After a login, the identities' entries already count this connection.
+            if not self._identity_entries:
+                self._own_entry.count_toward(principal)
+        elif principal.identity.name not in self._identity_entries:
             self._add_identity(principal)
 
         return self.principals.setdefault(key, principal)
 
+    def _attribute_buffered_bytes(self, principal: Principal | None) -> None:
+        """Decide whose memory limit the buffered bytes count toward, after a request."""
+        if not self._identity_entries:
+            return  # Nobody has logged in yet.
+
+        is_logged_in = principal is not None and principal.identity.name in self._identity_entries
+        if len(self._identity_entries) > 1 or not is_logged_in:
+            self._is_shared = True
+        # Bytes that are held for no principal count toward the client's address.
+        self._own_entry.hold_for(None if self._is_shared else principal)
+
     def _add_identity(self, principal: Principal) -> None:
         """Count the connection toward another identity, or raise ``Overloaded``."""
-        client_info = self._tracker.enter(NACOS, self._client_info.address)
-        client_info.principal = principal
+        identity_entry = self._tracker.enter(NACOS, self._own_entry.address)
+        identity_entry.principal = principal
         try:
-            client_info.count_toward(principal)
+            identity_entry.count_toward(principal)
         except Overloaded:
-            client_info.leave()
-            self._client_info.principal = None
+            identity_entry.leave()
+            # ``authenticate`` has stored the principal in the connection's own entry. Undo that.
+            self._own_entry.principal = None
             raise
-        self._by_identity[principal.identity.name] = client_info
+        self._identity_entries[principal.identity.name] = identity_entry

@@ -7,7 +7,7 @@ Draining instances are omitted, just as Nacos omits disabled instances.
 import msgspec
 from msgspec.structs import replace
 
-from waypost._compat.facts import default_weight_meta, equivalent_weight_meta
+from waypost._compat.listings import default_weight_meta, equivalent_weight_meta
 from waypost._compat.nacos.instances import DEFAULT_CLUSTER, host_of, is_dubbo
 from waypost._compat.nacos.names import NacosName
 from waypost._protocol.routing.offers import Candidate, Offer, candidate_of
@@ -37,16 +37,19 @@ def encode_host(name: NacosName, record: Record, offer: Offer) -> EncodedHost | 
         host = replace(host, healthy=True)  # Clients only call the hosts that are shown as healthy.
 
     metadata = host.metadata or {}
+    # Dubbo reads the metadata as its settings, so a Dubbo host keeps its weight and metadata.
     if offer.is_listed and not is_dubbo(metadata):
         if offer.weight is not None:
             # This weight makes clients follow the traffic split.
             added = equivalent_weight_meta(metadata, int(offer.weight), host.weight)
             host = replace(host, weight=float(offer.weight), metadata={**metadata, **added})
         elif offer.scaled_weight:
-            # The weight in the metadata must be an integer, and rounding would change the ratios.
+            # Some hosts have fractional weights, but the weight in the metadata must be an
+            # integer. Rounding would change the ratios, so all weights are scaled up.
             added = equivalent_weight_meta(metadata, offer.scaled_weight, host.weight)
             host = replace(host, metadata={**metadata, **added})
         elif offer.must_state_weight:
+            # Another host has a weight above 1, and Kratos would count a missing weight as 100.
             host = replace(host, metadata={**metadata, **default_weight_meta(metadata)})
 
     meta = record.instance.meta

@@ -62,11 +62,10 @@ class GrpcConnection(asyncio.Protocol, ABC):
 
     ``data_received`` only queues chunks in ``Stages``, which later calls ``parse``,
     ``handle_events``, ``serialize`` and ``write`` in that order. A complete message is normally
-    delivered to the subclass at once. It waits in ``_unread`` if it is incomplete, if other
+    delivered to the subclass at once. It waits in ``_undelivered`` if it is incomplete, if other
     messages are waiting, or if the client is slow.
 
-    Reading from the socket is paused in two cases: while the send buffer is full, and from the time
-    that several chunks are queued until all of them have been parsed.
+    ``_update_reading`` pauses and resumes reading from the socket.
     """
 
     def __init__(self, clock: Callable[[], int], stages: Stages) -> None:
@@ -80,10 +79,10 @@ class GrpcConnection(asyncio.Protocol, ABC):
         """The HTTP/2 stream id of the bidirectional stream, or 0 until the client opens it."""
         self._receiving_calls: set[int] = set()
         """The HTTP/2 stream ids of the calls that can still receive a message from the client."""
-        self._unread: dict[int, bytearray] = {}
+        self._undelivered: dict[int, bytearray] = {}
         """The buffered bytes of incomplete or deferred messages, by call id."""
         self._is_send_buffer_full = False
-        """True while the transport's send buffer is full. Reading is paused for that time."""
+        """True while the transport's send buffer is full."""
         self._queued_chunks = 0
         """The number of chunks that are queued in ``Stages``."""
         self._account = ""
@@ -91,8 +90,8 @@ class GrpcConnection(asyncio.Protocol, ABC):
 
         It changes only while no chunk is queued, so that the chunks stay in order.
         """
-        self._waits_for_parsing = False
-        """True if reading is paused until the queued chunks have been parsed."""
+        self._has_parsing_backlog = False
+        """True from the time that several chunks are queued until all of them have been parsed."""
         self._large_call_sizes: dict[int, int] = {}
         """The sizes of the large messages whose calls have no response yet, by call id."""
         self.client_info: ClientInfo
@@ -106,20 +105,24 @@ class GrpcConnection(asyncio.Protocol, ABC):
         """Handle a message from the bidirectional stream."""
 
     @abstractmethod
-    def hold_unread(self, size: int) -> None:
-        """Record that ``size`` bytes of requests are buffered for this connection.
+    def hold_undelivered(self, size: int) -> None:
+        """Record that ``_undelivered`` now holds ``size`` bytes of requests.
 
         Raise an error if ``size`` exceeds the limit.
         """
 
     # Sending
 
-    def is_slow(self) -> bool:
-        """Return True if the client is reading too slowly to be sent more data."""
+    def is_slow_after_flush(self) -> bool:
+        """Return True if the client is reading too slowly to be sent more data.
+
+        If much data is queued, first flush it to the socket, because it may only be waiting for
+        ``Stages`` and not for the client.
+        """
         if self.is_closed:
             return True
         if not self._is_send_buffer_full and self._http2.queued_body_size() > UNSENT_BYTES_MAX:
-            self.write(self.serialize())  # The data may only be waiting for the sending stage.
+            self.write(self.serialize())
             if self._http2.queued_body_size() > UNSENT_BYTES_MAX:
                 return True
         return self._is_send_buffer_full
@@ -128,6 +131,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
         """Send the response to a unary call."""
         http2 = self._http2
         if self._large_call_sizes:
+            # A large request stops counting toward the client's memory limit when it is answered.
             size = self._large_call_sizes.pop(call, 0)
             if size:
                 self.client_info.hold_more(UNFINISHED, -size)
@@ -194,34 +198,47 @@ class GrpcConnection(asyncio.Protocol, ABC):
 
     def pause_writing(self) -> None:
         self._is_send_buffer_full = True
-        self._transport.pause_reading()
+        self._update_reading()
 
     def resume_writing(self) -> None:
         self._is_send_buffer_full = False
-        self._transport.resume_reading()
+        self._update_reading()
         self._stages.send(self)
-        self.data_received(b"")  # Deliver the messages that were buffered in the meantime.
+        self._schedule_delivery()
+
+    def _update_reading(self) -> None:
+        """Read from the socket only while neither the output nor the input is backed up."""
+        if self._transport.is_closing():
+            return
+        if self._is_send_buffer_full or self._has_parsing_backlog:
+            self._transport.pause_reading()
+        else:
+            self._transport.resume_reading()
+
+    def _schedule_delivery(self) -> None:
+        """Make ``Stages`` deliver buffered messages soon, even if the client sends nothing more."""
+        self.data_received(b"")  # Every chunk leads to ``handle_events``, even an empty one.
 
     def data_received(self, data: bytes) -> None:
         self.last_contact_ns = self._clock()
         if not self._queued_chunks:
             self._account = self.client_info.account
-        # Queue at least one chunk. An empty one makes ``handle_events`` deliver buffered messages.
-        for start in range(0, len(data) or 1, CHUNK_BYTES):
+
+        chunks = [data] if len(data) <= CHUNK_BYTES else _split_into_chunks(data)
+        for chunk in chunks:
             self._queued_chunks += 1
-            self._stages.receive(self, self._account, data[start : start + CHUNK_BYTES])
+            self._stages.receive(self, self._account, chunk)
 
         if self._queued_chunks > 1 and not self.is_closed:
-            self._waits_for_parsing = True
-            self._transport.pause_reading()
+            self._has_parsing_backlog = True
+            self._update_reading()
 
     def parse(self, data: bytes) -> None:
         self._queued_chunks -= 1
         try:
-            if self._waits_for_parsing and not self._queued_chunks:
-                self._waits_for_parsing = False
-                if not (self._is_send_buffer_full or self._transport.is_closing()):
-                    self._transport.resume_reading()
+            if self._has_parsing_backlog and not self._queued_chunks:
+                self._has_parsing_backlog = False
+                self._update_reading()
             self._http2.receive_data(data)
             if self._http2.want_write:
                 self._stages.send(self)
@@ -231,8 +248,8 @@ class GrpcConnection(asyncio.Protocol, ABC):
     def handle_events(self) -> None:
         try:
             self._dispatch_events()
-            if self._unread and not self.is_closed:
-                self._deliver_unread()
+            if self._undelivered and not self.is_closed:
+                self._deliver_buffered()
         except Exception as error:  # noqa: BLE001 - the other connections must go on
             self.fail(error)
 
@@ -276,38 +293,40 @@ class GrpcConnection(asyncio.Protocol, ABC):
             return
         # Usually the data is exactly one uncompressed message, which needs no buffering.
         is_one_message = int.from_bytes(data[:_PREFIX_BYTES]) == len(data) - _PREFIX_BYTES
-        if is_one_message and not self._unread and not self.is_slow():
+        if is_one_message and not self._undelivered and not self.is_slow_after_flush():
             self._deliver(call, data[_PREFIX_BYTES:])
         else:
-            self._unread.setdefault(call, bytearray()).extend(data)
+            self._undelivered.setdefault(call, bytearray()).extend(data)
 
-    def _deliver_unread(self) -> None:
+    def _deliver_buffered(self) -> None:
         """Deliver some buffered messages, and schedule another round if more may remain."""
         # Each chunk triggers one round. Deliver more than a chunk holds, so that a backlog shrinks.
         budget_bytes = 2 * CHUNK_BYTES
-        for call, unread in list(self._unread.items()):
-            while (
-                budget_bytes > 0 and unread and call in self._receiving_calls and not self.is_slow()
-            ):
-                is_compressed = unread[0]
+        for call, buffer in list(self._undelivered.items()):
+            while budget_bytes > 0 and buffer and call in self._receiving_calls:
+                if self.is_slow_after_flush():
+                    break
+
+                is_compressed = buffer[0]
                 if is_compressed:
                     raise ProtocolViolation(
                         "Compressed messages are not supported. Turn off compression in the client."
                     )
 
-                end = _PREFIX_BYTES + int.from_bytes(unread[:_PREFIX_BYTES])
-                if len(unread) < end:
-                    break
-                self._deliver(call, bytes(unread[_PREFIX_BYTES:end]))
-                del unread[:end]
+                end = _PREFIX_BYTES + int.from_bytes(buffer[:_PREFIX_BYTES])
+                if len(buffer) < end:
+                    break  # The message is incomplete.
+                self._deliver(call, bytes(buffer[_PREFIX_BYTES:end]))
+                del buffer[:end]
                 budget_bytes -= end
 
-            if not unread or call not in self._receiving_calls:
-                del self._unread[call]
+            if not buffer or call not in self._receiving_calls:
+                del self._undelivered[call]
 
-        self.hold_unread(sum(map(len, self._unread.values())))
-        if budget_bytes <= 0 and self._unread and not self._queued_chunks:
-            self.data_received(b"")  # Schedule the next round.
+        self.hold_undelivered(sum(map(len, self._undelivered.values())))
+        needs_another_round = budget_bytes <= 0 and self._undelivered
+        if needs_another_round and not self._queued_chunks:
+            self._schedule_delivery()
 
     def _deliver(self, call: int, message: bytes) -> None:
         if self.is_closed:
@@ -320,3 +339,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
                 self.client_info.hold_more(UNFINISHED, len(message))
                 self._large_call_sizes[call] = len(message)
             self.call_received(call, message)
+
+
+def _split_into_chunks(data: bytes) -> list[bytes]:
+    return [data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES)]

@@ -66,8 +66,11 @@ class HostFinder:
         if owner is not None:
             return name.plain if owner == name else name.hashed
 
+        # The plain name is free. If this Nacos name already has hosts under its hashed name, keep
+        # the new ones with them.
         records = self._node.catalog.records(name.hashed)
-        return name.hashed if any(name.includes(record.instance) for record in records) else ""
+        uses_hashed_name = any(name.includes(record.instance) for record in records)
+        return name.hashed if uses_hashed_name else ""
 
     def find(self, name: NacosName, host: Host) -> Record | None:
         """Return a host's record in this node's catalog, which may lack the latest writes."""
@@ -125,7 +128,7 @@ class HostFinder:
         Raise ``Denied`` if the principal may not change the service.
         """
         await self._node.barrier()
-        require(Deregister(self.service_of(name) or name.plain, ""))
+        require(Deregister(self.service_of(name) or name.plain, ""))  # A permission check.
 
         if hosts:
             records = [self.find(name, host) async for host in cooperatively(hosts)]
@@ -158,7 +161,7 @@ class HostFinder:
             service = record.instance.service
         else:
             service = self.service_of(name) or name.plain
-        require(Deregister(service, id_of(name, host)))
+        require(Deregister(service, id_of(name, host)))  # This only checks the permission.
         return record
 
     def holds_others(self, name: NacosName, host: Host, session_id: SessionId) -> bool:
@@ -174,7 +177,8 @@ class HostFinder:
         for service, instance_id in zip(session.held[::2], session.held[1::2], strict=True):
             if service in services and instance_id != own_id and service in by_name:
                 row = by_name[service].rows.get(instance_id, b"")
-                # The encoded row contains the id of the session that holds the instance.
+                # ``held`` may still list an instance that was removed or taken over. The encoded
+                # row contains the id of the session that holds the instance now.
                 if session_id.encode() in row:
                     return True
         return False

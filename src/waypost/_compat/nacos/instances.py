@@ -6,6 +6,9 @@ host is critical.
 Some details of a host have no field in an instance, such as the brackets around an IPv6 address or
 a port of 0. ``instance_of`` records them under reserved metadata keys, from which ``host_of``
 restores them.
+
+The *facts* of an instance are well-known fields such as its version and zone, which Nacos clients
+keep in the metadata (see ``_compat.facts``).
 """
 
 import re
@@ -16,7 +19,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._compat.facts import additions, facts_of, own_weights, with_facts
+from waypost._compat.facts import additions, facts_of, with_facts
+from waypost._compat.listings import weights_to_restore
 from waypost._compat.nacos.names import (
     BRACKETS_KEY,
     NAME_KEYS,
@@ -85,8 +89,8 @@ class Host(msgspec.Struct, frozen=True, rename="camel", gc=False):
         A list may show another weight than the registered one, to apply a traffic split. If the
         client has copied this host from such a list, the result is the registered weight.
         """
-        replaced = own_weights(self.weight, self.metadata or {})
-        weight = replaced[0] if replaced else self.weight
+        registered = weights_to_restore(self.weight, self.metadata or {})
+        weight = registered[0] if registered else self.weight
         return min(weight, float(WEIGHT_MAX))
 
 

@@ -76,8 +76,8 @@ def _keys(node: Node) -> list[bytes]:
     """Return the keys that can verify a login token. The first key also signs new tokens.
 
     Most clients do not log in again when their token is rejected, so tokens must survive a rotation
-    of the cluster secret. The list therefore includes the key derived from the previous secret. A
-    node without a secret uses a random key.
+    of the cluster secret. The list therefore includes the key derived from the previous secret.
+    On a node without a secret, ``operator_keys`` supplies a random key.
 
     Signing with only the token hash would be unsafe, because backups contain that hash.
     """

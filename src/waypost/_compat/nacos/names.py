@@ -1,9 +1,19 @@
 """Map Nacos service names to Waypost service names.
 
-Nacos identifies a service by a case-sensitive namespace, group and name. A DNS-compatible name in
-the default group has a *plain* form, such as ``orders``, or ``dev/orders`` in a namespace. Every
-name also has a *hashed* form, such as ``providers-hello-3f9a2c71``. The hashed form is used if
-there is no plain form or if another Nacos name already uses it.
+Nacos identifies a service by a case-sensitive namespace, group and name. Such a name has up to
+three forms as a Waypost service name, which is lowercase::
+
+    Namespace  Group          Name     Literal     Plain       Hashed
+    public     DEFAULT_GROUP  Orders   orders      orders      orders-HASH
+    dev        DEFAULT_GROUP  orders   dev/orders  dev/orders  dev/orders-HASH
+    public     DEFAULT_GROUP  api:pay  api:pay     (none)      api-pay-HASH
+    public     BILLING        orders   (none)      (none)      orders-HASH
+
+- The *literal* form exists in the default group. Lookups search it and the hashed form.
+- The *plain* form is the literal form, if that is DNS-compatible. Nacos clients register there.
+- The *hashed* form always exists. Nacos clients register there if the name has no plain form, or if
+  another Nacos name already uses it. In the latter case, the instance records the plain form in its
+  metadata as an *alias*.
 
 Each instance stores its Nacos name in its metadata, so no mapping table is needed.
 """
@@ -68,13 +78,10 @@ class NacosName(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     digest: str
     """The hash of the namespace, the group and the name, with which ``hashed`` ends."""
     plain: ServiceName
-    """The Waypost service name without a hash suffix.
-
-    The value is "" if the Nacos name is not DNS-compatible or is not in the default group.
-    """
+    """The plain form, or "" if the name has none."""
     hashed: ServiceName
     services: tuple[ServiceName, ...]
-    """The Waypost services to search for instances of this Nacos service.
+    """The Waypost services to search: the literal form, if any, and the hashed form.
 
     These services may also contain instances that were registered through other APIs.
     """
@@ -101,8 +108,9 @@ class NacosName(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
         """
         meta = instance.meta
         if self.plain and self.plain not in (instance.service, meta.get(NACOS_ALIAS_KEY)):
-            # Do not trust the Nacos name in the metadata alone. Otherwise, a client that may only
-            # register "orders-*" could add instances to "orders".
+            # Any client can write a Nacos name into its metadata, so one that may only register
+            # "orders-*" could add instances to "orders". The service and the alias can be trusted,
+            # because the catalog requires a grant for both.
             return False
         return NACOS_NAME_KEY not in meta or name_of(instance) == self
 
@@ -118,32 +126,48 @@ def read_name(namespace: str | None, group: str | None, name: str | None) -> Nac
     name = read_part("serviceName", name, 512)
 
     digest = _digest(f"{namespace}\n{group}\n{name}")
-    prefix = "" if namespace == PUBLIC else f"{namespace.lower()}/"
-    hashed = f"{waypost_namespace(namespace)}/{_stem(name)}-{digest}".removeprefix("/")
+    hashed = f"{_stem(name)}-{digest}"
+    hashed_namespace = waypost_namespace(namespace)
+    if hashed_namespace:
+        hashed = f"{hashed_namespace}/{hashed}"
     if group != DEFAULT_GROUP:
         return NacosName(
             namespace, group, name, digest, plain="", hashed=hashed, services=(hashed,)
         )
 
-    # Another API may have registered the literal name, even if it is not DNS-compatible.
+    # Another API may have registered the literal form, even if it is not DNS-compatible. Unlike the
+    # hashed form, it therefore keeps a namespace that is not a DNS label.
+    prefix = "" if namespace == PUBLIC else f"{namespace.lower()}/"
     literal = validate_service(prefix + name)
     plain = literal if _LABEL.fullmatch(namespace) and _DNS_NAME.fullmatch(name) else ""
     return NacosName(namespace, group, name, digest, plain, hashed, services=(literal, hashed))
 
 
 def waypost_namespace(namespace: str) -> str:
-    """Return the namespace that has the services and configurations of a Nacos namespace."""
+    """Return the Waypost namespace for a Nacos namespace.
+
+    The result is "" for ``public``, and has a hash suffix if the name is not a DNS label.
+    """
     if not _LABEL.fullmatch(namespace):
         return f"{_stem(namespace)}-{_digest(namespace)}"
     return "" if namespace == PUBLIC else namespace.lower()
 
 
 def config_key(tenant: str, group: str, data_id: str) -> str:
-    """Return the full key of a configuration, or the prefix of a group if ``data_id`` is empty."""
+    """Return the full key of a configuration, or the prefix of a group if ``data_id`` is empty.
+
+    ``tenant`` is the Nacos namespace. A full key starts with the Waypost namespace::
+
+        public  ->  /nacos/public/GROUP/DATA-ID
+        dev     ->  dev/nacos/public/GROUP/DATA-ID
+        Dev     ->  dev/nacos/Dev/GROUP/DATA-ID
+
+    The usual keys start with ``nacos/public/`` within every namespace, so one grant pattern fits
+    them all. A tenant that is spelled differently from its namespace gets keys of its own.
+    """
     namespace = waypost_namespace(tenant)
-    # ``tenant`` is Nacos's word for a namespace. If it equals the Waypost namespace, the key has
-    # ``PUBLIC`` in its place, so that the same grants work in every environment.
-    parts = "nacos", PUBLIC if tenant == namespace else tenant, group, data_id
+    tenant_segment = PUBLIC if tenant == namespace else tenant
+    parts = "nacos", tenant_segment, group, data_id
     escaped = [part.replace("%", "%25").replace("/", "%2F") for part in parts]
     return full_key("/".join(escaped), namespace)
 
@@ -168,15 +192,22 @@ def name_of(instance: Instance) -> NacosName | None:
                 meta.get(NAMESPACE_KEY), meta.get(GROUP_KEY), meta[NACOS_NAME_KEY]
             )
         else:
-            namespace, _, name = instance.shown_service.partition("/")
-            if not name or namespace == PUBLIC or not _LABEL.fullmatch(namespace):
-                namespace = PUBLIC
-                name = instance.shown_service
-            nacos_name = read_name(namespace, DEFAULT_GROUP, name)
+            # The instance is from another API. Nacos names are case-sensitive, so use the spelling
+            # with which it was registered.
+            nacos_name = _name_of_service(instance.shown_service)
     except Invalid:
         return None
 
     return nacos_name if instance.service in nacos_name.services else None
+
+
+def _name_of_service(service: str) -> NacosName:
+    """Return the Nacos name whose literal form is a Waypost service name, or raise ``Invalid``."""
+    namespace, _, name = service.partition("/")
+    has_namespace = name and namespace != PUBLIC and _LABEL.fullmatch(namespace)
+    if has_namespace:
+        return read_name(namespace, DEFAULT_GROUP, name)
+    return read_name(PUBLIC, DEFAULT_GROUP, service)  # Any slash is a part of the Nacos name.
 
 
 def read_part(field: str, text: str | None, chars_max: int) -> str:

@@ -158,7 +158,8 @@ async def read_parameters(request: Request, *, is_authenticated: bool = True) ->
     may_be_large = "/cs/" in request.path  # These are the configuration routes.
     length = request.headers.get("content-length", "")[:12]  # Limit the parsing cost.
     is_small = length.isdecimal() and int(length) <= FORM_BYTES_MAX
-    if is_authenticated or is_small or not may_be_large:
+    must_skip_form = may_be_large and not is_small and not is_authenticated
+    if not must_skip_form:
         limit = BODY_BYTES_MAX if may_be_large else FORM_BYTES_MAX
         form = await read_body(request, limit)
         pairs += await _form_pairs(form)

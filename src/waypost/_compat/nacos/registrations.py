@@ -6,13 +6,14 @@ Nacos calls an instance a *host*. There are three kinds:
 - An ephemeral host that was registered over HTTP has a lease, which heartbeats renew.
 - A persistent host remains until it is deregistered. The registry probes its port, as Nacos does.
 
-A host that registers again keeps its incarnation, the number that distinguishes one run of an
-instance from the next. After a failover, a client can therefore take over its records without
-disturbing consumers and without undoing an operator's drain.
+Each Nacos name has a *hashed* Waypost service name, such as ``orders-3f9a2c71``. Most also have a
+*plain* one, such as ``orders``. Otherwise, ``name.plain`` is "". Several Nacos names can have the
+same plain name. The first to register there *owns* it, and the others use their hashed names.
+``HostFinder.service_of`` makes that choice, and returns "" while there is no owner yet.
 
-A Nacos name maps to two Waypost services, ``name.plain`` and ``name.hashed``. Several Nacos names
-can have the same plain name. The first to register there *owns* it, and the others use their hashed
-names. ``HostFinder.service_of`` makes that choice, and returns "" while there is no owner yet.
+A host that a client registers as disabled is *draining*, with the cause "nacos_disabled". The
+catalog does not end a drain when the same instance registers again, so enabling such a host takes
+an additional ``SetHealth`` command.
 """
 
 import contextlib
@@ -36,6 +37,7 @@ from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import Command, Deregister, Register, SetHealth
 from waypost._server.catalog.leases import has_silent_session
 from waypost._server.catalog.rows import pack
+from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import require
@@ -51,8 +53,10 @@ BATCH_MAX: Final = 2_000
 
 The whole batch must fit in a single write to the log.
 """
+_NO_LEASE: Final = 0
+"""The ``ttl_ms`` of an instance that never expires."""
 _PACKED_DISABLED: Final = pack("nacos_disabled")
-"""A cause as it appears in an encoded row. Searching for it is faster than decoding the row."""
+"""The bytes that the encoded record of a disabled host contains."""
 
 
 class Registrations:
@@ -71,17 +75,17 @@ class Registrations:
 
         Return an empty list if the registration may need more than one write.
         """
+        # The shortcut below covers the two most frequent cases, for which one ``Register`` command
+        # is enough. It searches the host's encoded record (row), because decoding is slower.
         usual_service = self._node.catalog.services.by_name.get(name.plain or name.hashed)
-        # Usually the instance is either new or already belongs to this session. Both cases can be
-        # detected without decoding the stored row, which is faster.
         if usual_service is not None:
             instance = instance_of(name, host, usual_service.name)
             row = usual_service.rows.get(instance.id)
-            if row is None:
-                is_simple = self._finder.service_of(name) == usual_service.name
-            else:
-                is_simple = session.encode() in row and _PACKED_DISABLED not in row
-            if is_simple:
+            is_new_host = row is None and self._finder.service_of(name) == usual_service.name
+            is_own_enabled_host = (
+                row is not None and session.encode() in row and _PACKED_DISABLED not in row
+            )
+            if is_new_host or is_own_enabled_host:
                 return [Register(instance, session, *health_of(host))]
 
         before = self._finder.find(name, host)
@@ -109,7 +113,11 @@ class Registrations:
             await self._put(name, host, name.hashed, session, sender)
 
     async def register_address(self, name: NacosName, host: Host, sender: str) -> None:
-        """Register a host without a connection, replacing its address in any other cluster."""
+        """Register a host that has no connection, and remove duplicates of its address.
+
+        Nacos groups the hosts of a service into named *clusters*, and a host's id includes its
+        cluster. A host that changes its cluster would therefore leave its old record behind.
+        """
         # The client may have sent its previous write to another node.
         await self._node.barrier()
         is_new = self._finder.find(name, host) is None
@@ -145,6 +153,8 @@ class Registrations:
                 field="instances",
             )
 
+        # Convert the hosts to validate all of them before the first write. Their ids are the same
+        # in either service.
         new_ids = {instance_of(name, host, name.hashed).id async for host in cooperatively(hosts)}
         # If no Nacos name owns the plain name yet, register one host first. That decides the
         # service for the whole batch.
@@ -159,26 +169,15 @@ class Registrations:
                 name, host, service, self._finder.find(name, host), session
             )
 
-        registered: list[Instance] = []
-        open_session = catalog.sessions.find(session)
-        if open_session is not None:
-            registered = [record.instance for record in catalog.held(open_session)]
+        previous = _instances_in_session(catalog, session)
         if not hosts:
             # Clients deregister a batch by sending an empty one. The hosts may still belong to
-            # this client's earlier connection, so also remove those at the client's address whose
-            # session has gone silent.
-            registered += [
-                record.instance
-                async for record in cooperatively(catalog.records(service))
-                if has_silent_session(record) and record.instance.host == sender
-            ]
+            # this client's earlier connection, whose session has gone silent.
+            previous += await _silent_instances_at(catalog, service, sender)
+        for instance in previous:
+            if instance.id not in new_ids and name_of(instance) == name:
+                commands.append(Deregister(instance.service, instance.id))
 
-        replaced = [
-            instance
-            for instance in registered
-            if instance.id not in new_ids and name_of(instance) == name
-        ]
-        commands += [Deregister(instance.service, instance.id) for instance in replaced]
         if commands:
             await self._write(commands)
 
@@ -230,7 +229,7 @@ class Registrations:
         commands: list[Command] = []
         if instance != current:
             commands.append(Register(instance, before.session, health, why, before.cause))
-        if host.enabled and before.cause == "nacos_disabled":
+        if _is_enabled_again(before, host):
             commands.append(SetHealth(current.service, current.id, "passing"))
         elif not host.enabled and health != "draining":
             health, why, cause = health_of(host)
@@ -242,48 +241,47 @@ class Registrations:
     async def _put(
         self, name: NacosName, host: Host, service: ServiceName, session: SessionId, sender: str
     ) -> None:
-        """Write a host to ``service``: in a session, with a lease, or with a TCP check."""
+        """Write a host to ``service``, in the way that its kind requires."""
         before = self._finder.find(name, host)
-        registry = self._registry
         if session:
             await self._write(_register_commands(name, host, service, before, session))
-            return
-
-        if before is not None and host.ephemeral and registry.is_connected(*key_of(before)):
-            # The instance was registered over a gRPC connection that is still open. Leave the
-            # instance in that connection's session. A lease would expire, because the gRPC client
-            # does not send heartbeats.
+        elif before is not None and host.ephemeral and self._registry.is_connected(*key_of(before)):
+            # An HTTP request changes a host whose gRPC connection is still open. Leave the host in
+            # that connection's session. A lease would expire, because the gRPC client does not
+            # send heartbeats.
             await self._update_connected(name, before, host)
-            return
+        else:
+            await self._put_without_session(name, host, service, before, sender)
 
-        checks: tuple[Check, ...] | None = None
-        _, suspect_ms, ttl_ms = timeouts_ms(host.metadata)
-        suspect_ms = _within_lease_limits(suspect_ms)
-        ttl_ms = _within_lease_limits(ttl_ms)
+    async def _put_without_session(
+        self, name: NacosName, host: Host, service: ServiceName, before: Record | None, sender: str
+    ) -> None:
+        """Register an ephemeral host with a lease, or a persistent host with a TCP check."""
+        _, suspect_ms, removal_ms = timeouts_ms(host.metadata)
         if host.ephemeral:
             _refuse_if_persistent(before)
+            ttl_ms = _within_lease_limits(removal_ms)
+            checks = None
+            health, why, cause = health_of(host)
         else:
-            # Ignore the health that the client reported. A TCP check determines the health of a
-            # persistent host.
-            host = replace(host, healthy=True)
-            ttl_ms = 0
+            ttl_ms = _NO_LEASE
             checks = self._checks.checks_from(sender, [_check_of(name, host)])
+            # Ignore the health that the client reported, because the check determines it.
+            health, why, cause = health_of(replace(host, healthy=True))
 
         instance = instance_of(name, host, service)
-        health, why, cause = health_of(host)
-        await registry.register(
+        await self._registry.register(
             instance,
             ttl_ms=ttl_ms,
-            suspect_ms=suspect_ms,
+            suspect_ms=_within_lease_limits(suspect_ms),
             health=health,
             why=why,
             cause=cause,
             checks=checks,
             sender=sender,
         )
-
-        if before is not None and before.cause == "nacos_disabled" and host.enabled:
-            await registry.set_health(service, instance.id, health, why, cause=cause)
+        if _is_enabled_again(before, host):
+            await self._registry.set_health(service, instance.id, health, why, cause=cause)
 
     async def _write(self, commands: list[Command]) -> None:
         done = await self._registry.write(commands)
@@ -302,12 +300,38 @@ def _register_commands(
 
     _refuse_if_persistent(before)
     if before.session != session:
+        # The client has probably reconnected. The catalog would take a new session for a restart,
+        # which disturbs consumers and undoes an operator's drain. Prevent that by stating the old
+        # incarnation (the number of this run), which the catalog keeps by itself within a session.
         instance = replace(instance, incarnation=before.instance.incarnation)
 
     commands: list[Command] = [Register(instance, session, health, why, cause)]
-    if before.cause == "nacos_disabled" and host.enabled:
+    if _is_enabled_again(before, host):
         commands.append(SetHealth(service, instance.id, health, why, cause=cause))
     return commands
+
+
+def _is_enabled_again(before: Record | None, host: Host) -> bool:
+    """Return True if a client enables a host that was disabled, which requires ``SetHealth``."""
+    return before is not None and before.cause == "nacos_disabled" and host.enabled
+
+
+def _instances_in_session(catalog: Catalog, session_id: SessionId) -> list[Instance]:
+    session = catalog.sessions.find(session_id)
+    if session is None:
+        return []
+    return [record.instance for record in catalog.held(session)]
+
+
+async def _silent_instances_at(
+    catalog: Catalog, service: ServiceName, address: str
+) -> list[Instance]:
+    """Return a service's instances at an address whose sessions have gone silent."""
+    return [
+        record.instance
+        async for record in cooperatively(catalog.records(service))
+        if has_silent_session(record) and record.instance.host == address
+    ]
 
 
 def _within_lease_limits(timeout_ms: int) -> int:

@@ -274,7 +274,7 @@ class Subscriber:
         subscription.push_id = push_id
         subscription.pushed_ns = self.pusher.clock()
         self._unacknowledged[push_id] = subscription
-        if self._connection.is_slow():
+        if self._connection.is_slow_after_flush():
             # Do not send yet. Backdate the push, so that the next ``repeat_pushes`` retries it.
             subscription.pushed_ns -= REPEAT_NS
         else:
@@ -289,7 +289,10 @@ class Subscriber:
     def repeat_pushes(self, now_ns: int) -> None:
         """Schedule a new push for each one that has gone unacknowledged for ``REPEAT_NS``."""
         for push_id, subscription in list(self._unacknowledged.items()):
-            if now_ns - subscription.pushed_ns >= REPEAT_NS and not self._connection.is_slow():
+            if (
+                now_ns - subscription.pushed_ns >= REPEAT_NS
+                and not self._connection.is_slow_after_flush()
+            ):
                 del self._unacknowledged[push_id]
                 subscription.push_id = ""  # Otherwise ``_push`` would skip an unchanged list.
                 subscription.changed()

@@ -25,7 +25,7 @@ from waypost._compat.eureka.bodies import (
 from waypost._compat.eureka.instances import info_of_record as shown
 from waypost._compat.eureka.instances import instance_of, ttl_ms_of
 from waypost._compat.eureka.names import app_of, id_of, instance_id_of, service_of
-from waypost._compat.eureka.statuses import health_of, overridden, override_of, status_of
+from waypost._compat.eureka.statuses import health_of, health_with_override, override_of, status_of
 from waypost._compat.eureka.xml import decode_name, element, encode_name, parse
 from waypost.errors import Invalid
 from waypost.model import (
@@ -251,7 +251,7 @@ def test_arbitrary_fields_are_parsed_or_rejected(fields: dict[str, Any]) -> None
     ],
 )
 def test_override_applies_unless_down_or_starting(own: Any, override: Any, status: str) -> None:
-    health, why, cause = overridden(own, override)
+    health, why, cause = health_with_override(own, override)
     record = Record(Instance("a", "a", "h", 1), health, 0, why, False, "", 1, cause=cause)
 
     assert status_of(record, is_resolvable=True) == status

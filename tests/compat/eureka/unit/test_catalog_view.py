@@ -10,8 +10,8 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from waypost._compat.eureka.application_view import WINDOW_MS
-from waypost._compat.eureka.catalog_view import CatalogView
 from waypost._compat.eureka.encoding import Form
+from waypost._compat.eureka.view_selector import NO_REGIONS, ViewSelector
 from waypost._protocol.native.commands import Attach, Register, Suspect
 from waypost.model import HEALTHS, Instance
 
@@ -57,13 +57,13 @@ async def suspect(server: LocalServer, service: str, instance_id: str) -> None:
 @pytest.mark.parametrize("seed", range(3))
 async def test_cached_list_equals_a_fresh_list(server: LocalServer, seed: int) -> None:
     rng = random.Random(seed)
-    cached = CatalogView(server.registry.unfiltered)
+    cached = ViewSelector(server.registry.unfiltered).view(NO_REGIONS, "")
     for _ in range(60):
         for _ in range(rng.randrange(1, 4)):
             await change(server, rng)
         form = rng.choice(FORMS)
         for listing in ("all", "delta"):
-            new = CatalogView(server.registry.unfiltered)
+            new = ViewSelector(server.registry.unfiltered).view(NO_REGIONS, "")
             assert await cached.encoded(listing, form, gzip=False) == await new.encoded(
                 listing, form, gzip=False
             )
@@ -74,7 +74,7 @@ async def test_list_built_during_changes_matches_its_hash_code(
 ) -> None:
     for number in range(300):
         await server.register(f"s{number % 3}", f"i{number}")
-    view = CatalogView(server.registry.unfiltered)
+    view = ViewSelector(server.registry.unfiltered).view(NO_REGIONS, "")
 
     async def change_all() -> None:
         for number in range(0, 300, 7):
@@ -93,7 +93,7 @@ async def test_list_built_during_changes_matches_its_hash_code(
 @pytest.mark.parametrize("seed", range(3))
 async def test_applying_deltas_yields_the_full_list(server: LocalServer, seed: int) -> None:
     rng = random.Random(seed)
-    view = CatalogView(server.registry.unfiltered)
+    view = ViewSelector(server.registry.unfiltered).view(NO_REGIONS, "")
     for _ in range(20):
         await change(server, rng)
     replica = by_id(json.loads(b"".join(await view.encoded("all", "json", gzip=False))))

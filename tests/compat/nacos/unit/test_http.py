@@ -7,7 +7,7 @@ import pytest
 
 from tests.compat.nacos.unit.harness import NacosHarness
 from tests.support.waiting import wait_until
-from waypost._compat.facts import without_additions
+from waypost._compat.listings import without_additions
 from waypost._server.runtime.chunking import CHUNK_BYTES
 
 WEB = {"serviceName": "web", "ip": "127.0.0.1", "port": 80}

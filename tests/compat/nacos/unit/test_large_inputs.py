@@ -27,9 +27,9 @@ async def test_nacos_backlog_is_handled_in_steps(
     ack, count = framed(payload("ErrorResponse", {"requestId": "x" * 1_000})), 200
     await peer.request("HealthCheckRequest")
     held: list[int] = []
-    monkeypatch.setattr(ConnectedClient, "hold_unread", lambda _, size: held.append(size))
+    monkeypatch.setattr(ConnectedClient, "hold_undelivered", lambda _, size: held.append(size))
     with monkeypatch.context() as slow:
-        slow.setattr(ConnectedClient, "is_slow", lambda _: True)
+        slow.setattr(ConnectedClient, "is_slow_after_flush", lambda _: True)
         peer.send(peer.stream, ack * count)
         await wait_until(
             lambda: held[-1:] == [len(ack) * count], "the server has buffered all messages"

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from tests.compat.nacos.unit.harness import NacosHarness
-from waypost._compat.facts import without_additions
+from waypost._compat.listings import without_additions
 
 LIST = "GET /v1/ns/instance/list"
 OWN = {1: 7, 2: 0.5, 3: 1.5, 4: 5}
