@@ -280,10 +280,17 @@ class BatchedConnection(Connection):
             self.loop.call_soon(connections.run_batch)
         connections.with_input.append(self)
 
-    def write_last(self, data: bytes, *, must_batch: bool = False) -> None:
+    def write_in_batch(self) -> None:
+        """Call ``write`` after the other events of this iteration of the event loop."""
+        connections = self.open_connections
+        if not (connections.with_input or connections.with_output):  # No batch is scheduled yet.
+            self.loop.call_soon(connections.run_batch)
+        connections.with_output.append(self)
+
+    def write_last(self, data: bytes) -> None:
         """Write the end of a message, now or in the next batch."""
         connections = self.open_connections
-        if connections.requests < 2 and not must_batch:  # The request is alone.
+        if connections.requests < 2:  # The request is alone.
             self.write(data)
             return
 

@@ -8,6 +8,9 @@ Linux. Other systems have only the keepalive probes and their own limit on retra
 A *patient* connection tolerates a long silence. Its counters are not read, and only the kernel ends
 it, with the patient values in ``_OPTIONS``.
 
+``is_unacknowledged`` is a faster but less certain test. The proxy applies it only to the instances
+with which the registry has lost contact too.
+
 Source: tcp(7), and ``struct tcp_info`` in Linux's ``include/uapi/linux/tcp.h``.
 """
 
@@ -36,7 +39,7 @@ _TCP_INFO: Final = struct.Struct(
 )
 """The fields of ``struct tcp_info`` that this module reads. An "x" skips a byte."""
 UNACKNOWLEDGED_S: Final = 5
-"""The silence that shows a dead machine, if the registry has lost contact with it too."""
+"""The silence after which ``is_unacknowledged`` reports a peer."""
 _TCP_RTO_MAX_MS: Final = 44 if sys.platform == "linux" else None
 """The option that limits the retransmission timeout, from Linux 6.15.
 

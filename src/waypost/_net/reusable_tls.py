@@ -30,13 +30,21 @@ _END_S: Final = 2.0
 
 
 class ReusableTls(Connection):
-    """The protocol of the TLS connection. It is among the open connections only between uses.
+    """The protocol of the TLS connection. It gives each use a transport of its own, a ``_Use``.
 
-    The connection is in one of three states:
+    The layers, from the top, are: the program's protocol, ``_Use``, this class, ``TlsTransport``
+    (which is both ``_tls`` and the inherited ``transport``), and TCP.
 
-    - In use: ``_use`` is set. At least one of ``_is_sending`` and ``_is_receiving`` is True.
-    - Closed by this side: ``_use`` is None, but ``_is_receiving`` is True until the peer's end.
-    - *Spare*: Both sides have ended their output, so another use can begin.
+    The connection goes through these states:
+
+    1. In use, after ``begin``: ``_use`` is set, and both directions are open.
+    2. Half ended: one direction has ended, in either order. ``end_output`` ends this side's, and
+       ``_end_input`` the peer's. If the program closes the use, ``detach_use`` also clears
+       ``_use``, and the connection only waits for the peer's end.
+    3. *Spare*: the direction that ends second calls ``_finish``. Another use can then begin.
+
+    The proxy checks each member of ``open_connections`` regularly, and closes them when it stops.
+    During a use, the program's protocol is a member in place of this connection.
     """
 
     spare_s_max: float
@@ -97,6 +105,7 @@ class ReusableTls(Connection):
         self.begin(protocol)
 
     def begin(self, protocol: asyncio.Protocol) -> None:
+        """Open both directions, and connect the protocol of a new use."""
         assert self.is_spare
         self._is_sending = True
         self._is_receiving = True
@@ -105,26 +114,30 @@ class ReusableTls(Connection):
         protocol.connection_made(self._use)
 
     def end_output(self) -> None:
+        """End this side's direction of the current use, unless it has already ended."""
         if self._is_sending:
             self._is_sending = False
             self._tls.write(_HEADER.pack(_END))
             if not self._is_receiving:
                 self._finish()
 
-    def end_use(self) -> None:
+    def detach_use(self) -> None:
         """Disconnect the protocol of the current use, so that it cannot affect a later one."""
-        if (use := self._use) is not None:
-            self._use = None
-            self._closed_at_s = monotonic()
-            self.open_connections.add(self)
-            use.detach()
-            self.loop.call_soon(use.report_loss, None)
-            if not self._tls.is_closing():
-                self._tls.resume_reading()
+        use = self._use
+        if use is None:
+            return
+
+        self._use = None
+        self._closed_at_s = monotonic()
+        self.open_connections.add(self)
+        use.detach()
+        self.loop.call_soon(use.report_loss, None)
+        if not self._tls.is_closing():
+            self._tls.resume_reading()
 
     def _finish(self) -> None:
         """Make the connection a spare or close it, after both sides have ended their output."""
-        self.end_use()
+        self.detach_use()
         if self.is_full or self.has_expired or self._tls.is_closing():
             self.close()
         else:
@@ -196,17 +209,26 @@ class ReusableTls(Connection):
             self.transport.abort()
 
     def _end_input(self) -> None:
+        """Handle the end of the peer's direction."""
         # The use may have paused reading. It gets no more data, so read on to notice a reset.
         self._tls.resume_reading()
-        if (use := self._use) is not None and not use.protocol.eof_received():
-            use.close()
+
+        use = self._use
+        if use is not None:
+            stays_open = use.protocol.eof_received()
+            if not stays_open:
+                use.close()
+
+        # The calls above may have led to ``end_output``. This flag was still set, so that method
+        # has not called ``_finish``, which must run only once.
         self._is_receiving = False
         if not self._is_sending:
             self._finish()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.open_connections.discard(self)
-        if (use := self._use) is not None:
+        use = self._use
+        if use is not None:
             self._use = None
             use.detach()
             if exc is None and self._is_receiving:
@@ -231,18 +253,24 @@ class ReusableTls(Connection):
         super().close()
 
     def close_if_idle(self) -> None:
+        """Close now, unless a use is in progress. The proxy calls this when it stops."""
         if self._use is None:
             self.close()
 
     def close_if_unused(self) -> None:
+        """Close if the latest use has ended too long ago. The proxy calls this every second."""
+        if self._use is not None:
+            return
+
         unused_s = monotonic() - self._closed_at_s
         if self.is_spare:
-            if self.has_expired or unused_s > self.spare_s_max:
-                self.close()
-        # The peer has not ended a closed use in time. Close only once it has all output, because
-        # its ``_END`` frame would hit a closed socket, whose reset discards the remaining output.
-        elif unused_s > _END_S and not self.has_undelivered_output():
-            self.close_if_idle()
+            should_close = self.has_expired or unused_s > self.spare_s_max
+        else:
+            # The peer has yet to end the use. Wait at least until it has all output, because its
+            # ``_END`` frame would hit a closed socket, whose reset discards the remaining output.
+            should_close = unused_s > _END_S and not self.has_undelivered_output()
+        if should_close:
+            self.close()
 
 
 class _Use(asyncio.Transport):
@@ -253,6 +281,7 @@ class _Use(asyncio.Transport):
         self._owner: ReusableTls | None = owner
         self._tls: TlsTransport | None = tls
         self._tcp: asyncio.Transport | None = tls.get_extra_info(TCP_TRANSPORT)
+        """The transport below ``_tls``. ``is_closing`` asks it directly, which saves a call."""
         self._can_write = True
 
     def detach(self) -> None:
@@ -278,8 +307,9 @@ class _Use(asyncio.Transport):
         return True
 
     def close(self) -> None:
-        if (owner := self._owner) is not None and not self.is_closing():
-            owner.end_use()
+        owner = self._owner
+        if owner is not None and not self.is_closing():
+            owner.detach_use()
             owner.end_output()
 
     def abort(self) -> None:

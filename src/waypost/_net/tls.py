@@ -115,15 +115,18 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
     Wait for ``handshake``, check the certificate, and then call ``start``. The protocol must write
     first, because the last message of the handshake waits for that write. The server then reads
     both together.
+
+    Under mutual TLS, the peer is one of Waypost's, which changes three things:
+
+    - ``start`` sends the last message of the handshake at once, so either side may write first.
+    - A half-close works.
+    - Except for HTTP, an end without ``close_notify`` is reported as a reset.
     """
 
     def __init__(
         self, context: ssl.SSLContext, server_hostname: str | None, *, is_mutual: bool = False
     ) -> None:
-        """Prepare the client's side, or the server's side if ``server_hostname`` is None.
-
-        ``is_mutual`` states that the peer is one of Waypost's, with which a half-close works.
-        """
+        """Prepare the client's side, or the server's side if ``server_hostname`` is None."""
         super().__init__()
         self._is_mutual = is_mutual
         self._is_server = server_hostname is None

@@ -23,7 +23,7 @@ class TunnelEnd(Connection):
         self.is_lost = False
         self.is_broken = False
         self.sink: TunnelEnd | None = None
-        """The other end, to which input is written directly, or None if it must be observed."""
+        """The other end, to which input is written directly, or None to use ``Tunnel.copy``."""
 
     @staticmethod
     def taking_over(old: Connection, unparsed: bytes) -> "TunnelEnd":
@@ -74,7 +74,11 @@ class TunnelEnd(Connection):
 
 
 class Tunnel:
-    """Passes the data, the half-close or the reset of each end to the other end."""
+    """Passes the data, the half-close or the reset of each end to the other end.
+
+    A subclass can inspect the bytes by overriding ``observe``. If nothing needs to see them,
+    ``start_unobserved`` is faster, because each end then writes directly to the other, its *sink*.
+    """
 
     def __init__(self, client: TunnelEnd, server: TunnelEnd) -> None:
         self._client = client

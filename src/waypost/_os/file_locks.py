@@ -48,7 +48,7 @@ if sys.platform == "win32":
 
     def _lock(file: int, byte: int, is_exclusive: bool) -> bool:
         """Wait for a shared lock on a byte, or try for an exclusive one without waiting."""
-        flags = _EXCLUSIVE | _FAIL_IMMEDIATELY if is_exclusive else 0
+        flags = (_EXCLUSIVE | _FAIL_IMMEDIATELY) if is_exclusive else 0
         return _call("LockFileEx", file, byte, flags)
 
     def _unlock(file: int, byte: int) -> None:
@@ -69,7 +69,7 @@ else:
     def _lock(file: int, byte: int, is_exclusive: bool) -> bool:
         """Wait for a shared lock on a byte, or try for an exclusive one without waiting."""
         try:
-            kind = fcntl.LOCK_EX | fcntl.LOCK_NB if is_exclusive else fcntl.LOCK_SH
+            kind = (fcntl.LOCK_EX | fcntl.LOCK_NB) if is_exclusive else fcntl.LOCK_SH
             fcntl.lockf(file, kind, 1, byte)
         except (BlockingIOError, PermissionError):
             return False

@@ -56,6 +56,46 @@ def after_uwsgi_fork(callback: Callable[[], object]) -> None:
     uwsgi.post_fork_hook = hook
 
 
+class _ForkPause:
+    """Makes a background thread wait for the duration of each fork by another thread."""
+
+    def __init__(self, run_on_thread: Callable[[Callable[[], object]], bool]) -> None:
+        self._run_on_thread = run_on_thread
+        self._new_lock = unpatched("_thread", "allocate_lock")
+        self._thread_id = unpatched("_thread", "get_ident")
+        self._resume_signals: dict[int, Any] = {}
+        """For each thread that is forking, the signal that lets the background thread continue."""
+
+    def before_fork(self) -> None:
+        """Ask the background thread to wait, and block the forking thread until it does."""
+        forker = self._thread_id()
+        paused = self._new_signal()
+        resumed = self._new_signal()
+        self._resume_signals[forker] = resumed
+
+        def wait_on_background_thread() -> None:
+            paused.release()
+            if self._thread_id() != forker:  # A thread must not wait for its own fork.
+                resumed.acquire(timeout=PAUSE_S)
+
+        if self._run_on_thread(wait_on_background_thread):
+            paused.acquire(timeout=PAUSE_S)
+
+    def in_parent(self) -> None:
+        resumed = self._resume_signals.pop(self._thread_id(), None)
+        if resumed is not None:
+            resumed.release()
+
+    def in_child(self) -> None:
+        self._resume_signals.clear()
+
+    def _new_signal(self) -> Any:
+        """Return a held lock. ``release`` sends the signal, and ``acquire`` waits for it."""
+        lock = self._new_lock()
+        lock.acquire()
+        return lock
+
+
 def pause_during_forks(run_on_thread: Callable[[Callable[[], object]], bool]) -> None:
     """Keep a thread idle while another one forks.
 
@@ -65,36 +105,11 @@ def pause_during_forks(run_on_thread: Callable[[Callable[[], object]], bool]) ->
     Args:
         run_on_thread: Schedules a function on the thread, or returns False if there is no thread.
     """
-    new_lock = unpatched("_thread", "allocate_lock")
-    thread_id = unpatched("_thread", "get_ident")
-    # For each thread that is forking, the lock whose release lets the paused thread continue.
-    resume_locks: dict[int, Any] = {}
-
-    def pause() -> None:
-        """Make the other thread run ``wait``, and block the forking thread until it does."""
-        forker = thread_id()
-        # Both locks start out held, and the release of each one is a signal to the other thread.
-        paused = new_lock()
-        resumed = new_lock()
-        paused.acquire()
-        resumed.acquire()
-        resume_locks[forker] = resumed
-
-        def wait() -> None:
-            paused.release()
-            if thread_id() != forker:  # A thread must not wait for its own fork.
-                resumed.acquire(timeout=PAUSE_S)
-
-        if run_on_thread(wait):
-            paused.acquire(timeout=PAUSE_S)
-
-    def resume() -> None:
-        resumed = resume_locks.pop(thread_id(), None)
-        if resumed is not None:
-            resumed.release()
-
+    pause = _ForkPause(run_on_thread)
     if hasattr(os, "register_at_fork"):
-        os.register_at_fork(before=pause, after_in_parent=resume, after_in_child=resume_locks.clear)
+        os.register_at_fork(
+            before=pause.before_fork, after_in_parent=pause.in_parent, after_in_child=pause.in_child
+        )
 
     uwsgi = running_uwsgi()
     is_uwsgi_master = uwsgi and not uwsgi.worker_id()  # The master has the id 0.
@@ -137,6 +152,7 @@ def _run_callbacks() -> None:
             callback()
 
 
+# A child lacks its parent's threads, so its exit must not wait for them to clean up after gevent.
 after_fork(hub_cleanups.clear)
 after_fork(_release_sockets)
 if hasattr(os, "register_at_fork"):

@@ -11,7 +11,7 @@ import msgspec
 KEYS_KEPT: Final = 1_024
 """The number of keys above which those with an ended interval are forgotten.
 
-Such a key only has its count of omitted lines to lose, and few logs have this many keys.
+Forgetting a key loses only its count of omitted lines, and few logs have this many keys.
 """
 
 

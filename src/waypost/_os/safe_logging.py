@@ -71,10 +71,13 @@ class _HubQueue:
 
     def __init__(self) -> None:
         self.hub: Any = None
-        """Gevent's main hub, or None until ``note_hub`` has found it."""
+        """Gevent's main hub, or None until ``remember_main_hub`` has found it."""
         self._lines = deque[_QueuedLine]()
         self._fallback_pid = 0
-        """The process in which a thread runs ``_write_overdue``, or 0 if there is none."""
+        """The process in which a thread runs ``_write_overdue``, or 0 if there is none.
+
+        A flag would not do, because a forked child inherits the value but not the thread.
+        """
 
     def put(self, line: _Line) -> None:
         gevent = sys.modules["gevent"]
@@ -84,7 +87,8 @@ class _HubQueue:
             # A handler may block, which is not allowed in the hub itself.
             self.hub.loop.run_callback_threadsafe(gevent.spawn, self.flush)
 
-        if self._fallback_pid != pid:
+        has_fallback_thread = self._fallback_pid == pid
+        if not has_fallback_thread:
             start_real_thread = gevent.monkey.get_original("_thread", "start_new_thread")
             start_real_thread(self._write_overdue, ())
             self._fallback_pid = pid
@@ -112,7 +116,7 @@ class _HubQueue:
                     self.flush(_Line.write_to_stderr)
             except IndexError:  # The queue is empty.
                 return
-            self._fallback_pid = os.getpid()
+            self._fallback_pid = os.getpid()  # This thread continues after all.
 
 
 def _is_patched() -> bool:
@@ -125,7 +129,7 @@ def _must_queue() -> bool:
     return _is_patched() and get_native_id() in own_threads
 
 
-def note_hub() -> None:
+def remember_main_hub() -> None:
     """Remember gevent's main hub, which only the main thread can look up."""
     if not _is_patched() or _must_queue():
         return

@@ -114,6 +114,7 @@ class Supervision:
         Shells and launchers such as uv do not forward such signals.
         """
         if number == signal.SIGINT:
+            # If the wrapper is in the terminal's foreground, the signal probably comes from Ctrl-C.
             return self._is_running and self._has_terminal(os.getpgrp())
         return number in (signal.SIGTSTP, signal.SIGCONT)
 
@@ -140,14 +141,14 @@ class Supervision:
         children remain, and otherwise 0.
         """
         status = None
-        are_any_left = True
-        while are_any_left:
+        while True:
             try:
                 pid, wait_status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
             except ChildProcessError:
                 are_any_left = False
-                continue
+                break
             if pid == 0:  # Children remain, but none has exited or been suspended.
+                are_any_left = True
                 break
             if pid != self._program:
                 continue
@@ -173,13 +174,16 @@ class Supervision:
         # These two signals suspend a process that uses the terminal from the background.
         needs_terminal = number in (signal.SIGTTIN, signal.SIGTTOU) and self._terminal >= 0
         if needs_terminal:
-            if self._pass_terminal(wrapper_group, program) or self._has_terminal(program):
+            was_passed = self._pass_terminal(wrapper_group, program)
+            if was_passed or self._has_terminal(program):
                 send_signal(os.killpg, program, signal.SIGCONT)
             else:  # The shell runs the command in the background.
                 send_signal(os.killpg, wrapper_group, number)
-        elif number == signal.SIGTSTP and self._pass_terminal(program, wrapper_group):
-            # Ctrl-Z has reached only the program. The shell waits for the wrapper to be suspended.
-            send_signal(os.killpg, wrapper_group, number)
+        elif number == signal.SIGTSTP:
+            was_taken_back = self._pass_terminal(program, wrapper_group)
+            if was_taken_back:
+                # Ctrl-Z has reached only the program, but the shell waits for the wrapper.
+                send_signal(os.killpg, wrapper_group, number)
 
     def _has_terminal(self, group: int) -> bool:
         """Return True if a process group is in the foreground of the terminal."""

@@ -22,7 +22,7 @@ from contextlib import ExitStack
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from waypost._os.safe_logging import note_hub, own_threads, report_fault
+from waypost._os.safe_logging import own_threads, remember_main_hub, report_fault
 from waypost.errors import Invalid
 
 if TYPE_CHECKING:
@@ -123,7 +123,8 @@ def _greenlet_waiter(stack: ExitStack) -> _Waiter | None:
 
     gevent = sys.modules["gevent"]
     hub = gevent.get_hub()
-    note_hub()  # Gevent may have patched the process after the threads started.
+    # ``start_thread`` has not found the hub if gevent has patched the process only since then.
+    remember_main_hub()
     if gevent.getcurrent() is hub:  # Signal handlers run in the hub, which cannot yield.
         return None
 
@@ -182,7 +183,7 @@ def start_thread(target: Callable[[], object], name: str, *, keeps_hub: bool = F
     client thread do. A gevent socket cannot be closed after its creator's hub is destroyed.
     """
     has_ended = Flag()
-    note_hub()
+    remember_main_hub()  # Under gevent, the new thread passes its log records to that hub.
 
     def run() -> None:
         own_threads.add(_thread.get_native_id())

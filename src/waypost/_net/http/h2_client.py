@@ -8,6 +8,9 @@ While streams are open, the client has two ways to find out whether a silent ser
 - A *trial connection* is a second connection to the server, which is closed again at once. If it
   succeeds, the next probe is postponed. It is tried only if no request has been sent since the
   latest probe, because Tomcat 10 disconnects after about ten probes without a request in between.
+
+The client also helps ``waypost run``, which lets a server finish its requests before it stops. See
+``_signal_waiting_request``.
 """
 
 import asyncio
@@ -36,9 +39,9 @@ from waypost._net.http.stream import (
 from waypost._os.tasks import start_task
 
 PROBE_AFTER_S: Final = 5
-"""The silence after which a connection with streams probes its server. A probe has nine bytes."""
-PROBE_REQUEST_AFTER_S: Final = 25
-"""The silence before a probe while a request waits, whose handler may block the whole server."""
+"""The silence before a probe, if the server has begun to respond to all requests."""
+LATE_PROBE_AFTER_S: Final = 25
+"""The silence before a probe in all other cases. See ``_test_silent_server``."""
 _TRIAL_S: Final = 5
 """How long before a probe the trial connection starts, and how long it may take."""
 PROBE_TIMEOUT_S: Final = 20
@@ -135,9 +138,10 @@ class Http2Client(Http2Connection):
     def _signal_waiting_request(self) -> None:
         """Send a needless window update of one byte, if a request still waits for its response.
 
-        A server under ``waypost run`` is assumed to have a request in flight if the client was the
-        last to send data on the connection. After a response to another stream or to a probe, the
-        server is the last, although a request may still wait. The update corrects that.
+        ``waypost run`` cannot see the requests of the server that it runs. It reads the kernel's
+        TCP counters instead, and concludes that a request is in progress if the client has sent the
+        latest data. A response on another stream, or to a probe, would thus hide a request that
+        still waits. After the update, the client has sent the latest data again.
         """
         stream = self._oldest_unanswered
         if stream is None or stream.has_response or not stream.is_open:
@@ -184,7 +188,7 @@ class Http2Client(Http2Connection):
             self.ready.set_exception(OSError(errno.EPROTO, why))
 
     def close_if_unused(self) -> None:
-        """Check on a silent server, and close the connection if it is dead or unused.
+        """Count a second of silence, and close the connection if it is dead or unused.
 
         Call this method every second. Counting the calls, unlike a clock, ignores the time for
         which this process was suspended.
@@ -195,21 +199,34 @@ class Http2Client(Http2Connection):
         if self._silent_s == 1:  # The silence has just begun.
             self._signal_waiting_request()
 
-        may_probe_early = self._has_request_since_probe and self._oldest_unanswered is None
-        probe_after_s = PROBE_AFTER_S if may_probe_early else PROBE_REQUEST_AFTER_S
-        needs_trial = not self._has_request_since_probe
-        is_trial_due = needs_trial and self._silent_s == probe_after_s - _TRIAL_S
-
         if self.streams and self.open_connections.is_patient:
             self._probe_age_s = 0  # The streams are configured to wait for a silent server.
         elif self._probe_age_s:
             self._wait_for_probe()
-        elif self.streams and self._silent_s >= probe_after_s:
-            self._probe()
-        elif self.streams and is_trial_due:
-            self._trial = start_task("server test", self._try_connection)
+        elif self.streams:
+            self._test_silent_server()
         elif self._silent_s > self._unused_s:
             self.close_if_idle()
+
+    def _test_silent_server(self) -> None:
+        """Send a probe or start a trial connection, if the silence has lasted long enough.
+
+        - No request was sent since the latest probe: a trial after 20 s, and a probe after 25 s.
+        - A request waits for its response: a probe after 25 s. The request's handler may be
+          blocking the whole server, so an earlier probe could fail although the server is alive.
+        - All requests have a response: a probe after 5 s.
+        """
+        if not self._has_request_since_probe:
+            if self._silent_s == LATE_PROBE_AFTER_S - _TRIAL_S:
+                self._trial = start_task("server test", self._try_connection)
+            probe_after_s = LATE_PROBE_AFTER_S
+        elif self._oldest_unanswered is not None:
+            probe_after_s = LATE_PROBE_AFTER_S
+        else:
+            probe_after_s = PROBE_AFTER_S
+
+        if self._silent_s >= probe_after_s:
+            self._probe()
 
     def _wait_for_probe(self) -> None:
         """Count another second without an acknowledgment, or fail if the probe has timed out."""
@@ -226,13 +243,15 @@ class Http2Client(Http2Connection):
         self.write_soon()
 
     async def _try_connection(self) -> None:
-        """Open and close a trial connection. If that works, count the silence from the start."""
+        """Open and close a trial connection. If that works, postpone the next probe."""
         # A failure does not prove that the server is dead: one that is stopping refuses new
         # connections, but still serves this one. The probe that follows decides.
         with suppress(Exception):
             async with asyncio.timeout(_TRIAL_S):
                 connection = await self._connect_again()
                 connection.close_if_idle()
+            # Restart the count at 1. From 0, the next second would look like a new silence, and
+            # ``close_if_unused`` would signal the waiting request again.
             self._silent_s = min(self._silent_s, 1)
 
     def close_if_idle(self) -> None:

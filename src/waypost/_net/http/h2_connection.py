@@ -4,6 +4,8 @@ nghttp2 validates the frames and the messages, and ends a connection that floods
 pings, settings or empty frames. Its wrapper ``ngh2`` stays inside the ``h2_*`` modules, which are
 imported only when a connection needs them.
 
+A *head* is the headers that begin a request or a response.
+
 A *window* is the number of bytes that a peer may still send, on one stream or on the connection.
 A connection always reads. A stream pauses its peer by withholding window updates, so it holds at
 most one window of data and never delays another stream.
@@ -49,15 +51,16 @@ _CONFIGURATION: Final = ngh2.Configuration(
     max_send_header_block_length=2 * HEAD_BYTES_MAX,  # A proxy adds headers of its own.
     max_continuations=HEAD_BYTES_MAX // (16 * 1024),  # A frame holds 16 KiB.
 )
-_HEADS_BYTES_MAX: Final = 8_192 * STREAMS_MAX
-"""The limit on the headers of all open streams, which compression makes cheap for a peer to send.
+_HEADER_BUDGET_BYTES: Final = 8_192 * STREAMS_MAX
+"""The total size that the headers of a connection's open streams may have.
 
-It gives each stream the 8 KiB that gRPC allows by default.
+Compression makes large headers cheap for a peer to send, so it could otherwise exhaust the memory.
+The budget gives each stream the 8 KiB that gRPC allows by default.
 """
-UNCOUNTED_STREAMS: Final = _HEADS_BYTES_MAX // HEAD_BYTES_MAX
-"""The number of open streams up to which a connection does not call ``count_head``.
+STREAMS_WITHIN_BUDGET: Final = _HEADER_BUDGET_BYTES // HEAD_BYTES_MAX
+"""The number of streams that fit the header budget even if each has the largest possible head.
 
-So few streams stay within ``_HEADS_BYTES_MAX`` even if each has the largest possible head.
+Measuring headers takes time, so they are charged to the budget only while more streams are open.
 """
 _PING_ACK: Final = b"\x00\x00\x08\x06\x01"
 """The start of the frame that acknowledges a ping: the length 8, the type PING and the flag ACK."""
@@ -76,21 +79,24 @@ class Http2Connection(BatchedConnection):
     Input: ``data_received`` parses frames, and ``_collect`` stores their content in the streams,
     which it adds to ``changed``. ``deliver`` later passes that input to the streams' receivers.
 
-    Output: A stream queues its frames in nghttp2, where they wait until ``write``. If too much of a
-    stream's data is unsent, its sender must wait, and is resumed in these steps:
+    Output: A stream queues its frames in nghttp2, where they wait until ``write``. Both the socket
+    and a stream can be full:
 
-    1. The stream adds itself to ``full``.
-    2. An event that may let its data leave, such as a window update, adds it to ``unblocked``.
-    3. The next ``write`` sends what it can, and moves the stream from ``unblocked`` to ``changed``.
-    4. ``Http2Stream.deliver`` resumes the sender if enough data has left.
+    - The connection's inherited ``is_full`` means that the socket accepts no more. ``write`` then
+      leaves the frames in nghttp2.
+    - A stream's ``is_full`` means that too much of its data is still in nghttp2. Its sender waits,
+      and the stream is in ``full_streams``.
 
-    ``changed``, ``full`` and ``unblocked`` are dicts that serve as ordered sets.
+    An event that may let a full stream's data leave, such as a window update, adds the stream to
+    ``recheck_after_write``. The next ``write`` moves it on to ``changed``, and its ``deliver``
+    resumes the sender if enough data has left. These three collections are dicts that serve as
+    ordered sets.
     """
 
     # CPython stores at most 30 ordinary attributes compactly. With more, every access is slower.
     __slots__ = (
-        "_ack_timer", "changed", "error", "filter", "full", "head_bytes_max", "heads_size", "http2",
-        "streams", "unblocked", "will_write",
+        "_ack_timer", "_held_ack", "changed", "charged_bytes", "error", "filter", "full_streams",
+        "http2", "peer_head_limit", "recheck_after_write", "streams", "will_write",
     )  # fmt: skip
 
     def __init__(self, open_connections: Connections, role: ngh2.Role) -> None:
@@ -99,20 +105,22 @@ class Http2Connection(BatchedConnection):
         self.streams: dict[int, Http2Stream] = {}
         self.changed: dict[Http2Stream, None] = {}
         """The streams that have something to deliver."""
-        self.full: dict[Http2Stream, None] = {}
+        self.full_streams: dict[Http2Stream, None] = {}
         """The streams whose sender waits, because too much of their data is unsent."""
-        self.unblocked: dict[Http2Stream, None] = {}
+        self.recheck_after_write: dict[Http2Stream, None] = {}
         """The full streams that may no longer be full after the next write."""
         self.error: StreamError | None = None
         """The reason why the connection has ended."""
         self.will_write = False
         """Whether a call of ``write`` is scheduled."""
-        self.heads_size = 0
-        """The size of the headers that ``count_head`` has counted for the open streams."""
+        self.charged_bytes = 0
+        """The part of the header budget that the open streams use."""
         preface_bytes = len(HTTP2_PREFACE) if role is ngh2.Role.SERVER else 0
         self.filter = HeaderFilter(preface_bytes)
-        self.head_bytes_max = HEAD_BYTES_MAX
+        self.peer_head_limit = HEAD_BYTES_MAX
         """The peer's limit on a head. Some peers end the connection if a stream exceeds it."""
+        self._held_ack = b""
+        """A frame that acknowledges a ping, and waits to be sent together with other output."""
         self._ack_timer: asyncio.TimerHandle | None = None
 
     @abstractmethod
@@ -189,16 +197,16 @@ class Http2Connection(BatchedConnection):
                 if trailers is not None:
                     stream.trailers = trailers
                     stream.has_end_arrived = True
-                if len(streams) > UNCOUNTED_STREAMS:
-                    self.count_head(stream, event.headers)
+                if len(streams) > STREAMS_WITHIN_BUDGET:
+                    self.charge_headers(stream, event.headers)
 
             elif type(event) is ngh2.WindowUpdated:
                 if not event.stream_id:  # The window of the whole connection has grown.
-                    self.unblocked |= self.full
+                    self.recheck_after_write |= self.full_streams
                     continue
                 stream = streams.get(event.stream_id)
                 if stream is not None and stream.is_full:
-                    self.unblocked[stream] = None
+                    self.recheck_after_write[stream] = None
 
             elif type(event) is ngh2.StreamReset:
                 self._on_reset(event)
@@ -216,8 +224,10 @@ class Http2Connection(BatchedConnection):
             self.changed[stream] = None
 
     def _on_settings(self, event: ngh2.SettingsReceived) -> None:
-        self.unblocked |= self.full  # The settings can enlarge all windows.
-        self.head_bytes_max = event.settings.get(Setting.MAX_HEADER_LIST_SIZE, self.head_bytes_max)
+        self.recheck_after_write |= self.full_streams  # The settings can enlarge all windows.
+        self.peer_head_limit = event.settings.get(
+            Setting.MAX_HEADER_LIST_SIZE, self.peer_head_limit
+        )
         self.on_event(event)
 
     def check_lengths(
@@ -243,21 +253,22 @@ class Http2Connection(BatchedConnection):
 
     def fit_to_peer_limit(self, fields: Sequence[Header]) -> Sequence[Header]:
         """Return headers or trailers within the peer's limit, or raise ``HeadTooLargeError``."""
-        is_large = self.head_bytes_max < HEAD_BYTES_MAX and size_of(fields) > self.head_bytes_max
-        if not is_large:
+        # Forwarded fields have passed Waypost's own limit, so measure only for a stricter peer.
+        is_peer_stricter = self.peer_head_limit < HEAD_BYTES_MAX
+        if not is_peer_stricter or size_of(fields) <= self.peer_head_limit:
             return fields
 
         fields = with_short_status(fields)
-        if size_of(fields) > self.head_bytes_max:
+        if size_of(fields) > self.peer_head_limit:
             raise HeadTooLargeError
         return fields
 
-    def count_head(self, stream: Http2Stream, fields: Sequence[Header]) -> None:
-        """Count headers or trailers, and end the connection if its streams hold too many."""
+    def charge_headers(self, stream: Http2Stream, fields: Sequence[Header]) -> None:
+        """Charge headers or trailers to the budget, and end the connection if it is exceeded."""
         size = size_of(fields)
-        stream.heads_size += size
-        self.heads_size += size
-        if self.heads_size > _HEADS_BYTES_MAX:
+        stream.charged_bytes += size
+        self.charged_bytes += size
+        if self.charged_bytes > _HEADER_BUDGET_BYTES:
             self.end_for_limit("the headers of its streams use too much memory")
 
     def deliver(self) -> None:
@@ -290,12 +301,12 @@ class Http2Connection(BatchedConnection):
         """Schedule one call of ``write``, in the next batch (see ``BatchedConnection``)."""
         if not self.will_write:
             self.will_write = True
-            self.write_last(b"", must_batch=True)
+            self.write_in_batch()
 
-    def write(self, data: bytes = b"") -> None:
+    def write(self, data: bytes = b"") -> None:  # noqa: ARG002
         """Write the frames that wait. They stay in nghttp2 while the peer does not read.
 
-        The argument is ignored, because all output comes from nghttp2.
+        The base class's argument ``data`` is ignored, because all output comes from nghttp2.
         """
         self.will_write = False
         earlier_error = self.error
@@ -304,16 +315,16 @@ class Http2Connection(BatchedConnection):
 
         try:
             while not self.is_full:
-                data = self.http2.data_to_send(WINDOW_BYTES)
-                if not data:
+                frames = self.http2.data_to_send(WINDOW_BYTES)
+                if not frames:
                     break
-                is_only_ping_ack = len(data) == _PING_BYTES and data.startswith(_PING_ACK)
-                if is_only_ping_ack and not self._postponed:
-                    self._postpone_ack(data)
+                is_only_ping_ack = len(frames) == _PING_BYTES and frames.startswith(_PING_ACK)
+                if is_only_ping_ack and not self._held_ack:
+                    self._hold_ack(frames)
                 elif not self.transport.is_closing():
-                    data = self._postponed + data
-                    self._postponed = b""
-                    self.transport.write(data)
+                    frames = self._held_ack + frames
+                    self._held_ack = b""
+                    self.transport.write(frames)
 
             events = self.http2.events()  # Sending a frame can close a stream.
             if events:
@@ -321,25 +332,28 @@ class Http2Connection(BatchedConnection):
         except NGH2Error as failure:
             self.error = self.error or StreamError("broken", str(failure))
 
-        if self.unblocked:
-            self.changed |= self.unblocked
-            self.unblocked = {}
+        if self.recheck_after_write:
+            self.changed |= self.recheck_after_write
+            self.recheck_after_write = {}
         has_just_failed = self.error is not earlier_error
         if self.changed or has_just_failed:
             self.deliver_in_batch()
 
-    def _postpone_ack(self, frame: bytes) -> None:
+    def _hold_ack(self, frame: bytes) -> None:
         """Hold back a ping's acknowledgment until the next output, or for ``_PING_ACK_S``."""
-        self._postponed = frame
+        self._held_ack = frame
         if self._ack_timer is None:
-            self._ack_timer = self.loop.call_later(_PING_ACK_S, self._write_ack)
+            self._ack_timer = self.loop.call_later(_PING_ACK_S, self._flush_ack)
 
-    def _write_ack(self) -> None:
+    def _flush_ack(self) -> None:
         self._ack_timer = None
-        super().write()  # The base class writes only ``_postponed``.
+        frame = self._held_ack  # It is empty if other output has taken it along.
+        self._held_ack = b""
+        if frame and not self.transport.is_closing():
+            self.transport.write(frame)
 
     def on_writable(self) -> None:
-        self.unblocked |= self.full
+        self.recheck_after_write |= self.full_streams
         self.write_soon()
 
     def fail(self, error: StreamError) -> None:

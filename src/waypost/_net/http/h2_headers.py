@@ -14,7 +14,7 @@ Source: RFC 9113, sections 4.1, 6.2 and 6.10.
 import sys
 from collections.abc import Sequence
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._net.http.hpack import STRING_BYTES_MAX, TOO_LONG, without_long_strings
 from waypost._net.http.stream import HEAD_BYTES_MAX, Header
@@ -24,6 +24,7 @@ _FIELD_BYTES: Final = 32
 
 # A frame's header has a length of three bytes, a type, the flags, and a stream id of four bytes.
 _FRAME_HEADER_BYTES: Final = 9
+_LENGTH_BYTES: Final = 3
 _TYPE_AT: Final = 3
 _FLAGS_AT: Final = 4
 _STREAM_ID_AT: Final = 5
@@ -76,12 +77,9 @@ def with_short_status(fields: Sequence[Header]) -> list[Header]:
 class HeaderFilter:
     """Follows the frames of a peer, and holds back a header block until it is complete.
 
-    The filter alternates between two states:
-
-    - Passing: ``_held`` is empty. ``read`` jumps from one frame header to the next, and returns the
-      input unchanged.
-    - Holding: ``_held`` collects a block of several frames, or an incomplete frame header, until
-      ``_release`` can return it.
+    Most input passes unchanged, while the filter jumps from one frame header to the next. Two
+    things make it hold input back in a ``_HeldInput``: a header block of several frames, and a
+    frame header whose rest has not arrived.
 
     Attributes:
         has_replaced: Whether any header of the connection has had a string that is too long.
@@ -91,105 +89,126 @@ class HeaderFilter:
         self.has_replaced = False
         self._bytes_to_skip = preface_bytes
         """The number of coming bytes that pass unread: the rest of the preface or of a frame."""
-        self._held = bytearray()
-        """The start of a frame's header, or of a header block that needs several frames."""
-        self._next_frame_at: int = 0
-        """The position in ``_held`` after the last complete frame that ``_release`` has seen."""
+        self._held: _HeldInput | None = None
 
     def read(self, data: bytes) -> bytes:
         """Return the input for nghttp2. Anything invalid passes unchanged, for it to reject."""
         output = b""
-        while True:
-            # Holding: add the input, and continue only if the held bytes can be released.
-            if self._held:
-                self._held += data
-                released = self._release()
-                if released is None:
+        while True:  # In each iteration, ``data`` is the input that has not been handled yet.
+            if self._held is not None:
+                release = self._held.add(data)
+                if release is None:
                     return output
-                ready, data = released
-                output += ready
+                self._held = None
+                self._bytes_to_skip = release.bytes_to_skip
+                self.has_replaced |= release.has_replaced
+                output += release.output
+                data = release.rest
 
-            # Passing: skip all frames up to the first header block that needs several frames.
-            start = self._bytes_to_skip
+            # Find the first frame to hold back. This runs for all input, so it makes no calls.
+            frame_at = self._bytes_to_skip
             size = len(data)
-            while start + _FRAME_HEADER_BYTES <= size:
-                is_headers = data[start + _TYPE_AT] == _HEADERS
-                if is_headers and not data[start + _FLAGS_AT] & _END_HEADERS:
+            while frame_at + _FRAME_HEADER_BYTES <= size:
+                is_headers = data[frame_at + _TYPE_AT] == _HEADERS
+                if is_headers and not data[frame_at + _FLAGS_AT] & _END_HEADERS:
                     break
-                # This is ``_payload_length``, without the cost of a call for every frame.
-                length = 256 * (256 * data[start] + data[start + 1]) + data[start + 2]
-                start += _FRAME_HEADER_BYTES + length
+                length = 256 * (256 * data[frame_at] + data[frame_at + 1]) + data[frame_at + 2]
+                frame_at += _FRAME_HEADER_BYTES + length
 
-            if start >= size:
-                self._bytes_to_skip = start - size
+            if frame_at >= size:  # There is none.
+                self._bytes_to_skip = frame_at - size
                 return output + data
 
-            # The rest begins with such a block, or with an incomplete frame header. Hold it, and
-            # let the next iteration check whether it can be released.
-            output += data[:start]
-            self._held = bytearray(data[start:])
-            self._bytes_to_skip = 0
-            self._next_frame_at = 0
-            data = b""
+            output += data[:frame_at]
+            data = data[frame_at:]
+            self._held = _HeldInput()
 
-    def _release(self) -> tuple[bytes, bytes] | None:
-        """Empty ``_held`` if it has a complete header block, or a frame that needs no filter.
 
-        Return the bytes for nghttp2, and the remaining bytes, which ``read`` must still scan.
-        Return None if more input is needed.
-        """
-        held = self._held
-        while self._next_frame_at + _FRAME_HEADER_BYTES <= len(held):
-            start: int = self._next_frame_at
+class _Release(NamedTuple):
+    """The held input, once it no longer needs to be held."""
+
+    output: bytes
+    """The bytes that are ready for nghttp2."""
+    rest: bytes
+    """The bytes after them, which the filter must still scan."""
+    bytes_to_skip: int = 0
+    """The number of bytes, from the start of ``rest``, that precede the next frame header."""
+    has_replaced: bool = False
+    """Whether a string in ``output`` was too long."""
+
+
+class _HeldInput:
+    """Collects input from the start of a frame that may begin a header block of several frames."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+        self._next_frame_at = 0
+        """The position in the buffer after the complete frames that have been checked."""
+
+    def add(self, data: bytes) -> _Release | None:
+        """Add input. Return None if more is needed, and otherwise release everything."""
+        buffer = self._buffer
+        buffer += data
+
+        while self._next_frame_at + _FRAME_HEADER_BYTES <= len(buffer):
+            start = self._next_frame_at
             payload_start = start + _FRAME_HEADER_BYTES
-            size = _payload_length(held, start)
-            end: int = payload_start + size
-            flags = held[start + _FLAGS_AT]
+            length = _payload_length(buffer, start)
+            end = payload_start + length
+            kind = buffer[start + _TYPE_AT]
+            ends_block = buffer[start + _FLAGS_AT] & _END_HEADERS
+            is_too_large = length > _FRAME_BYTES_MAX or end > HEAD_BYTES_MAX
 
-            is_first = start == 0
-            expected_type = _HEADERS if is_first else _CONTINUATION
-            is_whole_block = is_first and flags & _END_HEADERS
-            is_too_large = size > _FRAME_BYTES_MAX or end > HEAD_BYTES_MAX
-            is_unexpected = held[start + _TYPE_AT] != expected_type
-            if is_whole_block or is_too_large or is_unexpected:
-                # There is nothing to filter. Release the bytes up to this frame's payload.
-                self._held = bytearray()
-                if is_first:
-                    self._bytes_to_skip = size
-                else:  # The block is invalid, so nghttp2 will end the connection.
-                    self._bytes_to_skip = _SKIP_ALL
-                return bytes(held[:payload_start]), bytes(held[payload_start:])
+            if start == 0:
+                begins_long_block = kind == _HEADERS and not ends_block and not is_too_large
+                if not begins_long_block:
+                    return self._release_unchanged(payload_start, bytes_to_skip=length)
+            elif kind != _CONTINUATION or is_too_large:
+                # The block is invalid, so nghttp2 will end the connection.
+                return self._release_unchanged(payload_start, bytes_to_skip=_SKIP_ALL)
 
-            if end > len(held):
-                break
+            if end > len(buffer):
+                return None
+            if ends_block:
+                return self._release_block(end)
             self._next_frame_at = end
-            if flags & _END_HEADERS:
-                self._held = bytearray()
-                return self._filtered(bytes(held[:end])), bytes(held[end:])
         return None
 
-    def _filtered(self, frames: bytes) -> bytes:
-        """Return the frames of a complete header block, with its long strings replaced."""
-        if len(frames) <= STRING_BYTES_MAX:
-            return frames
+    def _release_unchanged(self, end: int, *, bytes_to_skip: int) -> _Release:
+        """Release the buffer, whose first ``end`` bytes need no filter."""
+        return _Release(bytes(self._buffer[:end]), bytes(self._buffer[end:]), bytes_to_skip)
 
-        try:
-            block = _join_block(frames)
-            shorter = without_long_strings(block)
-        except IndexError:  # The block is invalid.
-            return frames
-        if len(shorter) >= len(block):
-            return frames
+    def _release_block(self, end: int) -> _Release:
+        """Release the buffer, whose first ``end`` bytes are a complete header block."""
+        frames = bytes(self._buffer[:end])
+        rest = bytes(self._buffer[end:])
+        replaced = _replace_long_strings(frames)
+        if replaced is None:
+            return _Release(frames, rest)
+        return _Release(replaced, rest, has_replaced=True)
 
-        self.has_replaced = True
-        flags = frames[_FLAGS_AT] & _END_STREAM
-        stream_id = frames[_STREAM_ID_AT:_FRAME_HEADER_BYTES]
-        return _split_block(shorter, flags, stream_id)
+
+def _replace_long_strings(frames: bytes) -> bytes | None:
+    """Return new frames for a complete header block, or None if there is nothing to replace."""
+    if len(frames) <= STRING_BYTES_MAX:
+        return None
+
+    try:
+        block = _join_block(frames)
+        shorter = without_long_strings(block)
+    except IndexError:  # The block is invalid.
+        return None
+    if len(shorter) >= len(block):
+        return None
+
+    flags = frames[_FLAGS_AT] & _END_STREAM
+    stream_id = frames[_STREAM_ID_AT:_FRAME_HEADER_BYTES]
+    return _split_block(shorter, flags, stream_id)
 
 
 def _payload_length(frames: bytes | bytearray, start: int) -> int:
     """Return the length of the payload of the frame that begins at ``start``."""
-    return int.from_bytes(frames[start : start + _TYPE_AT])
+    return int.from_bytes(frames[start : start + _LENGTH_BYTES])
 
 
 def _join_block(frames: bytes) -> bytes:
@@ -220,7 +239,7 @@ def _split_block(block: bytes, flags: int, stream_id: bytes) -> bytes:
         fragment = block[start : start + _FRAME_BYTES_MAX]
         if start + len(fragment) == len(block):
             flags |= _END_HEADERS
-        header = len(fragment).to_bytes(3) + bytes((kind, flags)) + stream_id
+        header = len(fragment).to_bytes(_LENGTH_BYTES) + bytes((kind, flags)) + stream_id
         frames.append(header + fragment)
 
         kind = _CONTINUATION

@@ -10,7 +10,7 @@ import ngh2
 from ngh2 import ErrorCode, NGH2Error, Setting
 
 from waypost._net.connection import Connections
-from waypost._net.http.h2_connection import STREAMS_MAX, UNCOUNTED_STREAMS, Http2Connection
+from waypost._net.http.h2_connection import STREAMS_MAX, STREAMS_WITHIN_BUDGET, Http2Connection
 from waypost._net.http.h2_stream import Http2Stream
 from waypost._net.http.stream import (
     CLOSED,
@@ -58,8 +58,9 @@ class Http2Server(Http2Connection):
             stream.has_end_arrived = event.end_stream
             stream.may_send_body = request.method != b"HEAD"
 
-        if len(self.streams) > UNCOUNTED_STREAMS:
-            self.count_head(stream, event.headers)
+        # With this many streams, limit the memory that their headers use together.
+        if len(self.streams) > STREAMS_WITHIN_BUDGET:
+            self.charge_headers(stream, event.headers)
 
     def deliver(self) -> None:
         """Drop the input of the streams that have failed, and deliver the rest."""

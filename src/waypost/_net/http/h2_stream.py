@@ -30,15 +30,15 @@ class _Connection(Protocol):
     streams: "dict[int, Http2Stream]"
     changed: "dict[Http2Stream, None]"
     """The streams on which the connection will call ``deliver``."""
-    full: "dict[Http2Stream, None]"
+    full_streams: "dict[Http2Stream, None]"
     """The streams whose sender waits."""
-    unblocked: "dict[Http2Stream, None]"
-    """The full streams that are added to ``changed`` after the next write."""
+    recheck_after_write: "dict[Http2Stream, None]"
+    """The full streams to ``deliver`` after the next write, which may make room for them."""
     error: StreamError | None
     will_write: bool
-    heads_size: int
-    """The counted size of the open streams' headers, which is limited."""
-    head_bytes_max: int
+    charged_bytes: int
+    """The part of the connection's budget for headers that its open streams use."""
+    peer_head_limit: int
 
     def send_head(self, stream: "Http2Stream", head: Any, ends_message: bool) -> None: ...
     def send_abort(self, stream: "Http2Stream") -> None: ...
@@ -54,64 +54,70 @@ class Http2Stream:
     The stream ends with ``detach``: when both messages are complete, after an error, or after
     ``abort``. One class serves both roles, because CPython is faster if an attribute's owner has
     one type.
-
-    Attributes:
-        id: The stream's id, or 0 until a client has sent its head.
-        has_response: Whether the head of the final response has been sent or received.
-        head: The head that has arrived and is not yet delivered, or None.
-        chunks: The data that has arrived and is not yet delivered.
-        has_end_arrived: Whether the end of the peer's message has arrived.
-        is_sent: Whether this side has sent the last part of its message.
-        is_open: Whether the stream still has its receiver. ``detach`` ends that.
-        is_full: Whether the sender must wait, because too much of its data is unsent.
-        may_send_body: False for the response to a HEAD request.
-        heads_size: The stream's part of its connection's ``heads_size``.
-        error: The reason why the stream has failed. It is delivered after the remaining input.
-        window_size: The size of the window, which a client may enlarge.
-        reset_code: The code with which a server's ``abort`` resets the stream.
     """
 
     receiver: Receiver[Any]
     window_size = WINDOW_BYTES
+    """The size of the window, which a client may enlarge."""
     reset_code = ErrorCode.INTERNAL_ERROR
+    """The code with which a server's ``abort`` resets the stream."""
 
     def __init__(self, connection: _Connection, stream_id: int) -> None:
         self._connection = connection
         self.id = stream_id
+        """The stream's id, or 0 until a client has sent its head."""
+        self.is_open = True
+        """Whether the stream still has its receiver. ``detach`` ends that."""
+        self.has_response = False
+        """Whether the head of the final response has been sent or received."""
+        self.error: StreamError | None = None
+        """The reason why the stream has failed. It is delivered after the remaining input."""
+        self.charged_bytes = 0
+        """The stream's part of its connection's ``charged_bytes``."""
+
+        # The input that waits for ``deliver``
         self.head: Head | None = None
         self.chunks: list[bytes] = []
         self.trailers: Sequence[Header] = ()
-        self.error: StreamError | None = None
-        self.is_open = True
-        self._is_reading = True
-        self.may_send_body = True
+
+        # The progress of the input
         self.has_end_arrived = False
+        """Whether the end of the peer's message has arrived."""
         self._is_end_delivered = False
-        """Whether the receiver has been given the last part of the peer's message."""
-        self.has_response = False
-        self.is_sent = False
-        self.is_full = False
+        """Whether the receiver has also been given that end."""
+        self._is_reading = True
+        """Whether the receiver wants more data."""
         self._unacknowledged_bytes = 0
         """The delivered bytes that have not yet been returned to the peer's window."""
-        self.heads_size = 0
+
+        # The output
+        self.may_send_body = True
+        """False for the response to a HEAD request."""
+        self.is_full = False
+        """Whether the sender must wait, because too much of its data is unsent."""
+        self.is_sent = False
+        """Whether this side has sent the last part of its message."""
 
     def deliver(self) -> None:
         """Pass on the input, and then the error. Resume a sender that has had to wait."""
-        receiver = self.receiver
-        head = self.head
-        has_undelivered_end = self.has_end_arrived != self._is_end_delivered
-        if head is not None or self.chunks or has_undelivered_end:
+        receiver = self.receiver  # ``detach`` and ``abort`` delete the attribute.
+        has_undelivered_end = self.has_end_arrived and not self._is_end_delivered
+        if self.head is not None or self.chunks or has_undelivered_end:
             data = b"".join(self.chunks)
             is_last = self.has_end_arrived
+            part = Part(self.head, data, is_last, self.trailers)
             self.head = None
             self.chunks = []
             self._is_end_delivered = is_last
             self._unacknowledged_bytes += len(data)
 
-            if is_last and self.is_sent:
+            if is_last and self.is_sent:  # Both messages are complete.
                 self.detach()
-            receiver.on_part(Part(head, data, is_last, self.trailers))
-            if not self.is_open:  # The stream is complete, or the receiver has aborted it.
+                receiver.on_part(part)
+                return
+
+            receiver.on_part(part)
+            if not self.is_open:  # The receiver has aborted the stream, or sent its last part.
                 return
             if self._is_reading and self._unacknowledged_bytes and not is_last:
                 self._acknowledge()
@@ -122,7 +128,7 @@ class Http2Stream:
             receiver.on_error(error)
         elif self.is_full and not self._has_backlog():
             self.is_full = False
-            del self._connection.full[self]
+            del self._connection.full_streams[self]
             receiver.on_writable()
 
     def discard_input(self) -> None:
@@ -130,7 +136,8 @@ class Http2Stream:
         self._unacknowledged_bytes += sum(map(len, self.chunks))
         self.head = None
         self.chunks = []
-        self.has_end_arrived = self._is_end_delivered
+        if not self._is_end_delivered:
+            self.has_end_arrived = False
 
     def send(self, part: Part[Any]) -> None:
         """Queue the frames of a part in nghttp2. A failure is reported by the next ``deliver``."""
@@ -159,7 +166,7 @@ class Http2Stream:
             connection.changed[self] = None
             return
         except HeadTooLargeError:
-            self.error = StreamError("too large", f"{connection.head_bytes_max} bytes")
+            self.error = StreamError("too large", f"{connection.peer_head_limit} bytes")
             self.reset_code = ErrorCode.ENHANCE_YOUR_CALM
             connection.changed[self] = None
             return
@@ -170,8 +177,8 @@ class Http2Stream:
                 self.detach()
         elif data and self._has_backlog():
             self.is_full = True
-            connection.full[self] = None
-            connection.unblocked[self] = None
+            connection.full_streams[self] = None
+            connection.recheck_after_write[self] = None
 
     def _has_backlog(self) -> bool:
         """Return True if more than one window of this stream's data is unsent.
@@ -204,6 +211,7 @@ class Http2Stream:
             self._connection.write_soon()
 
     def refuse(self) -> bool:
+        """Tell the client that it may repeat its request. Return True, as HTTP/2 supports this."""
         self.reset_code = ErrorCode.REFUSED_STREAM
         self.abort()
         return True
@@ -214,10 +222,10 @@ class Http2Stream:
         self.is_open = False
         del self.receiver  # The receiver refers to its stream.
         connection.streams.pop(self.id, None)
-        connection.heads_size -= self.heads_size
+        connection.charged_bytes -= self.charged_bytes
 
         if self.is_full:
-            del connection.full[self]
+            del connection.full_streams[self]
         if self.chunks:
             self.discard_input()
         if self._unacknowledged_bytes:

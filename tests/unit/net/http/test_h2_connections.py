@@ -15,12 +15,12 @@ from tests.support.streams import Recorder, request_head, response_head
 from waypost._net.connection import Connections
 from waypost._net.http import h2_connection
 from waypost._net.http.h2_client import (
+    LATE_PROBE_AFTER_S,
     PROBE_AFTER_S,
-    PROBE_REQUEST_AFTER_S,
     PROBE_TIMEOUT_S,
     Http2Client,
 )
-from waypost._net.http.h2_connection import UNCOUNTED_STREAMS
+from waypost._net.http.h2_connection import STREAMS_WITHIN_BUDGET
 from waypost._net.http.h2_server import Http2Server
 from waypost._net.http.h2_stream import WINDOW_BYTES
 from waypost._net.http.stream import CLOSED, REFUSED, Part, ServerStream, StreamError
@@ -207,9 +207,9 @@ async def test_too_many_headers_end_the_connection() -> None:
 async def test_headers_of_open_streams_share_a_limit(
     monkeypatch: pytest.MonkeyPatch, are_open: bool
 ) -> None:
-    monkeypatch.setattr(h2_connection, "_HEADS_BYTES_MAX", 2_500)
+    monkeypatch.setattr(h2_connection, "_HEADER_BUDGET_BYTES", 2_500)
     server, client = await served()
-    for _ in range(UNCOUNTED_STREAMS):
+    for _ in range(STREAMS_WITHIN_BUDGET):
         client.http2.send_request(request_fields())
     for _ in range(3):
         client.http2.send_request(request_fields((b"a", b"x" * 1_000)))
@@ -318,7 +318,7 @@ async def test_silent_server_is_probed_without_pings(is_alive: bool, has_respons
     if has_response:
         server.http2.send_response(1, OK)
         await exchange(server)
-    for _ in range((PROBE_AFTER_S if has_response else PROBE_REQUEST_AFTER_S) + PROBE_TIMEOUT_S):
+    for _ in range((PROBE_AFTER_S if has_response else LATE_PROBE_AFTER_S) + PROBE_TIMEOUT_S):
         assert not server.wire.is_closed
         client.close_if_unused()
         await (exchange(server) if is_alive else asyncio.sleep(0))
@@ -334,13 +334,13 @@ async def test_quiet_stream_costs_one_probe_while_the_server_accepts(is_frozen: 
     response = send(client)
     await exchange(server)
     server.http2.send_response(1, OK)
-    for _ in range(10 * PROBE_REQUEST_AFTER_S):
+    for _ in range(10 * LATE_PROBE_AFTER_S):
         await exchange(server)
         client.close_if_unused()
     assert len(server.received(ngh2.SettingsReceived)) == 2  # The first one opens the connection.
 
     connect_again.side_effect = TimeoutError if is_frozen else None
-    for _ in range(PROBE_REQUEST_AFTER_S + PROBE_TIMEOUT_S):
+    for _ in range(LATE_PROBE_AFTER_S + PROBE_TIMEOUT_S):
         client.close_if_unused()
         await asyncio.sleep(0)
     await exchange(server)
@@ -396,7 +396,7 @@ async def test_patient_client_waits_for_a_silent_server() -> None:
     client, server = await connected()
     client.open_connections.is_patient = True
     response = send(client)
-    for _ in range(2 * (PROBE_REQUEST_AFTER_S + PROBE_TIMEOUT_S)):
+    for _ in range(2 * (LATE_PROBE_AFTER_S + PROBE_TIMEOUT_S)):
         client.close_if_unused()
     await exchange(server)
     assert not response.errors
