@@ -1,6 +1,6 @@
 """Divides a pool's instances into groups by its routing rule, and selects the group for a call.
 
-A routing rule ranks the versions of a service in *tiers* (see ``_protocol.routing.offers``), and
+A routing rule ranks the versions of a service in *tiers* (see ``_protocol.routing.ranking``), and
 may give each version of the best tier a *share* of the calls. For example, with the shares
 ``{"v1": 90, "v2": 10}`` and a rejected "v3", the best tier is v1 and v2, and v3 is a lower tier.
 

@@ -148,8 +148,8 @@ class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
     keeps_origin: bool = False
     """Whether a redirect to another host, port or scheme fails an ``http`` check.
 
-    This field is set for the checks that come from a program's ``check`` option. The output of such
-    a failure therefore suggests the option ``check_header``.
+    This field is set for the checks that come from a program's ``check`` option. If such a check
+    is redirected elsewhere or its host is refused, the output advises how to configure the check.
     """
 
     @property
@@ -178,12 +178,16 @@ class CheckState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     revision: Revision
     """The revision at which the check last changed."""
     is_silent: bool = False
-    """Whether the check is critical only because no renewal, connection or response has arrived."""
+    """Whether the check is critical only because no renewal, connection or response has arrived.
+
+    Silence does not prove a failure, so the instance is only *suspect*. It still receives calls if
+    no healthy instance can take them.
+    """
     has_timed_out: bool = False
     """Whether the check has passed before, and is critical only because its probes time out.
 
     The instance may only be busy. If no healthy instance can take its calls instead, the check also
-    gets ``is_silent``, so that the instance is merely suspect and still receives calls.
+    gets ``is_silent``.
     """
     has_failed: bool = False
     """Whether the target has answered with a failure, and the check has been critical since."""

@@ -46,7 +46,7 @@ def parse_addresses(text: str) -> tuple[Address, ...]:
         Invalid: The list is empty, malformed or too long.
     """
     rest = text.strip()
-    # Such a text must neither be quoted in an error nor be looked up in DNS.
+    # A text that may contain a token must neither be quoted in an error nor be looked up in DNS.
     has_random_word = any(is_random(word) for word in re.split(r"[\s,/#]", rest))
     if "@" in rest or redacted(rest) != rest or has_random_word:
         raise Invalid(

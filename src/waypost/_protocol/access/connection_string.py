@@ -173,7 +173,7 @@ def _split_credential(text: str) -> tuple[str, Path | None, str]:
             "the form 'TOKEN@HOST:PORT#FINGERPRINT'.",
             field="address",
         )
-    return "", None, text
+    return "", None, text  # Any scheme may stay, because the parser of the addresses accepts it.
 
 
 def _parse(text: str) -> ConnectionString:

@@ -99,7 +99,11 @@ class Downtime(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     After all nodes were down, only the wall clock can tell how much time has passed, so a clock
     that is far ahead expires a token too early. If the clock is then set back, these times allow
-    the token's deadline to be restored.
+    the token's deadline to be restored: the token lasts until the corrected clock shows
+    ``until_wall_ms``, but not beyond ``latest_ms``.
+
+    Nothing is restored if the clock is set back to well before ``began_wall_ms``, or if that
+    happens long after ``ended_ms``.
     """
 
     latest_ms: int

@@ -117,8 +117,8 @@ def _service_pattern(namespace: str, pattern: str) -> str:
     """Return the canonical form of a service pattern, for an identity's default namespace."""
     full = qualified(pattern, namespace)
     full = full.lower() if full.endswith("*") else validate_service(full)
-    # A name without a namespace keeps its leading slash if the identity has a default namespace.
-    # Otherwise, validating the result again would move the name into that namespace.
+    # A leading slash, as in "/orders", means "in no namespace". Keep it if the identity has a
+    # default namespace, because validating "orders" again would move the name into that namespace.
     return full if qualified(full, namespace) == full else f"/{full}"
 
 

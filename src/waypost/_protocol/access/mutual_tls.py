@@ -232,4 +232,5 @@ def identity_in(spiffe_id: str) -> str:
 
 def has_mutual_tls(instance: Instance) -> bool:
     """Return True if an inbound proxy with this registry's certificates serves an instance."""
+    # ``SITE_KEY`` marks an instance from another site, which has its own registry.
     return MTLS_KEY in instance.meta and SITE_KEY not in instance.meta

@@ -8,9 +8,14 @@ a JWT with the subject ``repo:acme/orders`` logs in as ``orders@ci``.
 All subjects that a rule maps to one name share that identity. An admin cannot create a name that
 contains '@', so a login never takes over an identity that has a permanent token.
 
-If several rules match a JWT, the login uses the oldest one that has the JWT's signing key. If that
-skips older rules, the chosen rule records a *precedent* over each of them. It then keeps the logins
-with that key, even if an older rule obtains the key later.
+Each rule fetches the issuer's public keys from its own source. If several rules match a JWT, the
+oldest one whose keys verify the signature gets the login. That alone would be unsafe, because the
+owner of an older rule's source could take over a newer rule's logins by publishing its keys too.
+
+A *precedent* prevents this. Suppose that the rules A and B match a JWT, that A is older, and that
+only B has the signing key. B gets the login, and records a precedent over A for this key. Later
+JWTs with this key still go to B, even if A has obtained the key by then. The server's module
+``rule_choice`` creates and applies the precedents.
 """
 
 import re
@@ -32,7 +37,7 @@ from waypost.model._limits import NODE_CHARS_MAX
 RULES_MAX: Final = 64
 """The maximum number of trust rules. Each login compares its JWT with all of them."""
 PRECEDENTS_MAX: Final = 2 * RULES_MAX
-"""The number of precedents that a rule retains. With two keys, it can precede all other rules."""
+"""The number of precedents that a rule retains, which is enough for two keys per older rule."""
 LIFETIME_MS: Final = 900_000
 """The default for the maximum lifetime of a token that a login returns.
 
@@ -76,12 +81,14 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The URL of the issuer's keys, or "" to use the file or OIDC discovery."""
     leeway_ms: int = LEEWAY_MS
     """How long a JWT is accepted before and after its period of validity."""
+
+    # The catalog, which stores the rule, maintains the remaining fields.
     serial: int = 0
-    """A number that changes with the rule and on a revocation, so that logins get new tokens."""
+    """The rule's version. It changes on an edit or a revocation, so that logins get new tokens."""
     since: int = 0
     """The ``serial`` at which the rule was added or last widened. A lower one is an older rule."""
     precedents: tuple[str, ...] = ()
-    """The rule's precedents. Each is a hash of an older rule and a key that this rule had first."""
+    """One hash for each pair of an older rule and a key for which this rule has a precedent."""
 
     @property
     def globs(self) -> tuple[tuple[str, str], ...]:
@@ -94,13 +101,13 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.issuer, self.jwks_file, self.jwks_url, self.ca_file, self.token_file
 
     @property
-    def as_issued(self) -> "TrustRule":
+    def without_precedents(self) -> "TrustRule":
         """The rule without its precedents, which logins change and tokens must not depend on."""
         return msgspec.structs.replace(self, precedents=())
 
     @property
-    def as_added(self) -> "TrustRule":
-        """The rule without the state that the catalog adds, and with its claims as pairs."""
+    def without_catalog_state(self) -> "TrustRule":
+        """The rule as an admin has defined it, with its claims as pairs."""
         return msgspec.structs.replace(self, claims=self.globs, serial=0, since=0, precedents=())
 
 

@@ -26,7 +26,7 @@ SERVER_NAME_PATTERN: Final = r"^(?=.{1,253}$)[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63}
 ATTEMPTS_MAX: Final = 10
 """More attempts would multiply the load on a service that is already failing."""
 TIMEOUT_MS_MAX: Final = 3_600_000
-"""A longer limit is probably a mistake in the unit. A call needs no limit to take longer."""
+"""A longer limit is probably a mistake in the unit. To allow longer calls, omit the limit."""
 WAIT_MS_MAX: Final = 60_000
 """A waiting call blocks one of the caller's workers, and a longer gap is not a restart."""
 GLOBS_MAX: Final = 32

@@ -131,8 +131,7 @@ def _port_of(instance: Instance, wanted: WantedPort, needs_tls: bool) -> tuple[i
     else:
         port = _http_port_of(instance, needs_tls)
 
-    # ``port`` is None if the instance has no suitable named port.
-    if port is None or port == instance.port:
+    if port is None or port == instance.port:  # Without a suitable named port, use the main one.
         return instance.port, declares_tls(instance)
     for name in ("secure", *SCHEMES):
         if ports.get(name) == port:
@@ -168,4 +167,5 @@ def host_of(service: str) -> str:
 
 def full_host_of(service: str) -> str:
     """Return a service's host under ".waypost", which is the name in its certificate."""
+    # A leading slash, as in "/orders", only says that the service is in no namespace.
     return dotted_name(service.lower()).removeprefix("/") + ".waypost"

@@ -58,7 +58,8 @@ def parse_service_host(labels: str) -> tuple[list[Candidate], str]:
 
     # A template may append ".service" to a name that has a namespace already, such as
     # "orders.service.team.ns". The dots in such a name do not separate a tag.
-    if match["srv"] or written_name(name) != name:
+    has_own_namespace = written_name(name) != name
+    if match["srv"] or has_own_namespace:
         return [Candidate(prefix + name, match["tag"] or "")], site
 
     # Any number of leading words may be the tag.

@@ -77,7 +77,10 @@ class ClusterState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     engine: str
     epoch: int
     released: bool
-    """Whether the epoch has a committed entry, so that a quorum has all earlier entries."""
+    """Whether the epoch is *released*, which means that it has a committed entry.
+
+    A quorum of its members then has all entries of the earlier epochs.
+    """
     leader: str
     """The name of the leader, or "" if no leader is known."""
     last: int
@@ -107,8 +110,10 @@ AccessOperation = Literal[
 """The access control operations.
 
 ``open`` lowers the authentication mode by one level, from enforced to mixed or from mixed to open.
-``obtain`` stores the token of a *holder*, which is a machine that has its own token for an
-identity. ``check-token`` tests a token. The grant ``deploy`` allows only these two operations.
+
+Several machines can share an identity, each with a token of its own. Such a machine is a *holder*.
+``obtain`` stores a holder's token, and ``check-token`` tests a token. The grant ``deploy`` allows
+only these two operations.
 """
 
 

@@ -34,7 +34,10 @@ class AgentReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     The node then does not revive an expired session, because the instance would look healthy.
     """
     has_lost_checks: bool = False
-    """True if the agent has long been unable to list its checks or to send their results."""
+    """True if the agent has long been unable to list its checks or to send their results.
+
+    ``failed_checks`` then says which checks the node should fail.
+    """
     key: bytes = b""
     """The secret that the agent stores, from which its id is derived."""
     run: str = ""
@@ -42,7 +45,10 @@ class AgentReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     accepted_by: str = ""
     """The id of the latest cluster that has accepted a report from this process."""
     is_leaving: bool = False
-    """True to remove the machine instead of renewing its session. An empty ``run`` forces this."""
+    """True to remove the machine instead of renewing its session.
+
+    If ``run`` is also empty, the machine is removed even if another agent holds its session.
+    """
     failed_checks: list[bytes] | None = None
     """With ``has_lost_checks``, the ``check_hash`` of each check that the node should fail.
 

@@ -9,8 +9,8 @@ The registry only stores the record, and starts nothing. A deployed program regu
 nodes whether a later deploy has replaced it, and stops if so (see ``supersession_of``).
 
 The structs are encoded by field name, because machines store them as JSON and a program can run an
-older build than the nodes. A record holds no secret. Programs have the names that their identities
-would have without the application's namespace, and machines have their short host names.
+older build than the nodes. A record holds no secret. A program is listed under its identity's name,
+without the application's namespace. A machine is listed under its short host name.
 """
 
 import re
@@ -67,7 +67,8 @@ class RecordedProgram(msgspec.Struct, frozen=True, kw_only=True):
     relocations: int = 0
     """How often the program had to start again because the files in its folder had changed.
 
-    If the program sets its own version, the hash includes this number, so that it still changes.
+    Despite its name, this does not count moves to other machines. If the program sets its own
+    version, the hash includes this number, so that it still changes.
     """
     volumes: dict[str, tuple[str, ...]] = {}
     """The paths of the program's volumes, by machine."""
@@ -108,7 +109,10 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The latest folders. The accepted ones are in the order of their first acceptance."""
     programs: dict[str, RecordedProgram] = {}
     successes: dict[str, dict[str, tuple[str, ...]]] = {}
-    """The machines on which each one-time job has succeeded, by folder or by its ``version``."""
+    """The machines on which each one-time job has succeeded, as ``successes[job][key]``.
+
+    A job runs once for each key. The key names its version if it sets one, and else the folder.
+    """
     rejections: dict[str, tuple[str, ...]] = {}
     """The latest versions of each service whose rejection a deploy has seen."""
 
@@ -151,8 +155,9 @@ Supersession = Literal["replaced", "moved", "left out"]
 """The reason why a program must stop on its machine.
 
 - ``replaced``: a later deploy has given the machine another version of the program.
-- ``moved``: a later deploy, which did not include the machine, has replaced or moved the program.
-- ``left out``: a later deploy has succeeded, and did not place the program on the machine.
+- ``left out``: a later deploy has succeeded, and the record no longer has the program there.
+- ``moved``: no later deploy has succeeded yet, but one has already given the program a new version
+  or other machines, and the record no longer has it on this machine.
 """
 
 

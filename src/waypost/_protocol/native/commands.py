@@ -432,9 +432,6 @@ class ReportCheck(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False
     """Record the result of a health check. The command returns 0.
 
     The command has no effect if the check already has this status and output.
-
-    ``is_silent`` and ``has_timed_out`` correspond to the fields of ``CheckState``. ``is_answered``
-    states that the target itself gave the result, so that a critical one sets ``has_failed``.
     """
 
     service: ServiceName
@@ -444,8 +441,11 @@ class ReportCheck(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False
     status: CheckStatus
     output: str = ""
     is_silent: bool = False
+    """Whether the check is critical only because nothing has arrived from its target."""
     has_timed_out: bool = False
+    """Whether the check has passed before, and is critical only because its probes time out."""
     is_answered: bool = False
+    """Whether the target itself gave the result. A critical one sets ``CheckState.has_failed``."""
 
 
 class PutNode(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
@@ -612,7 +612,9 @@ class LogIn(msgspec.Struct, frozen=True, array_like=True, tag=59, gc=False):
     """Store the token of a workload whose JWT a node has verified. The command returns 0."""
 
     name: str
+    """The workload's identity, such as "orders@ci"."""
     subject: str
+    """The claim ``sub`` of the JWT."""
     rule: TrustRule
     """The rule that accepted the JWT. The command is rejected if the rule has changed since."""
     grants: Grants
@@ -623,7 +625,7 @@ class LogIn(msgspec.Struct, frozen=True, array_like=True, tag=59, gc=False):
     is_shared: bool = True
     """Whether other processes of the workload may receive the same token."""
     precedents: tuple[str, ...] = ()
-    """The new entries for ``TrustRule.precedents``."""
+    """New entries for ``TrustRule.precedents``, which keep older rules from taking such logins."""
 
 
 class EndLogin(msgspec.Struct, frozen=True, array_like=True, tag=60, gc=False):
@@ -677,9 +679,12 @@ class RotateSecret(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=Fals
     """
 
     fingerprint: str
+    """The fingerprint of the new secret."""
     previous: str
+    """The fingerprint of the secret that is replaced."""
     node_keys: tuple[bytes, ...]
     epoch: int
+    """The log epoch that is recorded for the nodes that lose access, as in ``DismissNode``."""
 
 
 class FinishRotation(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
@@ -959,7 +964,11 @@ class LogBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 _COSTLY_COMMANDS: Final = frozenset((RegisterChecked, Apply, PutCheck, Override))
 """The commands that can cost more than 1. See ``cost_of``."""
 _SEARCH_COST: Final = 256
-"""The cost of overriding a default id, which searches its service for secondary ids."""
+"""The cost of an ``Override`` for an id that Waypost has generated.
+
+Such an id can have variants with a suffix (see ``secondary_id``), which get the override too.
+Finding them takes a search of the whole service.
+"""
 _batch_decoder = msgspec.msgpack.Decoder(LogBatch)
 _part_decoder = msgspec.msgpack.Decoder(list[Command])
 _encoder = msgspec.msgpack.Encoder()

@@ -109,7 +109,7 @@ def validate_entry(name: str, entry: Entry) -> tuple[str, Entry]:
         case TrustRule():
             validate_fields(entry)  # This bounds the work for the globs.
             claims = tuple(sorted(set(entry.globs)))
-            entry = replace(entry.as_added, name=name, claims=claims)
+            entry = replace(entry.without_catalog_state, name=name, claims=claims)
             validate_trust_rule(entry)
 
     validate_fields(entry)

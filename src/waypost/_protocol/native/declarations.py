@@ -39,13 +39,16 @@ class DeclaredService(msgspec.Struct, frozen=True, kw_only=True):
     calls: CallSettings | None = None
     """The settings for all callers of the service, or None if it has none."""
     mtls: MtlsMode | None = None
-    """The wanted enforcement of mutual TLS, or None to leave it. The catalog stores it apart."""
+    """The wanted enforcement of mutual TLS, or None to leave it unchanged.
+
+    The catalog stores the mode separately from the declaration.
+    """
     source: str = ""
     """The name of the declaration's ``EntrySource``, for display."""
     variables: dict[str, str] = {}
     """The environment variable that has supplied each secret URL, by the field of ``rollout``."""
     origin: str = ""
-    """The origin of the webhooks, which limits their addresses. See ``Rollout.origin``."""
+    """The host that made the declaration, which limits the addresses that its webhooks may call."""
 
     @property
     def as_written(self) -> Self:

@@ -70,7 +70,8 @@ class PastSplit(msgspec.Struct, frozen=True):
     split: Split
     """The split after the change. It has no shares if it was removed.
 
-    Its rollout names the witnesses to the clients that see ``by``, and never has the plan's URLs.
+    Its rollout never has the plan's URLs. The names of the rollout's *witnesses*, whose traffic
+    reports judge it, are included only for the clients that may see ``by``.
     """
     event: SplitEvent
     """The state of the rollout, or one of the following.
@@ -365,7 +366,11 @@ class MemberHealth(msgspec.Struct, frozen=True):
 
 
 class Overview(msgspec.Struct, frozen=True):
-    """A summary of the current health of the registry and its services."""
+    """A summary of the current health of the registry and its services.
+
+    The request can filter the services, for example by name or namespace. Those that pass are the
+    *matching* services. The request's offset and limit select the ones that are *listed*.
+    """
 
     status: NodeStatus
     members: list[MemberHealth]
@@ -377,7 +382,7 @@ class Overview(msgspec.Struct, frozen=True):
     degraded: int
     matching: int
     services: list[ServiceHealth]
-    """The matching services, least healthy first."""
+    """The listed services, least healthy first."""
     failures: dict[str, Failure] = {}
     """One unhealthy instance of each listed service that has any."""
     splits: dict[str, Split] = {}
@@ -392,7 +397,7 @@ class Overview(msgspec.Struct, frozen=True):
     namespaces: list[str] = []
     """The first 1,000 namespaces of all services, whether they match or not.
 
-    The list includes ``/`` if a service has no namespace. It is empty if the limit is 0.
+    The list includes ``/`` if a service has no namespace. It is empty if the request's limit is 0.
     """
     routes: list[FailingRoute] = []
     """The routes that fail most now, among the namespace's services that the client may operate."""

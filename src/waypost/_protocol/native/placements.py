@@ -1,4 +1,7 @@
-"""What should run on each machine and what does, as the diagnostic requests return it."""
+"""What should run on each machine and what does, as the diagnostic requests return it.
+
+The *record* is the registry's account of what an application's deploys have put on which machine.
+"""
 
 from typing import Literal
 
@@ -42,8 +45,9 @@ class PlacementHealth(msgspec.Struct, frozen=True, kw_only=True):
     state: PlacementState
     """The first that applies of ``missing``, ``unrecorded``, ``deploying`` and the health.
 
-    A job that is not running has the result of its latest run on this machine. If the registry
-    has no such run, the job is ``scheduled``, or ``done`` if it runs once.
+    A job that is not running has the result of its latest run on this machine, which is ``lost`` if
+    the run has disappeared without reporting its end. If the registry has no such run, the job is
+    ``scheduled``, or ``done`` if it runs once.
     """
     version: str
     """The version that should run, or "" if the program should not run on this machine."""

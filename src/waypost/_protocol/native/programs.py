@@ -36,12 +36,17 @@ class ProgramHealth(msgspec.Struct, frozen=True):
     name: str
     kind: Literal["worker", "job"]
     state: ProgramState
-    """A worker is ``running``, ``degraded`` below its minimum, or ``down`` without a replica.
+    """The state of the worker or the job. A worker is:
 
-    It is ``absent`` if it has none and that is no problem, as during a restart. A replica that
-    keeps crashing makes it ``degraded``, or ``down`` if there is no other. A job has
-    ``succeeded`` or ``failed`` according to its latest run that has ended, or it ``never ran``.
-    It is ``overdue`` while a run is still going although the next one is due.
+    - ``running`` if it has at least its minimum of replicas.
+    - ``degraded`` if it has fewer, or if one of several replicas keeps crashing.
+    - ``down`` if it has no replica, or only one that keeps crashing.
+    - ``absent`` if it has no replica but that is no problem, as during a restart.
+
+    A job is:
+
+    - ``succeeded`` or ``failed`` according to its latest run that has ended, or else ``never ran``.
+    - ``overdue`` while a run is still going although the next one is due.
     """
     why: str
     """Sentences that explain a problem, or "" if there is none."""
@@ -50,9 +55,10 @@ class ProgramHealth(msgspec.Struct, frozen=True):
     min_instances: int | None
     """The declared minimum of a worker's replicas, or None for a job."""
     runs: list[ProgramRun]
-    """Some running processes and the latest run that has ended, or all records for one name.
+    """Some running processes and the latest run that has ended.
 
-    The running ones come first, and the others follow with the latest first.
+    If the request names this program, the list has all recorded runs instead. The running ones come
+    first, and the others follow with the latest first.
     """
 
 

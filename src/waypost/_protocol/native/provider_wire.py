@@ -71,9 +71,16 @@ class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False):
     incarnation: int = 0
     """The incarnation number that the instance must have, or 0 to skip this check."""
     is_stopping: bool = False
-    """True to skip the wait if no other instance can take the calls, which fail until a restart."""
+    """True if the instance is about to stop.
+
+    The node then skips the wait if no other instance can take the calls. Waiting would not help,
+    because the calls fail in any case until the instance has restarted.
+    """
     why: str | None = None
-    """The reason for an operator's drain, which outlasts a restart, or None for a provider's."""
+    """None if the provider drains its own instance, or the reason if an operator drains it.
+
+    An operator's drain outlasts a restart of the instance.
+    """
 
 
 class Drained(msgspec.Struct, frozen=True, array_like=True, gc=False):

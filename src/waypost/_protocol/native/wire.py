@@ -9,6 +9,9 @@ This module has all frame kinds, and the messages for connecting, reading and wa
 need no others, so those are in ``provider_wire``, ``admin_wire``, ``agent_wire`` or the module of
 their feature.
 
+No request has a kind from 64 to 95, because nodes use those among themselves. ``CALLS`` can still
+be 64, because it is sent only to clients.
+
 Many requests have no response kind of their own. They are answered with a ``PIECE`` frame, whose
 body depends on the request.
 
@@ -131,7 +134,7 @@ CONFIGURE: Final = 59
 The body is a ``ConfigurationRequest``. The response is a ``PIECE`` frame with the result.
 """
 READY: Final = 96
-"""The frame kind that requests an instance's readiness. The kinds from 64 to 95 are for peers.
+"""The frame kind that requests an instance's readiness.
 
 The body is a ``ReadyRequest``. The response is a ``PIECE`` frame with the ``ReadyStatus``.
 """
@@ -464,7 +467,7 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     min_revision: Revision = 0
     """The latest revision that the client has seen, for a ``splits`` request."""
     namespace: str = ""
-    """The only namespace for an ``overview`` or ``history`` of all services, or "" for all."""
+    """The namespace to which a ``history`` of all services is limited, or "" for no limit."""
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -122,7 +122,8 @@ class RouteCounts(dict[_K, int]):
     def add(self, key: _K, count: int) -> None:
         rank = self._ranks.get(key, 0)
         if not rank and len(self._ranks) >= ROUTES_PER_REPORT_MAX:
-            # Search a copy, because a finalizer may call ``add`` in the middle of the search.
+            # Search a copy. The garbage collector can run at any point, and the finalizer of an
+            # abandoned call counts that call, which may lead to another ``add``.
             ranks = self._ranks.copy()
             lowest = min(ranks, key=ranks.__getitem__)
             rank = self._ranks.pop(lowest, 0)

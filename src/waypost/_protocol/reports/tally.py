@@ -1,22 +1,27 @@
 """Count attempts and calls until the next traffic report. Every source of reports uses a tally.
 
 A *call* is a request as the application sees it, and an *attempt* is one try of it at one instance.
-``attempt_keys`` describes the tuples under which attempts are counted.
+Attempts are counted under the key ``(service, instance id, version, status, bucket)``:
+
+- The status is "" for a success, or a label such as "503". A prefix puts it in a separate category:
+  ``LONG_POLL``, ``PAGE_PART`` (a request by a web page) or ``PAGE_FAILURE`` (a broken page).
+- The bucket is a position in the latency histogram, or a marker: ``FAILED``, ``UNTIMED``, or
+  ``RETRACTED``, which takes back a success that has already been counted.
 
 A *stream* is an attempt whose body can stay open for long. Its age decides how it counts:
 
 - If it ends before ``SERVED_S`` (10 s), it counts with its result, like any other attempt.
 - Once it has been open for ``SERVED_S``, it counts as a success.
-- If it then breaks before ``STREAM_S`` (60 s), a failure replaces that success (see
-  ``retractions``). After ``STREAM_S``, it remains a success however it ends.
+- If it then breaks before ``STREAM_S`` (60 s), a failure replaces that success.
+  After ``STREAM_S``, it remains a success however it ends.
 
 Any thread may count. If threads share a tally, a direct update of ``attempts`` or ``calls`` needs
-``counter_lock``.
+``counter_lock``, which is reentrant.
 """
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal
 
 from waypost._os.counter_lock import counter_lock
 from waypost._protocol.reports.attempt_keys import (
@@ -31,10 +36,11 @@ from waypost._protocol.reports.attempt_keys import (
     Target,
     bucket_for,
 )
+from waypost._protocol.reports.page_loads import FailedPages, PagePart, fault_of
 from waypost._protocol.reports.report_rows import build_rows
 from waypost._protocol.reports.retractions import Retractions
 from waypost._protocol.reports.routes import RouteCounts
-from waypost._protocol.reports.statuses import CANCELED, CONNECT, FAILURES, REDIRECT, REDIRECT_LOOP
+from waypost._protocol.reports.statuses import CANCELED, CONNECT, REDIRECT, REDIRECT_LOOP
 from waypost._protocol.reports.traffic import (
     ROWS_PER_REPORT_MAX,
     SERVED_S,
@@ -46,33 +52,9 @@ from waypost._protocol.reports.traffic import (
 from waypost.model import InstanceId, ServiceName
 
 CallResult = Literal["answered", "failed", "no_instance"]
-_PageFault = Literal["error", "missing file", "client error"]
 
-_FAILED_PAGES_MAX: Final = 4_096
-"""The number of failed page loads that are remembered. Clients can invent any number of them."""
 _WITHOUT_ROUTE: Final = (CONNECT, PAGE_PART + CONNECT, LONG_POLL + CANCELED)
 """The statuses that are not counted by route, because the route is not their cause."""
-
-
-class PagePart(NamedTuple):
-    """A request that a web page has made, such as for a script or an image."""
-
-    load_id: bytes = b""
-    """The id of the page load that fails if this request fails, or b"" if there is none."""
-    may_be_missing: bool = False
-    """Whether the page works without the file, as it does without an image."""
-    may_redirect: bool = True
-    """False after so many redirects that another one shows a loop."""
-
-
-def _page_fault(part: PagePart, status: str) -> _PageFault | None:
-    """Return the kind of fault that the status of a page's request shows, if any."""
-    # A browser cancels a page's requests whenever its user leaves the page.
-    if status in ("", REDIRECT, CANCELED):
-        return None
-    if status == "404":
-        return None if part.may_be_missing else "missing file"
-    return "error" if status in FAILURES else "client error"
 
 
 def is_early(age_ns: float) -> bool:
@@ -98,8 +80,7 @@ class Tally:
         self.uncounted: dict[Hashable, AttemptKey] = {}
         """The open streams that have not been counted, and the success that each would count as."""
         self._retractions = Retractions()
-        self._failed_pages: dict[tuple[bytes, _PageFault], None] = {}
-        """An ordered set of the (load id, fault) pairs that were counted, the oldest first."""
+        self._failed_pages = FailedPages()
 
     def count(self, key: AttemptKey, count: int = 1) -> None:
         """Count attempts under a key."""
@@ -115,26 +96,18 @@ class Tally:
                 self.routes.add((service, instance_id, version, status, route), 1)
 
     def judge_page(self, target: Target, part: PagePart, status: str) -> None:
-        """Count a page load as failed if the status of one of its parts shows that it is broken.
-
-        A load is counted at most once for each kind of fault. If it were counted only once in all,
-        a file that is missing in every version could hide a server error of the new version.
-        """
+        """Count a web page as broken if the status of one of its requests shows a new fault."""
         if status == REDIRECT and not part.may_redirect:
             status = REDIRECT_LOOP
-        fault = _page_fault(part, status)
+        fault = fault_of(part, status)
         if fault is None or not part.load_id:
             return
 
         bucket = FAILED if fault == "error" else UNTIMED
         with counter_lock:
-            if (part.load_id, fault) in self._failed_pages:
-                return
-            self._failed_pages[part.load_id, fault] = None
-            if len(self._failed_pages) > _FAILED_PAGES_MAX:
-                oldest = next(iter(self._failed_pages))
-                del self._failed_pages[oldest]
-            self.attempts[*target, PAGE_FAILURE + status, bucket] += 1
+            is_new = self._failed_pages.add(part.load_id, fault)
+            if is_new:
+                self.attempts[*target, PAGE_FAILURE + status, bucket] += 1
 
     def open_stream(self, stream: Hashable, success: AttemptKey, now_ns: int) -> None:
         """Track an attempt that has begun to stream, until ``end_stream`` or ``forget_stream``.
@@ -165,18 +138,28 @@ class Tally:
     def end_stream(self, stream: Hashable, key: AttemptKey, now_ns: int, route: str = "") -> None:
         """Count the end of an open stream, for which ``key`` has the status and the bucket."""
         is_young = is_early(now_ns - self.streams.pop(stream))
-        success = self.uncounted.pop(stream, None)
-        service, instance_id, version, status, bucket = key
+        uncounted_success = self.uncounted.pop(stream, None)
+        _, _, _, _, bucket = key
+        has_failed = bucket == FAILED
 
-        if bucket == FAILED and is_young:
-            with counter_lock:
-                self.count_failure(key, route)
-                if success is None:  # Retract the success that ``count_open_streams`` has counted.
-                    prefix = PAGE_PART if status.startswith(PAGE_PART) else ""
-                    self.count((service, instance_id, version, prefix, RETRACTED))
-        elif success is not None:  # The stream has not been counted yet.
-            # A stream that has lasted for ``STREAM_S`` is a success, however it has ended.
-            self.count(key if is_young else success)
+        if uncounted_success is None:  # ``count_open_streams`` has already counted a success.
+            if has_failed and is_young:
+                self._replace_success(key, route)
+        elif not is_young:  # After ``STREAM_S``, the stream is a success however it ends.
+            self.count(uncounted_success)
+        elif has_failed:
+            self.count_failure(key, route)
+        else:
+            self.count(key)
+
+    def _replace_success(self, failure: AttemptKey, route: str) -> None:
+        """Count the failure of a stream, and take back the success that it was counted as."""
+        service, instance_id, version, status, _ = failure
+        # The status of a success is empty, apart from its prefix.
+        success_status = PAGE_PART if status.startswith(PAGE_PART) else ""
+        with counter_lock:  # No report may contain one of the two counts without the other.
+            self.count_failure(failure, route)
+            self.count((service, instance_id, version, success_status, RETRACTED))
 
     def revise(self, target: Target, failure: str, count: int = 1) -> None:
         """Count failures in place of successes that have already been counted."""
@@ -226,6 +209,7 @@ class Tally:
             routes = self.routes
             self.attempts = new_attempts
             self.routes = new_routes
+        # The copy cannot change, even if some code still has a reference to the old table.
         return attempts.copy(), routes
 
     def add_all(
@@ -252,7 +236,7 @@ class Tally:
             self.calls = empty
 
         totals = defaultdict[ServiceName, CallCounts](CallCounts)
-        for (service, result), count in list(calls.items()):
+        for (service, result), count in list(calls.items()):  # A copy, as in ``take_attempts``.
             if result == "answered":
                 totals[service].answered += count
             else:

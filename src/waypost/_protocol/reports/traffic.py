@@ -47,7 +47,10 @@ A long poll is meant to wait: the server responds shortly before the deadline, o
 it on exit. Neither the wait nor the cancellation affects the state of the service.
 """
 STREAM_S: Final = 60.0
-"""The age from which a broken stream is no error. Every deployment ends such streams."""
+"""A stream that breaks after this age does not count as an error.
+
+Every deployment ends such streams.
+"""
 SERVED_S: Final = 10.0
 """The age at which an open stream counts as a success.
 
@@ -79,7 +82,7 @@ Those requests are not independent, so a rollout counts each page load as one ca
 
 - ``""``: ordinary attempts, which include the page loads.
 - ``part``: the pages' other requests. They count everywhere except in a rollout.
-- ``failure``: the page loads that one of those requests has failed. Only a rollout counts them.
+- ``failure``: the page loads in which one of those requests failed. Only a rollout counts them.
 """
 
 _BOUNDS_NS: Final = [

@@ -1,25 +1,13 @@
 """Decides which instances of a service get calls, and how many. The APIs only encode the result.
 
-The decision about one instance is its *offer*. An instance is *usable* if its health allows calls.
-A usable instance is *serving* if it gets calls, and otherwise a *spare*.
+The decision about one instance is its *offer*. It has the instance's role, which is "down" if its
+health allows no calls, "serving" if it gets calls, and "spare" if better instances get them.
+``ranking`` says which instances are better. This module divides the calls among the serving ones.
 
-A service's routing rule can give each version a *share* of the calls. An instance's *own weight* is
-the one that it has registered. Its *equivalent weight* also includes the share of its version, for
-clients that know only weights. For example, if v1 and v2 have the shares 75% and 25% and one
-instance each, the equivalent weights are 255 and 85.
-
-Calls go to the first of these that has a usable instance. Steps 1 to 4 are the *tiers*.
-
-1. The versions with a share. Versions have shares under a split, and while one of them is a canary.
-2. The versions that no split lists. Usually these are all versions.
-3. The versions that a split lists with a share of 0.
-4. The rejected versions.
-5. The unconfirmed instances of a restored registry, which keep this order among themselves.
-
-An instance is *suspect* if the registry has lost contact with it. It may still work, so it gets
-calls unless a healthy instance can replace it. In step 1, the replacement must have the same
-version or, beside a canary, any accepted version. In the other steps, it can be any instance of
-that step.
+An instance's *own weight* is the one that it has registered. A service's routing rule can also give
+each version a *share* of the calls. For clients that know only weights, the *equivalent weight*
+combines the two. For example, if v1 and v2 have the shares 75% and 25% and one instance each, the
+equivalent weights are 255 and 85.
 
 A lookup that selects instances by tag, version, zone or id decides among the selected ones. A
 health filter applies afterwards, because it must not move calls to a version that should get none.
@@ -32,7 +20,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.routing.preference import REJECTED, SHARED, shares_among, tier_of
+from waypost._protocol.routing.preference import shares_among
+from waypost._protocol.routing.ranking import HEALTHY, SUSPECT, UNCONFIRMED, Ranking
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost.model import Health, Record, Role, is_drained, is_resolvable
@@ -45,16 +34,6 @@ levels.
 """
 _EXACT_TOTAL: Final = 10**9
 """The sum of the weights for clients that accept large ones, which keeps a small share exact."""
-# The values of ``Candidate.contact``: how recently the registry has heard from an instance.
-_HEALTHY: Final = 0
-_SUSPECT: Final = 1
-_UNCONFIRMED: Final = 2
-
-_Rank = tuple[bool, int, bool]
-"""(is unconfirmed, tier, is suspect). The usable instances with the lowest rank get the calls."""
-_WORST_RANK: Final[_Rank] = True, REJECTED, True
-_ACCEPTED_GROUP: Final = None
-"""The key of the group that all accepted versions form beside a canary. See ``_group_of``."""
 
 
 class Candidate(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
@@ -63,23 +42,24 @@ class Candidate(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     version: str
     health: Health
     contact: int
-    """One of ``_HEALTHY``, ``_SUSPECT`` and ``_UNCONFIRMED``."""
+    """``HEALTHY``, or ``SUSPECT`` or ``UNCONFIRMED`` if the registry has no contact with it."""
     weight: float
     is_resolvable: bool = True
+    """Whether the instance is *usable*, which means that its health allows calls."""
     is_drained: bool = False
     fails_check: bool = False
     """Whether a suspect instance has a silent health check, which Consul shows as failed."""
 
     @property
     def is_suspect(self) -> bool:
-        return self.contact != _HEALTHY
+        return self.contact != HEALTHY
 
 
 def candidate_of(record: Record) -> Candidate:
     instance = record.instance
-    contact = _HEALTHY
+    contact = HEALTHY
     if record.suspect:
-        contact = _UNCONFIRMED if is_unconfirmed(record) else _SUSPECT
+        contact = UNCONFIRMED if is_unconfirmed(record) else SUSPECT
     fails_check = record.silence is not None and record.silence.is_of_checks
     weight = 1.0 if instance.weight is None else instance.weight
 
@@ -95,25 +75,33 @@ def candidate_of(record: Record) -> Candidate:
 
 
 class Offer(msgspec.Struct, frozen=True, gc=False):
-    """The decision about one instance."""
+    """The decision about one instance.
+
+    ``fraction`` is the exact result. An API expresses it as a weight in one of two ways:
+
+    - If its clients accept large weights, as Envoy and Traefik do, it can use ``exact_weight``.
+    - Otherwise, as for Consul and Nacos, it shows the first of ``weight``, ``scaled_weight`` and
+      the own weight that is not None. ``Offers.rounded`` makes ``weight`` a whole number.
+    """
 
     role: Role
     is_listed: bool
     """False if the instance is draining or a spare, or if its version is not in use.
 
-    Many clients ignore health, so even a lookup that shows failed instances must omit these.
+    Many clients ignore health, so even a lookup that shows failed instances must omit these. The
+    exception is a spare with ``fails_check``, which is listed like other failed instances.
     """
     fraction: float
     """The instance's part of the calls, which is 0 unless it is serving."""
     weight: float | None
-    """The equivalent weight up to ``HEAVIEST``, or None if the own weights give the fractions."""
+    """The equivalent weight up to ``HEAVIEST``, or None unless several versions have a share."""
     must_state_weight: bool = False
     """Whether an API must state the default weight of 1, because another instance has more.
 
     The framework Kratos would count a missing weight as 100.
     """
     scaled_weight: int | None = None
-    """The weight for APIs that allow only integers, if some own weights are not whole numbers."""
+    """A whole number that replaces the own weight, if some own weights are not whole numbers."""
 
     @property
     def exact_weight(self) -> int:
@@ -145,32 +133,25 @@ class Offers(dict[Candidate, Offer]):
         self._rule = rule
         self._usable: dict[tuple[str, int], _Weights] = defaultdict(_Weights)
         """The weights of the usable instances, by version and contact."""
-        self._healthy_groups: set[str | None] = set()
-        """The groups (see ``_group_of``) that have a usable instance that is not suspect."""
-        self._best_rank = _WORST_RANK
-        """The lowest rank of a usable instance."""
-        self._best_undrained_tier = REJECTED
-        """The lowest tier of an instance that is not draining."""
+        self._ranking = Ranking(rule)
         if records:
             self.add(map(candidate_of, records))
 
     def add(self, candidates: Iterable[Candidate] | Mapping[Candidate, int]) -> None:
         """Take instances into account. A mapping has the positive number of each candidate."""
         for candidate, count in Counter(candidates).items():
-            rank = self._rank(candidate.version, candidate.contact)
-            _, tier, _ = rank
-            if not candidate.is_drained:
-                self._best_undrained_tier = min(self._best_undrained_tier, tier)
-
+            self._ranking.add(
+                candidate.version,
+                candidate.contact,
+                is_usable=candidate.is_resolvable,
+                is_drained=candidate.is_drained,
+            )
             if candidate.is_resolvable:
-                self._best_rank = min(self._best_rank, rank)
                 weights = self._usable[candidate.version, candidate.contact]
                 weights.count += count
                 weights.total += count * candidate.weight
                 weights.heaviest = max(weights.heaviest, candidate.weight)
                 weights.has_fractional |= candidate.weight % 1 != 0
-                if candidate.contact == _HEALTHY:
-                    self._healthy_groups.add(self._group_of(candidate.version))
 
     def of(self, record: Record) -> Offer:
         return self[candidate_of(record)]
@@ -182,14 +163,17 @@ class Offers(dict[Candidate, Offer]):
         """Return only the role, which needs no weights and is not cached."""
         if not candidate.is_resolvable:
             return "down"
-        return "serving" if self._serves(candidate.version, candidate.contact) else "spare"
+        return "serving" if self._ranking.serves(candidate.version, candidate.contact) else "spare"
 
     def __missing__(self, candidate: Candidate) -> Offer:
         """Compute and store an offer when it is first read."""
         role = self.role_of(candidate)
         is_listed = self._is_listed(candidate, role)
-        is_serving = role == "serving" and candidate.version in self._serving
-        fraction = self._fraction(candidate.version, candidate.weight) if is_serving else 0.0
+
+        fraction = 0.0
+        # A candidate that was not added can have the role, although none of its version serves.
+        if role == "serving" and candidate.version in self._serving:
+            fraction = self._fraction(candidate.version, candidate.weight)
 
         weight = None
         must_state_weight = False
@@ -208,13 +192,10 @@ class Offers(dict[Candidate, Offer]):
         return offer
 
     def _is_listed(self, candidate: Candidate, role: Role) -> bool:
-        if candidate.is_drained or (role == "spare" and not candidate.fails_check):
+        is_hidden_spare = role == "spare" and not candidate.fails_check
+        if candidate.is_drained or is_hidden_spare:
             return False
-
-        # Without any usable instance, list the best tier that is not entirely draining.
-        _, best_usable_tier, _ = self._best_rank
-        tier_in_use = best_usable_tier if self._usable else self._best_undrained_tier
-        return tier_of(self._rule, candidate.version) <= tier_in_use
+        return self._ranking.is_in_use(candidate.version)
 
     def rounded(self, candidates: Iterable[Candidate]) -> Iterator[Offer]:
         """Yield the offer for each instance, with a whole number as its equivalent weight.
@@ -249,11 +230,12 @@ class Offers(dict[Candidate, Offer]):
 
     @cached_property
     def _serving(self) -> dict[str, _Weights]:
+        """The own weights of the serving instances, by version."""
         # The serving instances of one version all have the same contact.
         return {
             version: weights
             for (version, contact), weights in self._usable.items()
-            if self._serves(version, contact)
+            if self._ranking.serves(version, contact)
         }
 
     @cached_property
@@ -276,33 +258,6 @@ class Offers(dict[Candidate, Offer]):
         if not self.shares:
             return weight / self._total_weight
         return self.shares[version] * (weight / self._serving[version].total)
-
-    def _rank(self, version: str, contact: int) -> _Rank:
-        return contact == _UNCONFIRMED, tier_of(self._rule, version), contact != _HEALTHY
-
-    def _serves(self, version: str, contact: int) -> bool:
-        """Return True if the usable instances with this version and contact get calls."""
-        rank = self._rank(version, contact)
-        is_unconfirmed_instance, tier, _ = rank
-        if tier == SHARED:
-            replacing_groups = self._group_of(version), _ACCEPTED_GROUP
-            if self._healthy_groups.isdisjoint(replacing_groups):
-                # No healthy instance can take over the version's share, so even its suspect
-                # instances serve. Compare the ranks without their last field.
-                is_best_unconfirmed, best_tier, _ = self._best_rank
-                return (is_unconfirmed_instance, tier) <= (is_best_unconfirmed, best_tier)
-        return rank <= self._best_rank
-
-    def _group_of(self, version: str) -> str | None:
-        """Return the key of the group of versions that have one share together.
-
-        Beside a canary, all accepted versions form one group. Any other version is a group of its
-        own, whose key is the version.
-        """
-        rule = self._rule
-        if rule is not None and rule.canary and rule.accepts(version):
-            return _ACCEPTED_GROUP
-        return version
 
 
 def serving(records: Iterable[Record], rule: RoutingRule | None) -> list[Record]:

@@ -4,7 +4,7 @@ A rule has either a *split*, which gives versions fixed percentages of the calls
 which is a new version with a limited share, or neither. Calls go to the lowest tier that has a
 usable instance.
 
-``offers`` combines the tiers with the health of the instances. The balancer uses them for retries.
+``ranking`` combines the tiers with the health of the instances. The balancer uses them for retries.
 """
 
 from collections.abc import Iterable, Mapping

@@ -30,7 +30,7 @@ from typing import Final
 from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._net.http.stream import Request, Response
 from waypost._protocol.calls.call_target import PAGE_HEADER
-from waypost._protocol.reports.tally import PagePart
+from waypost._protocol.reports.page_loads import PagePart
 from waypost._proxy.outbound.page_cookies import (
     Load,
     cookie_names,

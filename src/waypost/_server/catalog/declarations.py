@@ -126,7 +126,7 @@ def stored_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry
             rule = catalog.identities.rules.get(name)
             if rule is None:
                 return None
-            return replace(rule.as_added, claims=tuple(sorted(set(rule.globs))))
+            return replace(rule.without_catalog_state, claims=tuple(sorted(set(rule.globs))))
 
 
 def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryChange] | Refused:

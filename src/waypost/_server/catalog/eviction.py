@@ -4,7 +4,7 @@ An instance is *silent*, which the APIs show as suspect, while the registry has 
 it. That begins when its connection breaks, its lease or TTL check expires, its agent's session
 expires, a probe cannot reach it or times out (see ``timeouts``), or a backup restores it. An
 instance that is not silent is *heard*. A silent instance gets calls only if no heard one can
-replace it (see ``_protocol.routing.offers``).
+replace it (see ``_protocol.routing.ranking``).
 
 A silent provider may only have lost its route to the registry. The table therefore keeps an
 instance while its service cannot do without it. The state of other services does not matter.

@@ -57,7 +57,7 @@ def put_trust_rule(catalog: Catalog, command: PutTrustRule) -> Outcome:
     rules = catalog.identities.rules
     rule = command.trust_rule
     before = rules.get(rule.name)
-    if before is not None and before.as_added == rule.as_added:
+    if before is not None and before.without_catalog_state == rule.without_catalog_state:
         return 0
     if before is not None and not command.replaces:
         return Refused(

@@ -47,8 +47,8 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
     table = catalog.identities
     name = command.name
     rule = table.rules.get(command.rule.name)
-    # ``as_issued`` leaves out the part of the rule that logins themselves change.
-    if rule is None or rule.as_issued != command.rule:
+    # The precedents are the part of the rule that logins themselves change.
+    if rule is None or rule.without_precedents != command.rule:
         return Refused(Unavailable.code, "The trust rule changed during the login. Try again.")
     if name in table.revoked:
         return Refused(Unavailable.code, "The identity is still being revoked. Try again.")

@@ -141,4 +141,4 @@ def test_glob_of_the_subject_is_the_same_rule_as_its_pair() -> None:
     )
 
     assert isinstance(RULE.claims, str)
-    assert RULE.as_added == paired
+    assert RULE.without_catalog_state == paired

@@ -148,7 +148,7 @@ class IdentityOperations:
             mode=node.catalog.mode,
             sent_to=list(result.sent_to),
             addresses=self._addresses(),
-            rules=[rule.as_added for rule in oldest_first(table.rules.values())],
+            rules=[rule.without_catalog_state for rule in oldest_first(table.rules.values())],
             keys_failure=result.keys_failure,
             ended=result.ended,
             warning=result.warning,

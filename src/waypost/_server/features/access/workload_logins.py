@@ -100,7 +100,7 @@ class WorkloadLogins:
         sender = identity_name(client.principal) or account_at(network_of(client.address))
         rule, match, precedents = await self.issuers.verify(text, sender)
         name, claims = match
-        login = _Login(rule.as_issued, precedents, name, str(claims["sub"]), client)
+        login = _Login(rule.without_precedents, precedents, name, str(claims["sub"]), client)
         if len(encode(claims)) > RECORDED_BYTES_MAX:
             claims = {}
 

@@ -125,7 +125,9 @@ async def test_old_fingerprint_blocks_the_finish_and_alerts_after_it(server: Ser
 
 async def test_new_audience_needs_a_new_login(server: Server) -> None:
     async with connected(server, await subject(server, "ci@ci")):
-        rule = replace(server.node.catalog.identities.rules["ci"].as_added, audience="other")
+        rule = replace(
+            server.node.catalog.identities.rules["ci"].without_catalog_state, audience="other"
+        )
         with pytest.raises(Rejected, match="new login"):
             await administer(server, "trust", rule=rule, replaces=True)
 
@@ -134,7 +136,8 @@ async def test_trust_rule_keeps_the_grants_of_its_workloads(server: Server) -> N
     async with connected(server, await subject(server, "web@ci")) as peer:
         await peer.resolve("orders")
         rule = replace(
-            server.node.catalog.identities.rules["ci"].as_added, grants=Grants(resolve=("pay",))
+            server.node.catalog.identities.rules["ci"].without_catalog_state,
+            grants=Grants(resolve=("pay",)),
         )
         with pytest.raises(Rejected, match="web@ci"):
             await administer(server, "trust", rule=rule, replaces=True)

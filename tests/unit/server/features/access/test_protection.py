@@ -187,7 +187,7 @@ async def test_reports_of_a_tenant_are_limited(
 
 async def test_holder_of_a_revoked_certificate_is_disconnected(server: LocalServer) -> None:
     token = await subject(server, "ci@ci", calls=("orders",))
-    rule = server.node.catalog.identities.rules["ci"].as_added
+    rule = server.node.catalog.identities.rules["ci"].without_catalog_state
     request = mutual_tls.SignRequest(signing_request(generate_key(), mutual_tls.PURPOSE))
 
     async with connected(server, token) as peer:

@@ -37,7 +37,7 @@ async def node(tmp_path: Path) -> AsyncIterator[LocalServer]:
 
 
 async def add_rule(node: LocalServer, **changes: Any) -> None:
-    rule = node.node.catalog.identities.rules["prod"].as_added
+    rule = node.node.catalog.identities.rules["prod"].without_catalog_state
     await administer(node, "trust", rule=replace(rule, **changes), replaces=True, anyway=True)
 
 

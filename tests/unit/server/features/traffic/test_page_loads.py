@@ -4,7 +4,8 @@ import pytest
 
 from tests.unit.server.features.traffic.visitors import Browsing, Fault
 from waypost._protocol.reports.attempt_keys import FAILED, PAGE_PART, UNTIMED
-from waypost._protocol.reports.tally import PagePart, Tally
+from waypost._protocol.reports.page_loads import PagePart
+from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import Counts, InstanceCounts
 from waypost._server.features.traffic.rollouts.page_loads import PageLoads
 
