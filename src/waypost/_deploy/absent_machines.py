@@ -39,36 +39,38 @@ def check_absent_machines(
         raise Rejected(f"{listed(named)} is in this deploy. Remove it from --ssh or --without.")
 
     alive = _alive_elsewhere(fleet)
-    programs = machines_of(record)
+    programs_by_machine = machines_of(record)
     is_last_deploy_incomplete = record.completed < record.deploy
     if is_last_deploy_incomplete:
-        # That deploy may have lost a machine just before it could record an acceptance. The
-        # record then lacks the machine, so also count those whose programs are alive.
-        programs = alive | programs
-    absent = programs.keys() - fleet.machines.keys()
-    unexpected = absent.difference(without)
+        # That deploy may have lost a machine just before it could record the machine's programs.
+        # The record then lacks the machine, so also count those whose programs are alive.
+        programs_by_machine = alive | programs_by_machine
+    absent = programs_by_machine.keys() - fleet.machines.keys()
+    unexpected = absent.difference(without)  # The user has not left these out on purpose.
 
     deadline_s = clock.now() + _SILENCE_S
-    if unconfirmed := unexpected.intersection(alive):
+    if still_running := unexpected.intersection(alive):
         reporter.progress(
-            f"{listed(unconfirmed)} is not in this deploy. Waiting up to {_SILENCE_S:g} s to "
+            f"{listed(still_running)} is not in this deploy. Waiting up to {_SILENCE_S:g} s to "
             "see whether its programs still run."
         )
 
-    while unconfirmed := unexpected.intersection(alive):
+    while still_running := unexpected.intersection(alive):
         if clock.now() > deadline_s:
-            machine = min(unconfirmed)
+            machine = min(still_running)
+            programs = listed(programs_by_machine[machine])
             raise Rejected(
-                f"{machine} still runs {listed(programs[machine])}, but is not in this deploy. "
+                f"{machine} still runs {programs}, but is not in this deploy. "
                 f"Add it to --ssh. To stop its programs instead, add --without {machine}."
             )
         clock.sleep(_POLL_S)
         alive = _alive_elsewhere(fleet)
 
     for machine in sorted(absent):
+        programs = listed(programs_by_machine[machine])
         reporter.warning(
-            f"{machine} is left out, so it will no longer run {listed(programs[machine])}. To "
-            "bring it back later, deploy with it."
+            f"{machine} is left out, so it will no longer run {programs}. To bring it back later, "
+            "deploy with it."
         )
     return set(alive)
 

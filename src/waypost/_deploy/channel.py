@@ -7,7 +7,8 @@ message is a length followed by MessagePack. The machine first sends its ``Inven
   ``Output`` flow until the machine sends ``Exit``.
 - ``waypost logs`` sends a ``LogQuery``, and receives ``LogLine`` messages and ``CaughtUp``.
 
-The machine ends its work when the command's heartbeats stop.
+The *client* is the ``waypost`` process that the user runs. The machine ends its work when the
+client's heartbeats stop.
 """
 
 import io
@@ -33,7 +34,7 @@ CHUNK_BYTES: Final = 65_536
 """The most that one read returns, which is the capacity of a pipe."""
 _LENGTH_BYTES: Final = 4
 _MESSAGE_BYTES_MAX: Final = 16 * 2**20
-"""More than any command line. It limits what a compromised program can make the command store."""
+"""More than any command line. It limits what a compromised program can make the client store."""
 _TIME_US_MAX: Final = 2**57
 """A time in the year 6536. A far later one could not be printed, and would end the whole log."""
 _HEARTBEAT_S: Final = 5.0
@@ -41,7 +42,7 @@ _HEARTBEAT_S: Final = 5.0
 _CONNECT_TIMEOUT: Final = "-o", "ConnectTimeout=10"
 """Without it, a machine that is off would hold up the others for two minutes."""
 _CLOSE_S: Final = 15.0
-"""How long a machine may clean up, which includes the stop of a command."""
+"""How long a machine may clean up, which includes stopping the remote command."""
 
 
 class Message(msgspec.Struct, frozen=True, tag=True):
@@ -49,7 +50,7 @@ class Message(msgspec.Struct, frozen=True, tag=True):
 
 
 class Heartbeat(Message, frozen=True):
-    """The command is still there."""
+    """The client is still there."""
 
 
 class Failure(Message, frozen=True):

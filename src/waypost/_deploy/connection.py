@@ -174,7 +174,8 @@ def serve(machine: Machine, requests: IO[bytes], responses: IO[bytes]) -> None:
     lines = queue.SimpleQueue[bytes | None]()
 
     def read() -> None:
-        with suppress(OSError, ValueError):  # The lock's file may have been closed.
+        # ``note_heartbeat`` touches the deploy's lock file, which may have been closed already.
+        with suppress(OSError, ValueError):
             for line in requests:
                 machine.note_heartbeat()
                 lines.put(line.strip())

@@ -1,9 +1,16 @@
-"""The course of a whole deploy: the checks, the steps, and then the file or the withdrawal.
+"""Runs a whole deploy of an application to its machines.
 
-A *step* changes one program on all machines. If all steps succeed, the deploy applies the
-application's file to the registry. Otherwise, it *withdraws*: it removes the new versions that are
-not accepted yet. The *record* is the registry's account of the application's deploys, of which each
-machine with a node keeps a copy. The *lead* is the machine that talks to the registry.
+A deploy has three phases:
+
+1. It surveys the machines, makes a plan and checks it. Nothing is changed yet.
+2. It performs the plan's *steps*. Each step changes one program on all machines. A machine
+   *accepts* a new version once that version is healthy there.
+3. If all steps succeed, it applies the application's file (services.toml) to the registry.
+   Otherwise, it *withdraws*: it removes the new versions that are not accepted yet.
+
+The *lead* is the machine that talks to the registry. The *record* is the registry's account of the
+application's deploys. ``plan.record`` is the record before this deploy, and ``writer.record`` is
+the current one, which includes this deploy's changes so far.
 """
 
 from collections.abc import Collection, Sequence
@@ -13,10 +20,10 @@ from typing import NamedTuple
 from waypost._deploy import safeguards
 from waypost._deploy.absent_machines import check_absent_machines
 from waypost._deploy.context import Clock, DeployContext
-from waypost._deploy.fleet import survey_fleet
+from waypost._deploy.fleet import Fleet, survey_fleet
 from waypost._deploy.machine import Machine
 from waypost._deploy.messages import Beginning
-from waypost._deploy.plan import listed, make_plan
+from waypost._deploy.plan import Plan, listed, make_plan
 from waypost._deploy.record import repaired
 from waypost._deploy.record_writer import RecordWriter
 from waypost._deploy.release import Releaser
@@ -33,24 +40,25 @@ class DeployOptions(NamedTuple):
 
     timeout_s: float
     holder: str = ""
-    """The user and the folder, as another deploy should name them."""
+    """The folder, user and host of this deploy, which a deploy that waits for its lock shows."""
     ssh_targets: Sequence[str] = ()
-    """The value of ``--ssh``, for the commands that a message suggests."""
+    """``--ssh``: The machines, for the commands that a message suggests."""
     environment: str = ""
-    """The value of ``--namespace``, or "" for production."""
+    """``--namespace``: The environment, or "" for production."""
     is_dry: bool = False
+    """``--dry-run``: Only show what would change."""
     leaves_data: Collection[str] = ()
-    """The programs with data that may move, end, or start with another folder."""
+    """``--leave-data``: The programs that may move or be removed although their data stays."""
     without: Collection[str] = ()
-    """The machines that may be left out although they still run."""
+    """``--without``: The machines that may be left out although they still run programs."""
     anyway: bool = False
-    """Whether an accepted folder may have changed, and a removed service may still have callers."""
+    """``--anyway``: Allow changes in a deployed folder, and the removal of a service in use."""
     skips_canaries: bool = False
-    """Whether every new version only has to become healthy, even one that was rejected."""
+    """``--now``: A new version only has to become healthy, even if it was rejected before."""
     restarted: Collection[str] = ()
-    """The programs whose processes are replaced even if nothing has changed."""
+    """``--restart``: The programs whose processes are replaced even if nothing has changed."""
     is_removal: bool = False
-    """Whether the deploy removes the whole application."""
+    """``--remove``: Remove the whole application."""
 
 
 class Deploy:
@@ -68,54 +76,35 @@ class Deploy:
         self._anyway = options.anyway
 
         holder = None if options.is_dry else options.holder  # A dry run takes no locks.
-        self._fleet = survey_fleet(
-            machines,
-            folder,
-            holder,
-            options.environment,
-            is_removal=options.is_removal,
+        fleet = survey_fleet(
+            machines, folder, holder, options.environment, is_removal=options.is_removal
         )
+        record, stored_number = _read_newest_record(fleet)
+        plan = _make_checked_plan(fleet, record, options)
+        self._differences = _check_registry(fleet, plan, skips_canaries=options.skips_canaries)
+        stopping = check_absent_machines(fleet, plan.record, options.without, reporter, clock)
 
-        source = self._fleet.lead_survey.source
-        stored = self._fleet.lead.read_record().record or ApplicationRecord(source=source)
-        copies = [self._fleet.surveys[name].record_copy for name in self._fleet.trusted]
-        record = repaired(stored, filter(None, copies))
+        self._fleet = fleet
+        self._plan = plan
+        self._writer = RecordWriter(fleet, plan, stored_number, stopping, clock.now)
+        context = self._make_context(options, clock)
+        self._releaser = Releaser(context)  # It performs one step.
+        self._schedule = Schedule(plan, self._releaser.pause)  # It runs the steps in their order.
+        self._withdrawal = Withdrawal(context, self._releaser, self._schedule)
 
-        if options.is_removal:
-            safeguards.check_removal(self._fleet, record)
-        if options.restarted:
-            safeguards.check_restart(self._fleet, record, options.restarted)
+        self._announce(options.environment, is_record_outdated=record.deploy > stored_number)
 
-        self._plan = make_plan(
-            self._fleet,
-            record,
-            options.leaves_data,
-            anyway=options.anyway,
-            skips_canaries=options.skips_canaries,
-            restarted=options.restarted,
-        )
-        self._check_callers()
-        self._differences = self._check_registry(retries_rejected=options.skips_canaries)
-
-        stopping = check_absent_machines(
-            self._fleet, self._plan.record, options.without, reporter, clock
-        )
-        self._writer = RecordWriter(self._fleet, self._plan, stored.deploy, stopping, clock.now)
-        context = DeployContext(
+    def _make_context(self, options: DeployOptions, clock: Clock) -> DeployContext:
+        return DeployContext(
             fleet=self._fleet,
             plan=self._plan,
             writer=self._writer,
-            reporter=reporter,
-            progress=ProgressLines(reporter, clock.now),
+            reporter=self._reporter,
+            progress=ProgressLines(self._reporter, clock.now),
             clock=clock,
             timeout_s=options.timeout_s,
             ssh_targets=options.ssh_targets,
         )
-        self._releaser = Releaser(context)
-        self._schedule = Schedule(self._plan, self._releaser.pause)
-        self._withdrawal = Withdrawal(context, self._releaser, self._schedule)
-
-        self._announce(options.environment, is_record_outdated=record.deploy > stored.deploy)
 
     def describe(self) -> None:
         """Show what ``run`` would change."""
@@ -160,31 +149,6 @@ class Deploy:
                 "This is an earlier release, so the callers switch first, without a canary."
             )
 
-    def _check_callers(self) -> None:
-        """Raise ``Rejected`` if another application calls a service that this deploy removes."""
-        services = safeguards.removed_services(self._plan)
-        if services and not self._anyway:
-            safeguards.check_callers(self._fleet.lead.foreign_callers(services))
-
-    def _check_registry(self, *, retries_rejected: bool) -> list[str]:
-        """Raise the registry's objections, or return the lines that describe its changes."""
-        rejected = dict[str, list[str]]()
-        without_mtls = list[str]()
-
-        for step in self._plan.steps:
-            if step.kind != "service" or not step.batches:
-                continue
-
-            new_versions = {step.versions[name] for name in step.changing}
-            seen_rejections = self._plan.record.rejections.get(step.name, ())
-            rejected[step.name] = sorted(new_versions.intersection(seen_rejections))
-
-            surveys = [self._fleet.surveys[name] for name in step.changing]
-            if not all(survey.local[step.name].has_mtls for survey in surveys):
-                without_mtls.append(step.name)
-
-        return self._fleet.lead.check_registry({} if retries_rejected else rejected, without_mtls)
-
     # The steps
 
     def _perform_steps(self) -> bool:
@@ -209,8 +173,9 @@ class Deploy:
         return True
 
     def _begin(self) -> None:
-        """Let each machine undo an interrupted deploy, and confirm the programs that stay."""
-        # The sort is stable, so the latest accepted release ends up last.
+        """Let each machine undo an interrupted deploy, and tell it which programs keep running."""
+        # A machine keeps the file hashes of deleted folders only for the last few releases in this
+        # list. The accepted releases matter most, so they go last, in their original order.
         releases = sorted(self._writer.record.releases, key=lambda release: release.is_accepted)
 
         for name, machine in self._fleet.machines.items():
@@ -225,6 +190,7 @@ class Deploy:
             for program, cause in machine.begin(beginning).items():
                 self._releaser.restarts.setdefault(program, []).append(f"It {cause} on {name}.")
 
+        # An interrupted deploy may have failed to record some versions that the machines run.
         self._writer.place_running_versions()
 
     def _await_unrecorded_runs(self) -> None:
@@ -285,7 +251,7 @@ class Deploy:
 
     def _apply_file(self) -> bool:
         """Apply the exact file, and return True if all of it is in force."""
-        outcome = self._fleet.lead.finish_registry(self._job_versions())
+        outcome = self._fleet.lead.finish_registry(self._reported_job_versions())
         for warning in outcome.warnings:
             self._reporter.warning(warning)
 
@@ -301,19 +267,83 @@ class Deploy:
             )
         return not outcome.unenforced
 
-    def _job_versions(self) -> dict[str, list[str]]:
-        """Return the versions of each job whose failure should remain a problem."""
+    def _reported_job_versions(self) -> dict[str, list[str]]:
+        """Return, for each job, the versions whose failed runs the registry should still report.
+
+        The registry shows a failed run to the operator. After a deploy, it should forget failures
+        that the new release has made irrelevant.
+        """
         jobs = dict[str, list[str]]()
         for step in self._plan.steps:
-            if step.kind != "job" or step.spec is None:
+            if step.kind != "job" or step.spec is None:  # A job without a spec is being removed.
                 continue
 
+            versions = set[str]()
             # A one-time job has succeeded by now, even if the registry has missed its report.
-            versions = set[str]() if step.runs_once else set(step.versions.values())
-
-            # A scheduled job's failure in an earlier version stays a problem until a run succeeds,
-            # except after a rollback.
+            if not step.runs_once:
+                versions.update(step.versions.values())
+            # The new version of a scheduled job may not have run yet, so the failures of earlier
+            # versions still count. After a rollback, they do not.
             if step.spec.is_scheduled and not self._plan.attempt.is_rollback:
                 versions.update(self._writer.record.programs[step.name].history)
             jobs[step.name] = sorted(versions)
         return jobs
+
+
+# Planning and checking
+
+
+def _read_newest_record(fleet: Fleet) -> tuple[ApplicationRecord, int]:
+    """Return the application's record, and the number of the last deploy that the registry knows.
+
+    Each machine with a registry node keeps a copy, which repairs a lost or outdated record.
+    """
+    source = fleet.lead_survey.source
+    stored = fleet.lead.read_record().record or ApplicationRecord(source=source)
+    copies = [fleet.surveys[name].record_copy for name in fleet.trusted]
+    return repaired(stored, filter(None, copies)), stored.deploy
+
+
+def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployOptions) -> Plan:
+    """Return the plan, or raise an error if a safeguard forbids it."""
+    if options.is_removal:
+        safeguards.check_removal(fleet, record)
+    if options.restarted:
+        safeguards.check_restart(fleet, record, options.restarted)
+
+    plan = make_plan(
+        fleet,
+        record,
+        options.leaves_data,
+        anyway=options.anyway,
+        skips_canaries=options.skips_canaries,
+        restarted=options.restarted,
+    )
+
+    # No other application may still call a service that this deploy removes.
+    removed = safeguards.removed_services(plan)
+    if removed and not options.anyway:
+        safeguards.check_callers(fleet.lead.foreign_callers(removed))
+    return plan
+
+
+def _check_registry(fleet: Fleet, plan: Plan, *, skips_canaries: bool) -> list[str]:
+    """Raise the registry's objections, or return the lines that describe its changes."""
+    rejected = dict[str, list[str]]()  # The new versions that were rejected before, by service.
+    without_mtls = list[str]()
+
+    for step in plan.steps:
+        if step.kind != "service" or not step.batches:
+            continue  # The step starts no new version of a service.
+
+        new_versions = {step.versions[name] for name in step.changing}
+        seen_rejections = plan.record.rejections.get(step.name, ())
+        rejected[step.name] = sorted(new_versions.intersection(seen_rejections))
+
+        surveys = [fleet.surveys[name] for name in step.changing]
+        if not all(survey.local[step.name].has_mtls for survey in surveys):
+            without_mtls.append(step.name)
+
+    if skips_canaries:
+        rejected = {}  # The user wants to try these versions again.
+    return fleet.lead.check_registry(rejected, without_mtls)

@@ -1,7 +1,7 @@
 """Hashes the definition of a program, so that a deploy can tell whether it has changed.
 
-The hash is part of the program's version, and a new version restarts the program. A change to the
-input of the hash would therefore restart every program at its next deploy.
+The hash is part of the program's version, and a new version restarts the program. If this module
+ever encoded a definition differently, every program would therefore restart at its next deploy.
 """
 
 import hashlib

@@ -1,4 +1,9 @@
-"""Waits until the instances have confirmed a change of mutual TLS, and describes the state."""
+"""Waits until the instances have confirmed a change of mutual TLS, and describes the state.
+
+A service's ``Protection`` tells three things apart. ``is_expected`` says that the file of an
+instance asks for enforcement, ``setting`` is what the registry demands, and ``is_enforced`` says
+that all instances have confirmed that they admit only verified callers.
+"""
 
 import asyncio
 from collections.abc import Sequence

@@ -9,6 +9,8 @@ cannot know which ``.env.NAME`` files belong to an environment, so it treats all
 The exception is a world-readable file in which a framework keeps committed settings, such as
 ``.env.production``. Programs in production see it unchanged. Those of other environments do not,
 because it may name the production database.
+
+An ``environment`` argument is the name of the environment, or "" for production.
 """
 
 import re
@@ -66,7 +68,10 @@ def _has_public_settings(file: Path) -> bool:
 
 
 def stored_below(folder: Path, path: str) -> list[Path]:
-    """Return the files that are links to a place below one of the release's paths."""
+    """Return the ``.env`` files that are links into ``path``, a part of the release folder.
+
+    A program that got a copy of ``path`` could read all secrets in those files.
+    """
     return [file for file in _files_in(folder) if file.resolve().is_relative_to(folder / path)]
 
 

@@ -1,7 +1,8 @@
 """The machines of one deploy, and how far each of them is trusted.
 
 Each machine reads its own copy of the application's file, and returns a *survey*: a description of
-the programs in the file and of the versions that the machine has installed.
+the programs in the file and of the versions that the machine has installed. In a survey, ``specs``
+has all programs of the file, and ``local`` has those that the file places on that machine.
 
 The first machine is the *lead*. It must have a registry node, because it sends all requests to the
 registry. Another machine may be compromised, so its survey must not decide how programs are
@@ -103,7 +104,8 @@ def survey_fleet(
     surveys = {name: machine.survey() for name, machine in by_name.items()}
     lead_name = next(iter(surveys))
     lead = surveys[lead_name]
-    lead_has_node = bool(lead.version_key)  # Only a machine with a node can compute the key.
+    # Only a machine with a node knows ``version_key``, the secret for the hashes in versions.
+    lead_has_node = bool(lead.version_key)
     if not lead_has_node:
         raise Rejected(
             f"{lead_name} has no node, so it cannot apply the file. Begin --ssh with a machine "
