@@ -332,7 +332,7 @@ class Process:
         self._snapshot_at = self.history.applied = self.driver.loading
         self.driver.loaded(now, catalog.revision)
 
-    def moved(self, status: MemberStatus) -> None:
+    def before_status_change(self, status: MemberStatus) -> None:
         """Check a change of role, leader or epoch with the oracle, and report it."""
         if status.role == "leader":
             self._oracle.check_leader(self.nid, status.ballot)
@@ -341,7 +341,7 @@ class Process:
         self._oracle.check_commit_index(self.history, status.commit)
         self._environment.observe(status)
 
-    def changed(self, status: MemberStatus) -> None:  # noqa: ARG002
+    def after_status_change(self, status: MemberStatus) -> None:  # noqa: ARG002
         """Forward the waiting writes to the new leader."""
         if self.writes.changed(self):
             self._connections.liveness.on_elected(self.now)

@@ -77,19 +77,16 @@ class Environment(Protocol):
         """Start loading a snapshot from disk, and call ``Driver.loaded`` when done."""
         ...
 
-    def moved(self, status: MemberStatus) -> None:
+    def before_status_change(self, status: MemberStatus) -> None:
         """Handle a change in the member's status, such as a new role, leader or epoch.
 
-        This is called before ``Driver.status`` is updated, so the previous status is still
-        available.
+        This is called before the step's entries are applied, and while ``Driver.status`` is still
+        the previous status.
         """
         ...
 
-    def changed(self, status: MemberStatus) -> None:
-        """Handle a change in the member's status after the driver has processed the step.
-
-        In contrast, ``moved`` is called before the step's entries are applied.
-        """
+    def after_status_change(self, status: MemberStatus) -> None:
+        """Handle a change in the member's status after the driver has processed the step."""
         ...
 
     def not_committed(self, done: Done) -> None:
@@ -212,7 +209,7 @@ class Driver:
             environment.send_snapshot(nid, index)
 
         if status is not None:
-            environment.moved(status)
+            environment.before_status_change(status)
             self.status = status
 
         # Entries cannot be applied while a snapshot is loading or is about to be loaded.
@@ -226,7 +223,7 @@ class Driver:
         if step.send and responds_first:
             environment.send(step.send)
         if status is not None:
-            environment.changed(status)
+            environment.after_status_change(status)
         if step.retired:
             environment.retired()
 

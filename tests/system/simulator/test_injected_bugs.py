@@ -63,7 +63,7 @@ def start_an_epoch_without_its_tail(patch: pytest.MonkeyPatch) -> None:
     start = Handover._try_start
 
     def wrong(self: Handover) -> bool:
-        learner_log = self.learner_log
+        learner_log = self._log.learner_log
         assert learner_log is not None
         learner_log.holds_up_to = lambda epoch: True  # type: ignore[method-assign]
         return start(self)

@@ -94,10 +94,10 @@ class DriverHarness:
     def load(self, snap: SnapshotMeta) -> None:
         self.events.append(f"load {snap.index}")
 
-    def moved(self, status: MemberStatus) -> None:
+    def before_status_change(self, status: MemberStatus) -> None:
         self.events.append("moved")
 
-    def changed(self, status: MemberStatus) -> None:
+    def after_status_change(self, status: MemberStatus) -> None:
         self.events.append("changed")
 
     def not_committed(self, done: Done) -> None:

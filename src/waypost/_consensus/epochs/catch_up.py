@@ -3,6 +3,15 @@
 Only one ``Fetch`` request is in flight at a time, and only the response to that request triggers
 the next request. A duplicated message therefore causes no additional requests. Entries in late or
 duplicate responses are still used, because committed entries never change.
+
+Terms:
+
+* An *epoch* is a part of the log with fixed voting members. Epochs are numbered.
+* ``known`` holds the epochs that this node knows. ``known.coming`` is a newer epoch that the node
+  can start only after it has fetched all earlier entries, or None.
+* ``LocalLog`` is this node's copy of the log. Its ``learner_log`` is None while the node is a
+  voting member.
+* ``Handover`` appends the fetched entries, and starts the next epoch when they reach it.
 """
 
 from collections.abc import Callable
@@ -11,6 +20,7 @@ from waypost._consensus.core.contract import FOREVER, Index, Nid, Ns
 from waypost._consensus.core.entry import parse
 from waypost._consensus.core.reads import Freshness
 from waypost._consensus.epochs.handover import Handover
+from waypost._consensus.epochs.local_log import LocalLog
 from waypost._consensus.epochs.outbox import Outbox
 from waypost._consensus.epochs.peer_messages import Fetch, Fetched
 
@@ -26,8 +36,15 @@ class CatchUp:
     """Fetches entries from one peer at a time, switching if the peer times out or falls behind."""
 
     def __init__(
-        self, handover: Handover, outbox: Outbox, election: Ns, random: Callable[[], float]
+        self,
+        log: LocalLog,
+        handover: Handover,
+        outbox: Outbox,
+        election: Ns,
+        random: Callable[[], float],
     ) -> None:
+        self._log = log
+        self._known = log.known
         self._handover = handover
         self._outbox = outbox
         self._election_timeout = election
@@ -59,9 +76,9 @@ class CatchUp:
 
         If this node is already fetching from one of those peers, it keeps using that peer.
         """
-        self._freshness.applied(self._handover.applied)
+        self._freshness.applied(self._log.applied)
         current = self._target if self._targets else None
-        targets = tuple(self._handover.known.peers)
+        targets = tuple(self._known.peers)
         self._targets = targets
         self.deadline = now if targets else FOREVER
         self._sent_at = None
@@ -83,70 +100,81 @@ class CatchUp:
         self._send_request(now)
 
     def _send_request(self, now: Ns) -> None:
-        handover = self._handover
-        if not self._targets or handover.learner_log is None:
+        learner_log = self._log.learner_log
+        if not self._targets or learner_log is None:
             return
 
         self._sent_at = now
         self.deadline = now + self._election_timeout
-        known = handover.known
-        commit = handover.learner_log.commit
         fetch = Fetch(
-            known.lineage,
-            known.number,
-            commit,
+            lineage=self._known.lineage,  # The id of the cluster's history, which the peer checks.
+            number=self._known.newest_number,
+            commit=learner_log.commit,
             sent=now,
-            has_voted=handover.may_have_voted,
-            epoch=known.coming,
+            has_voted=self._log.may_have_voted,  # Whether this node may be a former member.
+            epoch=self._known.coming,  # The peer may not have heard of this epoch yet.
         )
         self._outbox.send(self._target, fetch)
 
-    def on_fetched(self, now: Ns, src: Nid, message: Fetched) -> None:
+    def on_fetched(self, now: Ns, src: Nid, response: Fetched) -> None:
         """Add the fetched entries to the log, and send the next ``Fetch`` request."""
-        handover = self._handover
-        learner_log = self._handover.learner_log
-        known = handover.known
-        if learner_log is None or known.newest is None:
-            return  # Ignore the late response, because this node has stopped fetching.
+        learner_log = self._log.learner_log
+        # A voting member does not fetch, and a node that knows no epoch has no peers to ask.
+        if learner_log is None or self._known.newest is None:
+            return
 
-        # ``released`` means that the members of earlier epochs are no longer needed.
-        if message.released and message.number == known.number:
-            handover.release(message.number)
+        # ``released`` says that a quorum of the epoch's members has all earlier entries.
+        if response.released and response.number == self._known.newest_number:
+            self._log.mark_released(response.number)
 
-        # The frames follow index ``message.after``. Skip those that this node already has.
         previous_commit = learner_log.commit
-        if message.after <= previous_commit:
-            new_frames = message.frames[previous_commit - message.after :]
-            handover.append_fetched([parse(frame) for frame in new_frames])
-        if handover.learner_log is None:
-            return  # The new entries started an epoch in which this node is a member.
+        self._append_new_entries(response, previous_commit)
+        has_become_member = self._log.learner_log is None
+        if has_become_member:
+            return
 
-        if message.number == known.number and message.leader != self.leader:
-            self.leader = message.leader
+        self._update_leader(response)
+        self._update_freshness(src, response)
+        if self._answers_last_request(src, response):
+            self._choose_target(response, has_advanced=self._log.commit != previous_commit)
+            self._send_request(now)
+
+    def _append_new_entries(self, response: Fetched, commit: Index) -> None:
+        """Append the response's entries after index ``commit``, unless that would leave a gap."""
+        # The encoded entries in ``frames`` follow index ``response.after``.
+        if response.after <= commit:
+            new_frames = response.frames[commit - response.after :]
+            self._handover.append_fetched([parse(frame) for frame in new_frames])
+
+    def _update_leader(self, response: Fetched) -> None:
+        """Adopt the leader that the peer reports, if both nodes know the same newest epoch."""
+        if response.number == self._known.newest_number and response.leader != self.leader:
+            self.leader = response.leader
             self._outbox.status_is_due = True
 
-        # Only the leader's responses show that this node is up to date. A learner that reaches only
-        # followers has recent data, but it cannot forward writes, and the leader expires its
-        # sessions. It must count as cut off, as a follower would.
-        is_age_known = message.age >= 0
-        if is_age_known and src == message.leader:
-            # ``echo`` is the local time of the request. The response was sent later, so the commit
-            # index was current no earlier than ``age`` before that time.
-            self._freshness.offer(message.echo - message.age, message.commit)
+    def _update_freshness(self, src: Nid, response: Fetched) -> None:
+        """Derive from a leader's response at which time this node's data was up to date.
 
-        answers_last_request = (
-            bool(self._targets) and src == self._target and message.echo == self._sent_at
-        )
-        if answers_last_request:
-            self._choose_target(message, has_advanced=handover.commit != previous_commit)
-            self._send_request(now)
+        Only the leader's responses count. A learner that reaches only followers has recent data,
+        but it cannot forward writes, and the leader expires its sessions. It must therefore count
+        as cut off, as a follower would.
+        """
+        is_age_known = response.age >= 0
+        if is_age_known and src == response.leader:
+            # If the request left at local time 100 (``echo``), and the leader's data was 5 old when
+            # it responded (``age``), then its commit index was current at time 95 or later.
+            self._freshness.offer(response.echo - response.age, response.commit)
+
+    def _answers_last_request(self, src: Nid, response: Fetched) -> bool:
+        """Return True if the response comes from the current peer and echoes the last send time."""
+        return bool(self._targets) and src == self._target and response.echo == self._sent_at
 
     def _choose_target(self, response: Fetched, *, has_advanced: bool) -> None:
         """Choose the peer for the next request, based on the current peer's response."""
         # A negative age means that the age of the peer's data is unknown.
         is_fresh = 0 <= response.age <= STALE_AFTER_ELECTIONS * self._election_timeout
         # A node that is waiting to start a newer epoch knows that more entries exist.
-        expects_entries = self._handover.known.coming is not None
+        expects_entries = self._known.coming is not None
         if not has_advanced and (expects_entries or not is_fresh):
             self._position += 1
         elif self.leader in self._targets:

@@ -4,12 +4,15 @@ A learner sends a long-polling ``Fetch`` request and receives entries as soon as
 At most one response is in flight per learner, and the learner's next request acknowledges that
 response. A lost or duplicated message therefore costs one round trip. A learner that stops sending
 requests is eventually forgotten.
+
+The entries come from ``LocalLog``. Its ``delivered`` is the last committed index that this node has
+passed on to its own state machine, and learners get the entries up to that index.
 """
 
 import msgspec
 
 from waypost._consensus.core.contract import FOREVER, Index, Nid, Ns
-from waypost._consensus.epochs.handover import Handover
+from waypost._consensus.epochs.local_log import LocalLog
 from waypost._consensus.epochs.outbox import Outbox
 from waypost._consensus.epochs.peer_messages import UNKNOWN_AGE, Fetch, Fetched
 
@@ -40,7 +43,7 @@ class Learner(msgspec.Struct):
     last_contact: Ns
     due: Ns
     """The time at which to send the learner an empty response if there are no new entries."""
-    has_response: bool = False
+    was_answered: bool = False
     """True if this node has responded to the learner's latest ``Fetch`` request."""
     snapshot: Index = 0
     """The index of the snapshot being sent to the learner, or 0 if there is none."""
@@ -49,8 +52,8 @@ class Learner(msgspec.Struct):
 class CatchUpSource:
     """Serves the learners that fetch entries from this node."""
 
-    def __init__(self, handover: Handover, outbox: Outbox, heartbeat: Ns, election: Ns) -> None:
-        self._handover = handover
+    def __init__(self, log: LocalLog, outbox: Outbox, heartbeat: Ns, election: Ns) -> None:
+        self._log = log
         self._outbox = outbox
         self._heartbeat = heartbeat
         self._forget_after = FORGOTTEN_AFTER_ELECTIONS * election
@@ -66,7 +69,7 @@ class CatchUpSource:
     @property
     def is_due(self) -> bool:
         """True if there are new entries to send to learners."""
-        return self._served != self._handover.delivered and bool(self.learners)
+        return self._served != self._log.delivered and bool(self.learners)
 
     def on_fetch(self, now: Ns, nid: Nid, fetch: Fetch) -> None:
         """Record a learner's ``Fetch`` request. The response is sent later by ``send_entries``."""
@@ -92,7 +95,7 @@ class CatchUpSource:
         learner.has_voted = fetch.has_voted
         learner.last_contact = now
         learner.due = due
-        learner.has_response = False
+        learner.was_answered = False
         if fetch.commit >= learner.snapshot:
             learner.snapshot = 0  # The learner no longer needs the snapshot.
 
@@ -102,10 +105,10 @@ class CatchUpSource:
         ``leader`` is the id of the current leader. ``fresh`` is the latest time at which this node
         was known to be up to date. It is ``FOREVER`` if the node always is, and 0 if it never was.
         """
-        handover = self._handover
-        committed = handover.delivered
+        log = self._log
+        committed = log.delivered
         self._served = committed
-        compacted = handover.snap.index
+        compacted = log.snap.index
         for nid, learner in list(self.learners.items()):
             if now - learner.last_contact > self._forget_after and not learner.snapshot:
                 del self.learners[nid]
@@ -117,16 +120,16 @@ class CatchUpSource:
                 self._outbox.send_snapshot.append((nid, compacted))
 
             has_new_entries = compacted <= learner.commit < committed
-            if (has_new_entries and not learner.has_response) or now >= learner.due:
-                learner.has_response = True
+            if (has_new_entries and not learner.was_answered) or now >= learner.due:
+                learner.was_answered = True
                 learner.due = FOREVER  # Wait for the learner's next request.
                 self._outbox.send(nid, self._build_response(now, learner, leader, fresh))
 
     def _build_response(self, now: Ns, learner: Learner, leader: Nid, fresh: Ns) -> Fetched:
-        handover = self._handover
-        known = self._handover.known
+        log = self._log
+        known = self._log.known
         frames: tuple[bytes, ...] = ()
-        if handover.snap.index <= learner.commit < handover.delivered:
+        if log.snap.index <= learner.commit < log.delivered:
             frames = self._frames_after(learner.commit)
 
         if fresh == FOREVER:
@@ -138,10 +141,10 @@ class CatchUpSource:
 
         return Fetched(
             lineage=known.lineage,
-            number=known.number,
+            number=known.newest_number,
             after=learner.commit,
             frames=frames,
-            commit=handover.delivered,
+            commit=log.delivered,
             leader=leader,
             echo=learner.echo,
             age=age,
@@ -155,8 +158,8 @@ class CatchUpSource:
         """
         frames: list[bytes] = []
         size = 0
-        for index in range(commit + 1, self._handover.delivered + 1):
-            frame = self._handover.slice(index, index)[0].frame
+        for index in range(commit + 1, self._log.delivered + 1):
+            frame = self._log.slice(index, index)[0].frame
             size += len(frame)
             if frames and size > FETCHED_BYTES_MAX:
                 break

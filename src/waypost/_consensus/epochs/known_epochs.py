@@ -13,20 +13,21 @@ from waypost.errors import ProtocolViolation
 class KnownEpochs:
     """The current and upcoming epochs of one node."""
 
-    def __init__(self, me: Nid, lineage: int, started: Epoch | None, left: Epoch | None) -> None:
+    def __init__(self, me: Nid, lineage: int, started: Epoch | None, coming: Epoch | None) -> None:
+        """Begin with the epochs recorded on disk. ``coming`` is ignored unless it is newer."""
         self._me = me
         self.lineage = lineage
         self.started = started
         """The epoch in which this node participates, as a member or a learner."""
         self.coming: Epoch | None = None
         """The epoch that this node will start after it has fetched all earlier entries, or None."""
-        self.released = 0
+        self.newest_released = 0
         """The number of the newest epoch in which a quorum is known to have all earlier entries."""
-        for epoch in (started, left):
+        for epoch in (started, coming):
             if epoch is not None:
                 self.validate_lineage(epoch)
-        if left is not None and (started is None or left.number > started.number):
-            self.coming = left
+        if coming is not None and (started is None or coming.number > started.number):
+            self.coming = coming
 
     @property
     def newest(self) -> Epoch | None:
@@ -34,7 +35,7 @@ class KnownEpochs:
         return self.coming or self.started
 
     @property
-    def number(self) -> int:
+    def newest_number(self) -> int:
         """The number of the newest known epoch, or 0 if no epoch is known."""
         newest = self.newest
         return newest.number if newest is not None else 0
@@ -42,7 +43,7 @@ class KnownEpochs:
     @property
     def is_released(self) -> bool:
         """True if a quorum of the newest epoch's members has all entries from earlier epochs."""
-        return 0 < self.number <= self.released
+        return 0 < self.newest_number <= self.newest_released
 
     @property
     def peers(self) -> dict[Nid, Peer]:

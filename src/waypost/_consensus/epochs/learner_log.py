@@ -56,7 +56,7 @@ class LearnerLog:
         )
         return self.entries[first - snap_index - 1 : last - snap_index]
 
-    def at(self, index: Index) -> SnapshotMeta:
+    def snapshot_meta_at(self, index: Index) -> SnapshotMeta:
         """Return the metadata for a snapshot taken at ``index``."""
         if index == self.snap.index:
             return self.snap
@@ -83,31 +83,35 @@ class LearnerLog:
         Return the index at which to truncate the on-disk log (or None) and the entries to append.
         """
         self._require_continuation(entries)
-        snap_index = self.snap.index
-        truncate_from: Index | None = None
-        new: tuple[Entry, ...] = ()
+        new = self._skip_present(entries)
 
-        # Skip the entries that the log already has. From the first entry that is missing or
-        # differs, all entries are new, and they replace the rest of the local log.
-        for position, entry in enumerate(entries):
-            if entry.index <= self.last:
-                local_entry = self.entries[entry.index - snap_index - 1]
-                if local_entry.frame == entry.frame:
-                    self._faulty.discard(entry.index)
-                    continue
-                truncate_from = entry.index
-                self._truncate(truncate_from)
-            new = tuple(entries[position:])
-            break
+        # If the first new entry conflicts with a local one, it replaces the rest of the local log.
+        truncate_from: Index | None = None
+        if new and new[0].index <= self.last:
+            truncate_from = new[0].index
+            self._truncate(truncate_from)
 
         self.entries += new
         self.commit = entries[-1].index
         return truncate_from, new
 
+    def _skip_present(self, entries: Sequence[Entry]) -> tuple[Entry, ...]:
+        """Return ``entries`` from the first one that the log lacks or has in a different form.
+
+        The entries before that one equal a peer's copy, so they no longer count as faulty.
+        """
+        for position, entry in enumerate(entries):
+            offset = entry.index - self.snap.index - 1
+            is_present = entry.index <= self.last and self.entries[offset].frame == entry.frame
+            if not is_present:
+                return tuple(entries[position:])
+            self._faulty.discard(entry.index)
+        return ()
+
     def _require_continuation(self, entries: Sequence[Entry]) -> None:
         """Raise ``CorruptData`` unless ``entries`` directly follow the last committed entry."""
         index = self.commit
-        chain = self.at(self.commit).chain
+        chain = self.snapshot_meta_at(self.commit).chain
         for entry in entries:
             header = header_at(entry.frame)
             assert header is not None, "Entries must be parsed before they are added."

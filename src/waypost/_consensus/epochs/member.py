@@ -5,19 +5,22 @@ An *epoch* is a part of the log with fixed members and a fixed consensus protoco
 other node is a *learner*, which copies the committed log and never counts toward a quorum. An epoch
 is *released* once a quorum of its members has all earlier entries.
 
-``Member`` gives the driver one interface for both kinds of node, and delegates the work:
+``Member`` performs no I/O. The *driver* passes each input to it, then collects the resulting work
+with ``ready`` and executes it. ``Member`` only routes the inputs to its parts:
 
-* ``Handover`` holds the core or the learner's log, and moves the node between epochs.
+* ``KnownEpochs`` holds the epoch that the node has started, and a newer one if it knows of one.
+* ``LocalLog`` holds the entries, in ``core`` on a voting member. On a learner, ``core`` is None.
+* ``Handover`` moves the node from one epoch to the next.
+* ``EpochExchange`` tells peers about the newest epoch, and asks them for newer ones.
 * ``CatchUp`` fetches entries while this node is a learner, and ``CatchUpSource`` answers the
   requests of other learners.
-* ``Announcement`` repeats a new epoch to the old and new members until that epoch is released.
 * ``PendingRequests`` gives every write and read exactly one result, even across epochs.
 * ``ReadIndexRequests`` asks the leader to confirm a learner's reads.
 * ``Outbox`` collects the output of all these parts until the driver calls ``ready``.
 
 The module is independent of the consensus protocol, because ``make_core`` creates the cores. Time
-and randomness are passed in, and there is no I/O. Sources: Lamport, Malkhi and Zhou, "Stoppable
-Paxos" (2008); OmniPaxos (EuroSys 2023); Delos (OSDI 2020).
+and randomness are passed in. Sources: Lamport, Malkhi and Zhou, "Stoppable Paxos" (2008);
+OmniPaxos (EuroSys 2023); Delos (OSDI 2020).
 """
 
 from collections.abc import Callable, Mapping
@@ -35,10 +38,12 @@ from waypost._consensus.core.contract import (
 )
 from waypost._consensus.core.epoch import Epoch, Peer, Proposed, encode_proposed
 from waypost._consensus.core.settings import Settings
-from waypost._consensus.epochs.announcement import Announcement
 from waypost._consensus.epochs.catch_up import CatchUp
 from waypost._consensus.epochs.catch_up_source import CatchUpSource
-from waypost._consensus.epochs.handover import Handover, MakeCore
+from waypost._consensus.epochs.epoch_exchange import EpochExchange
+from waypost._consensus.epochs.handover import Handover
+from waypost._consensus.epochs.known_epochs import KnownEpochs
+from waypost._consensus.epochs.local_log import LocalLog, MakeCore
 from waypost._consensus.epochs.outbox import Outbox
 from waypost._consensus.epochs.peer_messages import (
     EpochKnown,
@@ -58,6 +63,7 @@ from waypost._consensus.epochs.seal_conditions import (
     require_released,
     validate_next_epoch,
 )
+from waypost._consensus.epochs.status import status_of
 from waypost._consensus.epochs.step import MemberStatus, Step
 from waypost.errors import ProtocolViolation
 
@@ -94,27 +100,27 @@ class Member:
         self._now = now
         self._outbox = Outbox()
         self._requests = PendingRequests(me, lineage, self._outbox)
-        self._handover = Handover(
-            me,
+        self._known = KnownEpochs(me, lineage, started=boot.epoch, coming=boot.left)
+        self._log = LocalLog(
+            self._known,
             boot,
-            lineage=lineage,
             applied=applied,
             make_core=make_core,
             outbox=self._outbox,
             requests=self._requests,
         )
 
-        self._known = self._handover.known
-        self._catch_up = CatchUp(self._handover, self._outbox, settings.election, random)
+        self._handover = Handover(me, self._log, self._outbox, self._requests)
+        self._exchange = EpochExchange(self._known, self._handover, self._outbox)
+        self._catch_up = CatchUp(self._log, self._handover, self._outbox, settings.election, random)
         self._catch_up_source = CatchUpSource(
-            self._handover, self._outbox, settings.heartbeat, settings.election
+            self._log, self._outbox, settings.heartbeat, settings.election
         )
-        self._announcement = Announcement()
         self._read_index = ReadIndexRequests(
             lineage, settings.election, random, self._outbox, self._requests
         )
 
-        # ``_update_activities`` uses these two to notice what has changed since its last call.
+        # The state at the last call of ``_react_to_log_changes``
         self._last_epoch_number = 0
         self._had_core = False
         self._is_retired = False
@@ -122,68 +128,27 @@ class Member:
         self._live_peers = LivePeers(living_for=2 * settings.election)
 
         self._handover.boot(now, boot)
-        self._update_activities()
+        self._react_to_log_changes()
 
     # Status
 
     @property
     def deadline(self) -> Ns:
         """The latest time at which to call ``tick``."""
-        core = self._handover.core
+        core = self._log.core
         return min(
             FOREVER if core is None else core.deadline,
             self._handover.seal_wait.deadline,
             self._catch_up.deadline,
             self._catch_up_source.deadline,
-            self._announcement.deadline,
+            self._exchange.announcement.deadline,
             self._read_index.deadline,
         )
 
     @property
     def status(self) -> MemberStatus:
         """The current role and log progress."""
-        handover = self._handover
-        known = self._known
-        core = handover.core
-        learner_log = handover.learner_log
-        learners = tuple(
-            (nid, learner.commit) for nid, learner in self._catch_up_source.learners.items()
-        )
-
-        if core is not None:
-            core_status = core.status
-            role = core_status.role
-            ballot = core_status.ballot
-            leader = core_status.leader
-            last = core_status.last
-            durable = core_status.durable
-            fresh = core_status.fresh
-            matches = core_status.matches + learners
-        else:
-            assert learner_log is not None
-            role = "learner"
-            ballot = handover.hard.promised
-            leader = self._catch_up.leader
-            last = learner_log.last
-            durable = handover.durable
-            fresh = self._catch_up.fresh
-            matches = learners
-
-        return MemberStatus(
-            role=role,
-            ballot=ballot,
-            leader=leader,
-            epoch=known.newest or _no_epoch(known.lineage),
-            started=known.started is not None and known.coming is None,
-            released=known.is_released,
-            last=last,
-            durable=durable,
-            commit=handover.commit,
-            applied=handover.applied,
-            fresh=fresh,
-            matches=matches,
-            peers=known.peers,
-        )
+        return status_of(self._log, self._catch_up, self._catch_up_source)
 
     @property
     def members(self) -> dict[Nid, Peer]:
@@ -194,14 +159,14 @@ class Member:
     @property
     def fresh(self) -> Ns:
         """The latest time at which the state was up to date. Cheaper than ``status.fresh``."""
-        core = self._handover.core
+        core = self._log.core
         return self._catch_up.fresh if core is None else core.status.fresh
 
     @property
     def _leader(self) -> Nid:
         """The current or expected leader, or 0 if unknown."""
-        if self._handover.core is not None:
-            return self._handover.core.status.leader
+        if self._log.core is not None:
+            return self._log.core.status.leader
         if self._catch_up.leader:
             return self._catch_up.leader
         newest = self._known.newest
@@ -213,21 +178,18 @@ class Member:
         """Switch to ``epoch``, which is a new cluster's first epoch or was sent by a peer."""
         self._set_time(now)
         self._handover.learn(epoch)
-        self._update_activities()
+        self._react_to_log_changes()
 
     def peer_connected(self, now: Ns, nid: Nid) -> None:
-        """Send the newest epoch to a newly connected peer, or request it if none is known."""
+        """Report a new connection to node ``nid``, so that both nodes compare their epochs."""
         self._set_time(now)
-        if self._known.newest is None:
-            self._outbox.send(nid, EpochRequest(self._lineage, number=0))
-        else:
-            self._announce_to(nid)
+        self._exchange.greet(nid)
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:
         """Report that node ``nid`` has probably exited, because it refuses connections."""
         self._set_time(now)
-        if self._handover.core is not None:
-            self._handover.core.peer_ended(now, nid)
+        if self._log.core is not None:
+            self._log.core.peer_ended(now, nid)
 
     def append(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
         """Propose a batch. The result is reported in ``Step.done``.
@@ -235,7 +197,7 @@ class Member:
         During an epoch change, the batch is held back and proposed in the next epoch.
         """
         self._set_time(now)
-        core = self._handover.core
+        core = self._log.core
         # A learner refuses the batch and names the leader. With a core, the hint is unused.
         hint = self._leader if core is None else 0
         self._requests.append(core, now, payload, request_id, hint)
@@ -246,7 +208,7 @@ class Member:
         The driver may use one request for several client reads.
         """
         self._set_time(now)
-        core = self._handover.core
+        core = self._log.core
         if core is not None:
             self._requests.read(core, now, request_id)
         else:
@@ -269,7 +231,7 @@ class Member:
         and ``Unavailable`` if the cluster is not ready for the change yet.
         """
         self._set_time(now)
-        core = self._handover.core
+        core = self._log.core
         epoch = self._known.started
         if core is None or epoch is None or core.status.role != "leader":
             self._outbox.done.append(Done(request_id, "refused", hint=self._leader))
@@ -300,14 +262,12 @@ class Member:
     def transfer(self, now: Ns, to: Nid) -> None:
         """Transfer leadership to ``to`` if this node is the leader."""
         self._set_time(now)
-        if self._handover.core is not None:
-            self._handover.core.transfer(now, to)
+        if self._log.core is not None:
+            self._log.core.transfer(now, to)
 
     def set_disk_space(self, ok: bool, *, has_reserve: bool = False) -> None:
         """Report whether the disk has free space. See ``Core.set_disk_space``."""
-        self._handover.has_space = ok
-        if self._handover.core is not None:
-            self._handover.core.set_disk_space(ok, has_reserve=has_reserve)
+        self._log.set_disk_space(ok, has_reserve=has_reserve)
 
     # Notifications from the driver
 
@@ -315,44 +275,41 @@ class Member:
         """Report that all writes up to ``seq`` are durable."""
         self._set_time(now)
         self._outbox.persisted(seq)
-        self._handover.persisted(seq)
+        self._log.persisted(seq)
 
     def applied(self, now: Ns, index: Index) -> None:
         """Report that the state machine has applied all entries up to ``index``."""
         self._set_time(now)
-        handover = self._handover
-        assert handover.applied <= index <= handover.delivered, (
-            f"Applied index {index} is outside {handover.applied} to {handover.delivered}."
+        log = self._log
+        assert log.applied <= index <= log.delivered, (
+            f"Applied index {index} is outside {log.applied} to {log.delivered}."
         )
-        handover.applied = index
-        if handover.core is not None:
-            handover.core.applied(now, index)
+        log.applied = index
+        if log.core is not None:
+            log.core.applied(now, index)
         else:
             self._catch_up.applied(index)
 
     def snap(self, index: Index) -> SnapshotMeta:
         """Return the metadata for a snapshot taken right after ``index`` was applied."""
-        if self._handover.core is not None:
-            return self._handover.core.snap(index)
-        assert self._handover.learner_log is not None
-        return self._handover.learner_log.at(index)
+        return self._log.snapshot_meta_at(index)
 
     def compact(self, snap: SnapshotMeta) -> None:
         """Discard the entries covered by a verified, durable snapshot."""
-        self._handover.compact(snap)
+        self._log.compact(snap)
 
     def snapshot_staged(self, now: Ns, src: Nid, snap: SnapshotMeta, epoch: Epoch) -> None:
         """Install a peer's snapshot that has been fully received, verified and made durable."""
         self._set_time(now)
         self._handover.install(src, snap, epoch)
-        self._update_activities()
+        self._react_to_log_changes()
 
     def snapshot_sent(self, now: Ns, to: Nid, index: Index, *, ok: bool) -> None:
         """Report the result of a transfer requested by ``Step.send_snapshot``."""
         self._set_time(now)
         # The transfer was requested either for a learner or by the core.
         if not self._catch_up_source.snapshot_sent(to, ok=ok):
-            self._handover.snapshot_sent(to, index, ok=ok)
+            self._log.snapshot_sent(to, index, ok=ok)
 
     def external_log_changed(self, now: Ns) -> None:
         """Advance the clock after the external log adapter has updated the core directly."""
@@ -361,18 +318,18 @@ class Member:
     def tick(self, now: Ns) -> None:
         """Run the timers that have expired by ``now``."""
         self._set_time(now)
-        core = self._handover.core
+        core = self._log.core
         if core is not None and now >= core.deadline:
             core.tick(now)
         if now >= self._handover.seal_wait.deadline:
+            # The node has waited in vain for an external log, such as etcd, to deliver the Seal.
             self._handover.give_up_on_seal()
-            self._update_activities()
+            self._react_to_log_changes()
 
         if now >= self._catch_up.deadline:
             self._catch_up.tick(now)
-        if now >= self._announcement.deadline:
-            for nid in self._announcement.next_targets(now, self._known.peers):
-                self._announce_to(nid)
+        if now >= self._exchange.announcement.deadline:
+            self._exchange.repeat_announcement(now)
         if now >= self._read_index.deadline:
             self._read_index.tick(now)
         if now >= self._catch_up_source.deadline:
@@ -381,14 +338,20 @@ class Member:
     # Output for the driver
 
     def ready(self) -> Step | None:
-        """Return the next step, or None if there is nothing to do."""
+        """Return the next step for the driver to execute, or None if there is nothing to do.
+
+        Steps with writes and committed entries come first, because their order matters. When none
+        is left, one more step carries all other messages and results, and the new status.
+        """
         outbox = self._outbox
         step = outbox.next_step()
         if step is None:
             # The queue is empty, so collect new output from the core and the log.
-            self._handover.advance()
+            self._log.advance()
+            self._handover.leave_if_sealed()
+            # A change of epoch always makes the status due, and new entries only concern learners.
             if outbox.status_is_due or self._catch_up_source.learners:
-                self._update_activities()
+                self._react_to_log_changes()
             step = outbox.next_step()
         return self._remaining_output() if step is None else step
 
@@ -396,40 +359,45 @@ class Member:
         """Return a step with the remaining messages and results, or None if there are none."""
         outbox = self._outbox
         if self._requests.has_confirmed:
-            outbox.reads += self._requests.take_reads(self._handover.delivered)
+            outbox.reads += self._requests.take_reads(self._log.delivered)
         if not outbox.status_is_due:
             return outbox.take_remaining(status=None, is_retired=False)
 
         outbox.status_is_due = False
-        is_newly_retired = not self._is_retired and self._handover.is_removed
+        is_newly_retired = not self._is_retired and self._log.is_removed
         if is_newly_retired:
             self._is_retired = True
         return outbox.take_remaining(self.status, is_retired=is_newly_retired)
 
-    def _update_activities(self) -> None:
-        """Update the background activities after the log or the epoch has changed.
+    def _react_to_log_changes(self) -> None:
+        """Serve the learners, and start or stop fetching entries and announcing the epoch.
 
-        This method sends new entries to learners. It also starts or stops announcing the epoch and
-        fetching entries from peers.
+        Call this after anything that can commit entries or change the epoch. It compares the state
+        with that of its previous call, so an unnecessary call is harmless.
         """
         if self._catch_up_source.is_due:
             self._serve_learners()
 
-        known = self._known
-        has_core = self._handover.core is not None
-        number = known.number
+        number = self._known.newest_number
+        has_core = self._log.core is not None
         if number != self._last_epoch_number or has_core != self._had_core:
-            if number > self._last_epoch_number and not known.is_released:
-                self._announcement.start(self._now)
-            self._last_epoch_number = number
-            self._had_core = has_core
-            if has_core:
-                self._catch_up.stop()
-            else:
-                self._catch_up.start(self._now)
+            self._on_new_epoch_or_role(number, has_core=has_core)
 
-        if self._announcement.is_active and known.is_released:
-            self._announcement.stop()
+        announcement = self._exchange.announcement
+        if announcement.is_active and self._known.is_released:
+            announcement.stop()
+
+    def _on_new_epoch_or_role(self, number: int, *, has_core: bool) -> None:
+        """Announce a new epoch that is not released yet, and fetch entries only as a learner."""
+        if number > self._last_epoch_number and not self._known.is_released:
+            self._exchange.announcement.start(self._now)
+        self._last_epoch_number = number
+        self._had_core = has_core
+
+        if has_core:
+            self._catch_up.stop()
+        else:
+            self._catch_up.start(self._now)
 
     # Messages from peers
 
@@ -453,57 +421,38 @@ class Member:
                 self._on_core_message(src, message)
             case EpochKnown(epoch, is_released):
                 self._handover.learn(epoch, is_released=is_released)
-                self._compare_epochs(src, epoch.number)
+                self._exchange.compare(src, epoch.number)
             case EpochRequest():
-                self._compare_epochs(src, message.number)
+                self._exchange.compare(src, message.number)
             case Fetch():
                 self._on_fetch(src, message)
             case Fetched():
                 self._catch_up.on_fetched(now, src, message)
             case ReadIndexRequest():
-                self._requests.read_for(self._handover.core, now, src, message.number)
+                self._requests.read_for(self._log.core, now, src, message.number)
             case IndexAt():
                 self._read_index.on_response(message.number, message.index)
 
-        self._update_activities()
+        self._react_to_log_changes()
 
     def _on_core_message(self, src: Nid, message: InEpoch) -> None:
         """Pass a message to the core, after moving to the sender's epoch if that is newer."""
         number = message.message.ballot.epoch
-        if number > self._known.number and message.epoch is not None:
+        if number > self._known.newest_number and message.epoch is not None:
             self._handover.learn(message.epoch)
-        self._compare_epochs(src, number)
-        self._handover.receive(src, number, message.message)
-
-    def _compare_epochs(self, src: Nid, number: int) -> None:
-        """Compare a peer's epoch ``number`` with this node's newest epoch.
-
-        If the peer is ahead, request its epoch. If the peer is behind, send it this node's epoch.
-        """
-        own_number = self._known.number
-        if number > own_number:
-            if not self._handover.knows_epoch(number):
-                self._outbox.send(src, EpochRequest(self._lineage, own_number))
-        elif number < own_number:
-            self._announce_to(src)
-        else:
-            self._announcement.mark_informed(src)
-
-    def _announce_to(self, nid: Nid) -> None:
-        newest = self._known.newest
-        if newest is not None:
-            self._outbox.send(nid, EpochKnown(newest, self._known.is_released))
+        self._exchange.compare(src, number)
+        self._log.receive(src, number, message.message)
 
     def _on_fetch(self, src: Nid, fetch: Fetch) -> None:
         if fetch.epoch is not None:
             self._handover.learn(fetch.epoch)
-        self._compare_epochs(src, fetch.number)
+        self._exchange.compare(src, fetch.number)
         self._catch_up_source.on_fetch(self._now, src, fetch)
         self._serve_learners()
 
     def _serve_learners(self) -> None:
         """Send new entries or heartbeats to the learners."""
-        core = self._handover.core
+        core = self._log.core
         if core is None:
             self._catch_up_source.send_entries(
                 self._now, self._catch_up.leader, self._catch_up.fresh
@@ -514,9 +463,4 @@ class Member:
 
     def _set_time(self, now: Ns) -> None:
         self._now = now
-        self._handover.set_time(now)
-
-
-def _no_epoch(lineage: int) -> Epoch:
-    """Return the placeholder that a node reports until it knows an epoch."""
-    return Epoch(lineage, number=0, engine="", members={}, first=1)
+        self._log.set_time(now)

@@ -7,7 +7,8 @@ An epoch ends with a *Seal* entry. Batches that arrive while this node's Seal is
 back for the next epoch instead of being rejected.
 
 A leader also confirms reads on behalf of *learners* (non-voting nodes). The result of such a read
-is sent to the learner instead of being reported to the driver.
+is sent to the learner. All other results go to the *driver*, which is the code that makes this
+node's requests and performs its I/O.
 """
 
 from waypost._consensus.core.contract import Core, Done, Index, Nid, Ns, RequestId
@@ -36,7 +37,7 @@ class PendingRequests:
 
     def __init__(self, me: Nid, lineage: int, outbox: Outbox) -> None:
         self._me = me
-        self._lineage = lineage
+        self._lineage = lineage  # The id of the cluster's history, which every message carries.
         self._outbox = outbox
 
         # The requests that the core has not resolved yet. The dictionaries serve as ordered sets.

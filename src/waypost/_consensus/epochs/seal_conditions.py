@@ -90,7 +90,7 @@ def require_released(known: KnownEpochs, *, is_sealing: bool) -> None:
         raise Unavailable("Another membership change is in progress. Try again in a moment.")
     if not known.is_released:
         raise Unavailable(
-            f"Epoch {known.number} has just started, and a majority of its members is still "
+            f"Epoch {known.newest_number} has just started, and a majority of its members is still "
             "catching up. Try again in a moment."
         )
 

@@ -362,7 +362,7 @@ class MemberEngine:
 
     def external_nodes_changed(self) -> None:
         """Handle a node that has joined or left the external log."""
-        self.changed(self._driver.status)
+        self.after_status_change(self._driver.status)
 
     async def stage(self, snap: SnapshotMeta, epoch: Epoch, chunks: list[bytes]) -> None:
         """Store a snapshot from the external log. The caller must then call ``snapshot_staged``."""
@@ -503,7 +503,7 @@ class MemberEngine:
         else:
             self._peers.send_snapshot(nid, index)
 
-    def moved(self, status: MemberStatus) -> None:
+    def before_status_change(self, status: MemberStatus) -> None:
         """Handle a change of role, leader or epoch."""
         if self._external_logs is not None:
             self._external_logs.moved(status)
@@ -515,7 +515,7 @@ class MemberEngine:
         self._fresh_ns = status.fresh
         self._fresh_at_ns = self._time.clock()
 
-    def changed(self, status: MemberStatus) -> None:  # noqa: ARG002
+    def after_status_change(self, status: MemberStatus) -> None:  # noqa: ARG002
         """Update the peer connections after a status change, and notify the node of the change."""
         for callback in self.on_change:
             callback()

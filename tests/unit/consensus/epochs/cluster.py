@@ -201,7 +201,7 @@ class ExternalLogs:
 
     def _is_current(self, nid: Nid, core: ExternalCore) -> bool:
         node = self.cluster.nodes[nid]
-        return node.is_up and node.member._handover.core is core
+        return node.is_up and node.member._log.core is core
 
     def request(self, node: Node) -> None:
         """Queue the new requests of a node's core."""

@@ -127,7 +127,7 @@ def test_restart_during_catch_up_applies_all_stored_entries() -> None:
         cluster.run(300)
     newest = cluster.nodes[1].status.epoch
     assert newest.number == 3
-    held = tuple(cluster.nodes[1].member._handover.slice(1, newest.first - 2))
+    held = tuple(cluster.nodes[1].member._log.slice(1, newest.first - 2))
     assert held[-1].ballot.epoch == 2
     three.crash(0)
     boot = three.disk.boot
