@@ -166,7 +166,7 @@ class WalDrive(MemoryDrive):
             has_peers=True,
             generate_id=self._generate_id,
         )
-        self.notes += self._wal.notes
+        self.notes += self._wal.warnings
         if not self._is_corrupt:
             self._check(boot, None if newest is None else newest[0])
         self._is_corrupt = False
@@ -203,7 +203,7 @@ class WalDrive(MemoryDrive):
     def _store_applied(self) -> None:
         super()._store_applied()
         assert self._wal is not None, "The log must be opened before it is written."
-        self._wal.mark(self.applied)
+        self._wal.record_progress(self.applied)
 
     def _put(self, batch: list[Write]) -> None:
         wal = self._wal

@@ -102,7 +102,7 @@ class Node:
             fake.append(next_payload(), next_payload()),
             fake.append(next_payload(80)),
         )
-        self.wal.mark()
+        self.wal.record_progress()
         self.write(fake.append(next_payload(), sync=False))
         self.write(fake.commit(len(fake.log) - 2))
         self.write(fake.replace(len(fake.log), next_payload(), next_payload(700)))
@@ -113,7 +113,7 @@ class Node:
             fake.append(next_payload(1200), sync=False), fake.append(next_payload(20), sync=False)
         )
         self.write(fake.append(next_payload(1300)))
-        self.wal.mark()
+        self.wal.record_progress()
         self.write(fake.leave(2))
         self.snapshot(len(fake.log) - 1)
         self.write(fake.replace(len(fake.log), next_payload()))
@@ -123,7 +123,7 @@ class Node:
         self.snapshot(len(fake.log))
         self.write(fake.append(next_payload(5000)))
         self.write(fake.append(next_payload(10)))
-        self.wal.mark()
+        self.wal.record_progress()
 
 
 def count_disk_calls() -> int:

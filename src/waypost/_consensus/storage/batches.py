@@ -18,7 +18,7 @@ from waypost._consensus.storage.records import (
     encode_truncate,
     padded,
 )
-from waypost._consensus.storage.replay import ReplayedLog
+from waypost._consensus.storage.replayed_log import ReplayedLog
 
 _BATCH_BYTES = 4 << 20
 """The approximate size of each batch when a segment is copied at startup.
@@ -43,40 +43,42 @@ class StoredBatch(msgspec.Struct, frozen=True, gc=False):
         return padded(BATCH_HEADER_BYTES + self.body_bytes)
 
 
-def epochs_of(epoch: Epoch | None, left: Epoch | None, last: Index) -> tuple[StoredBatch, ...]:
+def epochs_of(
+    epoch: Epoch | None, pending_epoch: Epoch | None, last: Index
+) -> tuple[StoredBatch, ...]:
     """Return the batch that records the current and next epochs at the start of a new segment.
 
-    ``epoch`` is the epoch that the node has started, and ``left`` is the one that it will start
-    next. Return an empty tuple if both are None. ``last`` is the last index of the log.
+    ``epoch`` is the epoch that the node has started, and ``pending_epoch`` is the one that it will
+    start next. Return an empty tuple if both are None. ``last`` is the last index of the log.
     """
     frames: list[bytes] = []
     if epoch is not None:
         frames.append(encode_started(epoch))
-    if left is not None:
-        frames.append(encode_left(left))
+    if pending_epoch is not None:
+        frames.append(encode_left(pending_epoch))
     if not frames:
         return ()
     batch = StoredBatch(frames, body_bytes=sum(map(len, frames)), last=last, notes=len(frames))
     return (batch,)
 
 
-def batches_of(log: ReplayedLog, first: Index) -> Iterator[StoredBatch]:
+def batches_of(log: ReplayedLog, segment_first: Index) -> Iterator[StoredBatch]:
     """Yield batches that reproduce the log changes made in the newest segment.
 
-    ``first`` is the index that follows the last entry of the older segments.
+    ``segment_first`` is the index that follows the last entry of the older segments.
     """
     frames: list[bytes] = []
     size = 0
     notes = 0
-    # ``log.low`` is the lowest index that the newest segment has written or truncated. If it lies
-    # in an older segment, the copy must repeat the truncation.
-    if log.low < first:
-        frames.append(encode_truncate(log.low))
+    # If the newest segment has removed entries of an older segment, the copy must do so too.
+    if log.first_changed < segment_first:
+        frames.append(encode_truncate(log.first_changed))
         size = len(frames[0])
         notes = 1
 
-    last = log.low - 1
-    for entry in log.entries[log.low - log.first :]:
+    last = log.first_changed - 1
+    changed_entries = log.entries[log.first_changed - log.first :]
+    for entry in changed_entries:
         frame = entry.frame
         if not frame:  # The entry is unreadable, so a placeholder is stored.
             frame = encode_hole(entry.index)

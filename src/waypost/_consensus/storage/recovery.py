@@ -34,7 +34,8 @@ from waypost._consensus.storage.records import (
     next_batch,
     sector_is_missing,
 )
-from waypost._consensus.storage.replay import Damage, ReplayedLog
+from waypost._consensus.storage.replay import Replayer
+from waypost._consensus.storage.replayed_log import Damage, ReplayedLog
 
 
 class Segment(msgspec.Struct, frozen=True):
@@ -76,17 +77,18 @@ def chain_of(heads: Mapping[str, SegmentHead]) -> list[str]:
 
 def replay(segments: Iterable[Segment]) -> ReplayedLog:
     """Read all segments of the log, oldest first."""
-    log = ReplayedLog()
+    replayer = Replayer()
+    log = replayer.log
     for count, segment in enumerate(segments):
-        log.begin(segment.file, segment.head, is_oldest=count == 0)
-        _replay_segment(log, segment)
+        replayer.begin_segment(segment.file, segment.head, is_oldest=count == 0)
+        _replay_segment(replayer, segment)
         if segment.end is None and segment.is_truncated:
             log.suspicion = Damage(segment.file, segment.size, "The end of the file is missing")
-    log.finish()
+    replayer.finish()
     return log
 
 
-def _replay_segment(log: ReplayedLog, segment: Segment) -> None:
+def _replay_segment(replayer: Replayer, segment: Segment) -> None:
     """Replay a segment's batches up to its recorded end or its last valid batch."""
     data = segment.data
     file = segment.file
@@ -96,9 +98,9 @@ def _replay_segment(log: ReplayedLog, segment: Segment) -> None:
         if header is None:
             durable_end = _durable_end(segment, at)
             if at >= durable_end:
-                _classify_trailing_bytes(log, segment, at)
+                _classify_trailing_bytes(replayer.log, segment, at)
                 return
-            at = _salvage(log, segment, at, durable_end)
+            at = _salvage(replayer, segment, at, durable_end)
             continue
 
         if header.end > len(data):  # Restore the omitted trailing zeros.
@@ -106,15 +108,15 @@ def _replay_segment(log: ReplayedLog, segment: Segment) -> None:
         parts = _frames_of(data, header)
         damaged = [part for part in parts if isinstance(part, Gap) or not part.is_sound]
         if damaged and header.end > _durable_end(segment, at):  # It is after the synced part.
-            _classify_damaged_last_batch(log, segment, header, damaged)
+            _classify_damaged_last_batch(replayer.log, segment, header, damaged)
             return
 
         if damaged:
-            where = Damage(file, damaged[0].offset, f"A batch of {header.frames} frames is corrupt")
+            cause = Damage(file, damaged[0].offset, f"A batch of {header.frames} frames is corrupt")
         else:
-            # An intact batch can still contain the placeholder of an unreadable entry.
-            where = Damage(file, at, "The entry was already unreadable at an earlier start")
-        log.apply(parts, header, where, is_damaged=bool(damaged))
+            # This is reported only if the batch has the placeholder of an unreadable entry.
+            cause = Damage(file, at, "The entry was already unreadable at an earlier start")
+        replayer.apply_batch(parts, header, cause, is_damaged=bool(damaged))
         at = header.end
 
 
@@ -152,7 +154,7 @@ def _frames_of(data: bytes, header: BatchHeader) -> list[Frame | Gap]:
     return parts if matches_header else [Gap(header.body, header.end)]
 
 
-def _salvage(log: ReplayedLog, segment: Segment, at: int, durable_end: int) -> int:
+def _salvage(replayer: Replayer, segment: Segment, at: int, durable_end: int) -> int:
     """Replay the readable frames of a durable batch whose header is damaged.
 
     Return the offset at which the replay should continue.
@@ -160,8 +162,8 @@ def _salvage(log: ReplayedLog, segment: Segment, at: int, durable_end: int) -> i
     following = next_batch(segment.data, at + SECTOR, segment.head.segment)
     end = durable_end if following is None else min(following.offset, durable_end)
     parts = body_at(segment.data.ljust(end, b"\0"), at + BATCH_HEADER_BYTES, end)
-    where = Damage(segment.file, at, "A batch header is corrupt")
-    log.apply(parts, header=None, where=where, is_damaged=True)
+    cause = Damage(segment.file, at, "A batch header is corrupt")
+    replayer.apply_batch(parts, header=None, cause=cause, is_damaged=True)
     return end
 
 
@@ -175,7 +177,7 @@ def _classify_trailing_bytes(log: ReplayedLog, segment: Segment, at: int) -> Non
         what = "The data is neither a batch nor a torn write, so acknowledged writes may be lost"
         log.suspicion = Damage(segment.file, at, what)
     elif segment.data.count(b"\0", at) < len(segment.data) - at:  # Some bytes are nonzero.
-        log.notes.append(Damage(segment.file, at, "A torn batch was discarded"))
+        log.warnings.append(Damage(segment.file, at, "A torn batch was discarded"))
 
 
 def _classify_damaged_last_batch(
@@ -187,7 +189,7 @@ def _classify_damaged_last_batch(
     acknowledged writes may have been lost.
     """
     if any(sector_is_missing(segment.data, part.offset, part.end) for part in damaged):
-        log.notes.append(Damage(segment.file, header.offset, "A torn batch was discarded"))
+        log.warnings.append(Damage(segment.file, header.offset, "A torn batch was discarded"))
     else:
         what = "A torn write cannot explain this damage, so acknowledged writes may be lost"
         log.suspicion = Damage(segment.file, damaged[0].offset, what)

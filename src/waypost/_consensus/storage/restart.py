@@ -3,8 +3,9 @@
 ``recovery`` interprets the log's segment files. This module combines the result with the snapshot
 and the operator's options into a ``Boot``, which is the state from which the node starts.
 
-There are two kinds of damage. *Faulty* entries are known to exist but cannot be read. A *doubt* is
-a finding which suggests that other acknowledged writes were lost. The node reacts as follows:
+There are three kinds of damage. Whole segments may be missing or unreadable. Single entries may be
+*faulty*, which means that they are known to exist but cannot be read. Finally, there may be signs
+that other acknowledged writes were lost. The node reacts as follows:
 
 * If the operator accepts the data loss, the node starts with the intact beginning of the log.
 * Otherwise, if whole segments are missing or unreadable, the node refuses to start.
@@ -21,7 +22,7 @@ from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.disk import Disk
 from waypost._consensus.storage.heads import SegmentHead
 from waypost._consensus.storage.recovery import chain_of, replay
-from waypost._consensus.storage.replay import Damage, ReplayedLog
+from waypost._consensus.storage.replayed_log import Damage, ReplayedLog
 from waypost._consensus.storage.segment_files import (
     NEWEST,
     list_segments,
@@ -41,15 +42,15 @@ class RecoveredDirectory(msgspec.Struct, frozen=True):
 
     boot: Boot
     log: ReplayedLog
-    chain: tuple[tuple[str, SegmentHead], ...]
-    """The log's segment files and their headers, oldest first."""
+    segments: tuple[tuple[str, SegmentHead], ...]
+    """The names and headers of the log's segment files, oldest first."""
     stale: tuple[str, ...]
     """Obsolete segment files, which are deleted after the next segment has been created."""
-    number: int
+    highest_number: int
     """The highest segment number used so far."""
-    notes: tuple[str, ...]
+    warnings: tuple[str, ...]
     """Warnings about the damage that was found."""
-    marker: str
+    newest_marker: str
     """The name of the empty file that names the newest segment, or "" if there is none."""
 
 
@@ -64,55 +65,73 @@ def recover_directory(
     accept_data_loss: bool,
 ) -> RecoveredDirectory:
     """Recover the log. Raise ``CorruptData`` if it has damage that cannot be repaired."""
-    files, marker = list_segments(disk)
-    # The name that the newest segment should have, or "" if no marker file records it.
-    expected = f"{marker.removeprefix(NEWEST)}.log" if marker else ""
+    files, newest_marker = list_segments(disk)
+    # The marker is an empty file: "newest-wal-N" says that the newest segment is "wal-N.log".
+    marked_newest = f"{newest_marker.removeprefix(NEWEST)}.log" if newest_marker else ""
     heads = read_heads(disk, files, cluster, node)
-    chain, log = _read_log(disk, heads, snap, accept_data_loss=accept_data_loss)
+    log_files, log = _read_log(disk, heads, snap, accept_data_loss=accept_data_loss)
 
-    doubts = _signs_of_lost_newest_segment(files, heads, expected, snap)
-    if log.first > snap.index + 1:
-        what = f"Entries {snap.index + 1} to {log.first - 1} are in no snapshot and no segment"
-        doubts.append(Damage(chain[0], 0, what))
-    if doubts and not accept_data_loss:
-        raise _refusal(doubts[0], snap.index + 1)  # Peers cannot repair this kind of damage.
+    lost_segments = _signs_of_lost_newest_segment(files, heads, marked_newest, snap)
+    lost_segments += _signs_of_lost_older_segments(log, log_files, snap)
+    if lost_segments and not accept_data_loss:
+        raise _refusal(lost_segments[0], snap.index + 1)  # Peers cannot repair this damage.
 
-    newest = chain[-1] if chain else _ANY_SEGMENT
-    doubts += _align_with_snapshot(log, snap, newest, has_peers=has_peers)
-    doubts += _signs_of_lost_writes(log, newest, _last_index(log, snap))
-    notes = tuple(str(damage) for damage in (*log.notes, *doubts))
+    newest_file = log_files[-1] if log_files else _ANY_SEGMENT
+    lost_writes = _align_with_snapshot(log, snap, newest_file, has_peers=has_peers)
+    lost_writes += _signs_of_lost_writes(log, newest_file, _last_index(log, snap))
+    warnings = tuple(str(damage) for damage in (*log.warnings, *lost_segments, *lost_writes))
 
-    # Faulty entries matter only if the snapshot does not cover them.
-    faulty = sorted(index for index in log.faulty if index > snap.index)
     if accept_data_loss:
-        if faulty:
-            log.cut(faulty[0])
-        doubts = []
-        faulty = []
-    elif not has_peers and faulty:
-        raise _refusal(log.faulty[faulty[0]], faulty[0])
-    elif not has_peers and doubts:
-        raise _refusal(doubts[0], _last_index(log, snap) + 1)
+        _keep_intact_beginning(log, snap)
+    elif not has_peers:
+        _require_no_damage(log, snap, lost_writes)
 
-    log.hard = _hard_state(log, heads, snap, is_suspect=bool(doubts))
-    entries = tuple(log.entries[snap.index + 1 - log.first :])
-    numbers = [segment_number(file) for file in (*files, expected) if file]
-    boot = Boot(
+    is_suspect = bool(lost_writes) and not accept_data_loss
+    log.hard = _hard_state(log, heads, snap, is_suspect=is_suspect)
+    numbers = [segment_number(file) for file in (*files, marked_newest) if file]
+    return RecoveredDirectory(
+        boot=_boot_from(log, snap, snap_epoch),
+        log=log,
+        segments=tuple((file, heads[file]) for file in log_files),
+        stale=tuple(file for file in files if file not in log_files),
+        highest_number=max(numbers, default=0),
+        warnings=warnings,
+        newest_marker=newest_marker,
+    )
+
+
+def _keep_intact_beginning(log: ReplayedLog, snap: SnapshotMeta) -> None:
+    """Remove the first faulty entry after the snapshot, and all later entries."""
+    faulty_indexes = _faulty_after(log, snap)
+    if faulty_indexes:
+        log.accept_loss_from(faulty_indexes[0])
+
+
+def _require_no_damage(log: ReplayedLog, snap: SnapshotMeta, lost_writes: list[Damage]) -> None:
+    """Raise ``CorruptData`` if the log has faulty entries or may have lost writes."""
+    faulty_indexes = _faulty_after(log, snap)
+    if faulty_indexes:
+        first_faulty = faulty_indexes[0]
+        raise _refusal(log.faulty[first_faulty], first_faulty)
+    if lost_writes:
+        raise _refusal(lost_writes[0], _last_index(log, snap) + 1)
+
+
+def _faulty_after(log: ReplayedLog, snap: SnapshotMeta) -> list[Index]:
+    """Return the sorted indexes of the faulty entries that the snapshot does not cover."""
+    return sorted(index for index in log.faulty if index > snap.index)
+
+
+def _boot_from(log: ReplayedLog, snap: SnapshotMeta, snap_epoch: Epoch | None) -> Boot:
+    """Return the node's initial state. There must be no gap between ``snap`` and ``log``."""
+    covered_by_snapshot = snap.index + 1 - log.first  # This is a number of entries.
+    return Boot(
         hard=log.hard,
         snap=snap,
-        entries=entries,
-        faulty=tuple(faulty),
+        entries=tuple(log.entries[covered_by_snapshot:]),
+        faulty=tuple(_faulty_after(log, snap)),
         epoch=log.epoch,
-        left=_unstarted_epoch(log, snap_epoch),
-    )
-    return RecoveredDirectory(
-        boot=boot,
-        log=log,
-        chain=tuple((file, heads[file]) for file in chain),
-        stale=tuple(file for file in files if file not in chain),
-        number=max(numbers, default=0),
-        notes=notes,
-        marker=marker,
+        left=_pending_epoch(log, snap_epoch),
     )
 
 
@@ -138,41 +157,57 @@ def _hard_state(
 
 
 def _signs_of_lost_newest_segment(
-    files: list[str], heads: dict[str, SegmentHead], expected: str, snap: SnapshotMeta
+    files: list[str], heads: dict[str, SegmentHead], marked_newest: str, snap: SnapshotMeta
 ) -> list[Damage]:
-    """Return a doubt if the newest segment, whose name should be ``expected``, is unusable."""
+    """Return the damage if the newest segment is missing or unreadable.
+
+    ``marked_newest`` is the name that the segment should have, or "" if there is no marker file.
+    """
     if files and files[-1] not in heads:
         return [Damage(files[-1], 0, "Both copies of the segment header are unreadable")]
     if snap.index and not files:
         return [Damage(_ANY_SEGMENT, 0, f"There is a snapshot at {snap.index} but no log")]
-    if expected > max(files, default=""):  # The names sort in numeric order.
-        return [Damage(expected, 0, "The newest segment is missing")]
+    if marked_newest > max(files, default=""):  # The names sort in numeric order.
+        return [Damage(marked_newest, 0, "The newest segment is missing")]
     return []
+
+
+def _signs_of_lost_older_segments(
+    log: ReplayedLog, log_files: list[str], snap: SnapshotMeta
+) -> list[Damage]:
+    """Return the damage if entries are missing between the snapshot and the start of the log."""
+    if log.first <= snap.index + 1:
+        return []
+    what = f"Entries {snap.index + 1} to {log.first - 1} are in no snapshot and no segment"
+    return [Damage(log_files[0], 0, what)]
 
 
 def _signs_of_lost_writes(log: ReplayedLog, file: str, last: Index) -> list[Damage]:
     """Return the reasons to suspect data loss in a log that ends at index ``last``."""
-    doubts: list[Damage] = []
+    signs: list[Damage] = []
     if log.suspicion is not None:
-        doubts.append(log.suspicion)
+        signs.append(log.suspicion)
     elif log.hard.suspect:
-        doubts.append(Damage(file, 0, "An earlier start found possible data loss"))
+        signs.append(Damage(file, 0, "An earlier start found possible data loss"))
 
     if log.hard.commit > last:
         what = f"The log ends at {last}, but entry {log.hard.commit} was committed"
-        doubts.append(Damage(file, 0, what))
-    return doubts
+        signs.append(Damage(file, 0, what))
+    return signs
 
 
-def _unstarted_epoch(log: ReplayedLog, snap_epoch: Epoch | None) -> Epoch | None:
-    """Return the newest recorded epoch if this node has not started it yet, or else None."""
-    number = log.epoch.number if log.epoch is not None else 0
-    left: Epoch | None = None
-    for epoch in (log.left, snap_epoch):
-        if epoch is not None and epoch.number > number:
-            left = epoch
-            number = epoch.number
-    return left
+def _pending_epoch(log: ReplayedLog, snap_epoch: Epoch | None) -> Epoch | None:
+    """Return the newest recorded epoch if this node has not started it yet, or else None.
+
+    An *epoch* is a part of the log with fixed cluster members.
+    """
+    newest_number = log.epoch.number if log.epoch is not None else 0
+    pending: Epoch | None = None
+    for epoch in (log.announced_epoch, snap_epoch):
+        if epoch is not None and epoch.number > newest_number:
+            pending = epoch
+            newest_number = epoch.number
+    return pending
 
 
 def _read_log(
@@ -185,12 +220,12 @@ def _read_log(
     """
     usable = dict(heads)
     while True:
-        chain = chain_of(usable) if usable else []
-        log = replay(read_segments(disk, chain, heads))
+        log_files = chain_of(usable) if usable else []
+        log = replay(read_segments(disk, log_files, heads))
         connects_to_snapshot = log.first <= snap.index + 1
         if connects_to_snapshot or not accept_data_loss:
-            return chain, log
-        del usable[chain[-1]]
+            return log_files, log
+        del usable[log_files[-1]]
 
 
 def _align_with_snapshot(
@@ -198,7 +233,7 @@ def _align_with_snapshot(
 ) -> list[Damage]:
     """Discard the log's entries if they do not lead up to the snapshot.
 
-    Return the mismatch as a doubt if it indicates data loss.
+    Return the mismatch if it indicates data loss.
     """
     if log.last < snap.index:
         what = f"The log ends at {log.last}, before the snapshot at {snap.index}"

@@ -7,13 +7,16 @@ Segments are preallocated, so a full disk is detected while the next segment is 
 in the middle of a batch. A segment is renamed into place only after its header is durable, and no
 further batch is written until the rename is durable.
 
-In the active segment, ``end`` is the offset of the next batch, and ``durable_end`` is the offset up
-to which the file has been synced. Each batch header repeats ``durable_end``, so that recovery can
-tell damage to synced data from an interrupted write.
+Recovery must tell damage to synced data from an interrupted write. Each batch header therefore
+records how far the file had been synced when the batch was written. That gives four offsets in the
+active segment::
 
-``durable_end <= end <= size`` always holds, and all bytes after ``end`` are zero. After
-``StorageFailed``, all operations are rejected and the process must exit. The content of batches is
-handled by ``wal``.
+    0 .......... _recorded_end .......... durable_end ........... end ....... _size
+      synced, and a          synced, but no          written, but     zeros
+      header says so         header says so yet      not synced
+
+After ``StorageFailed``, all operations are rejected and the process must exit. The content of
+batches is handled by ``wal``.
 """
 
 import errno
@@ -50,14 +53,26 @@ A small segment only exists to let the node start and vote, so room for a few wr
 
 
 class LogPosition(msgspec.Struct, frozen=True, gc=False):
-    """The state of the log at the start of a segment."""
+    """The state of the log at the start of a segment, which the segment's header stores."""
 
     first: Index
-    chain: int
+    previous_checksum: int
     """The header checksum of the entry before ``first``, or 0 if it is unknown."""
     hard: HardState
-    mark: SnapshotMeta
+    """The node's promised ballots and its commit index."""
+    snapshot: SnapshotMeta
     """The latest snapshot that the log has recorded."""
+
+
+class Predecessor(msgspec.Struct, frozen=True, gc=False):
+    """A segment header's link to the segment before it, which recovery follows backward."""
+
+    number: int
+    end: int
+    """The offset at which the data of that segment ends."""
+
+
+NO_PREDECESSOR = Predecessor(number=0, end=0)
 
 
 class _Spare(msgspec.Struct, frozen=True, gc=False):
@@ -98,17 +113,27 @@ class Segments:
         self._spare: _Spare | None = None
         self._preparing = threading.Lock()  # Guards ``_spare``.
         self.sealed: list[tuple[str, SegmentHead]] = []  # Ordered from oldest to newest.
-        self.marker = ""  # The empty file whose name records the newest segment, if it exists.
+        self.newest_marker = ""
+        """The name of an empty file that is named after the newest segment, or "" if there is none.
+
+        Without this file, a log that has lost its newest segment would look intact.
+        """
 
         # The active segment
         self.name = ""
         self._head: SegmentHead  # This is set once there is an active segment.
         self._file: File = _NO_FILE
-        self._size = 0  # The number of bytes that are allocated on disk.
-        self._notes = 0  # The number of records so far that are not log entries.
-        self._recorded_end = BODY_START  # The highest durable_end value written to a header so far.
-        self.end = BODY_START  # The offset of the next batch.
-        self.durable_end = BODY_START  # The offset up to which the segment has been synced.
+        self._non_entry_records = 0
+        """The number of records so far that are not log entries.
+
+        Each batch header stores this count, so that recovery can tell whether one was lost.
+        """
+
+        # The offsets in the module docstring's diagram
+        self._recorded_end = BODY_START
+        self.durable_end = BODY_START
+        self.end = BODY_START
+        self._size = 0
 
     def check(self) -> None:
         """Raise ``StorageFailed`` if the disk has failed before."""
@@ -139,10 +164,11 @@ class Segments:
         return self._spare is None and 2 * self.end >= self._size
 
     @property
-    def needs_mark(self) -> bool:
+    def has_unrecorded_sync(self) -> bool:
         """True if all batches have been synced, but no header on disk records that fact yet.
 
-        The caller should then append an empty batch, whose header records it.
+        The caller should then append an empty batch, whose header records it. That batch stays
+        unsynced, so this property is False afterward.
         """
         is_synced = self.durable_end == self.end
         is_recorded = self._recorded_end >= self.durable_end
@@ -156,7 +182,7 @@ class Segments:
         """Write a batch without syncing it."""
         offset = self.end
         body_bytes = batch.body_bytes
-        notes = self._notes + batch.notes
+        non_entry_records = self._non_entry_records + batch.notes
         frames = batch.frames
         header = encode_batch_header(
             self._head.segment,
@@ -166,7 +192,7 @@ class Segments:
             self.durable_end,
             batch.last,
             frames_crc(frames),
-            notes,
+            non_entry_records,
         )
         # The filler extends the batch to the next sector boundary.
         filler_bytes = -(BATCH_HEADER_BYTES + body_bytes) % SECTOR
@@ -175,7 +201,7 @@ class Segments:
         self._disk.write(self._file, (header, *frames, filler), offset)
         self.end = padded(offset + BATCH_HEADER_BYTES + body_bytes)
         self._recorded_end = self.durable_end
-        self._notes = notes
+        self._non_entry_records = non_entry_records
 
     def sync(self) -> None:
         """Make all batches durable."""
@@ -207,8 +233,7 @@ class Segments:
             spare,
             position,
             number=old_head.number + 1,
-            previous=old_head.number,
-            previous_end=self.end,
+            predecessor=Predecessor(old_head.number, self.end),
             batches=batches,
         )
         self.sealed.append((old_name, old_head))
@@ -218,33 +243,31 @@ class Segments:
         position: LogPosition,
         *,
         number: int,
-        previous: int,
-        previous_end: int,
+        predecessor: Predecessor,
         batches: Sequence[StoredBatch],
         is_small: bool,
     ) -> None:
         """Create the first segment after startup and write ``batches`` to it.
 
-        ``previous`` and ``previous_end`` are the number and the end offset of the preceding
-        segment, or 0 if there is none. If ``is_small`` is True, the segment gets only
-        ``_SMALL_BYTES`` of free space.
+        If ``is_small`` is True, the segment gets only ``_SMALL_BYTES`` of free space.
         """
         need = BODY_START + sum(batch.padded_bytes for batch in batches)
         with self._preparing:
             spare = self._allocate(need + _SMALL_BYTES) if is_small else self._take_spare(need)
-        self._activate(spare, position, number, previous, previous_end, batches)
+        self._activate(spare, position, number, predecessor, batches)
 
-    def resume(self, name: str, head: SegmentHead, tail: BatchHeader) -> None:
-        """Continue an undamaged segment after its last batch ``tail``, if the file is writable.
+    def resume(self, name: str, head: SegmentHead, last_batch: BatchHeader) -> None:
+        """Continue an undamaged segment after ``last_batch``, if the file is writable.
 
         The batches that may not be durable are written again, because a failed fsync may have left
         them only in the page cache. If the file cannot be written, ``is_open`` stays False.
         """
         disk = self._disk
         file = disk.open(name)
+        known_synced = last_batch.durable_end  # The file was synced this far before that batch.
         try:
-            unsynced = disk.read(file, tail.durable_end, tail.end - tail.durable_end)
-            disk.write(file, (unsynced,), tail.durable_end)
+            maybe_unsynced = disk.read(file, known_synced, last_batch.end - known_synced)
+            disk.write(file, (maybe_unsynced,), known_synced)
             disk.sync(file)
         except OSError as error:
             disk.close(file)
@@ -255,16 +278,21 @@ class Segments:
         self.name = name
         self._head = head
         self._file = file
-        self._notes = tail.notes
-        # A file that is shorter than it was allocated has no reserved space for new batches.
-        last_byte = disk.read(file, max(head.size - 1, 0), 1)
-        self._size = head.size if last_byte else 0
-        self.end = tail.end
-        self.durable_end = tail.end
-        self._recorded_end = tail.durable_end
+        self._non_entry_records = last_batch.notes
+        # A file that was cut short has no reserved space. A size of 0 leaves no room for any batch,
+        # so the next write rotates to a new segment.
+        self._size = head.size if self._has_length(file, head.size) else 0
+        self.end = last_batch.end
+        self.durable_end = self.end  # Everything was synced above.
+        self._recorded_end = known_synced
         disk.sync_names()
 
-    def sync_unused(self, name: str) -> None:
+    def _has_length(self, file: File, length: int) -> bool:
+        """Return True if ``file`` is at least ``length`` bytes long."""
+        last_byte = self._disk.read(file, max(length - 1, 0), 1)
+        return bool(last_byte)
+
+    def sync_read_only(self, name: str) -> None:
         """Sync the newest segment when no segment can be written.
 
         The node will still serve that segment's entries, so they must be durable.
@@ -292,36 +320,38 @@ class Segments:
         spare: _Spare,
         position: LogPosition,
         number: int,
-        previous: int,
-        previous_end: int,
+        predecessor: Predecessor,
         batches: Sequence[StoredBatch],
     ) -> None:
         """Write ``batches`` and a header to ``spare``, and make it the active segment."""
         old_file = self._file
         self._file = spare.file
         self._size = spare.size
-        self._notes = 0
+        self._non_entry_records = 0
         self.end = BODY_START
         self.durable_end = BODY_START
+
+        # The header can already state that the batches are synced, because the file becomes part of
+        # the log only when it is renamed, after the sync.
+        end_of_batches = BODY_START + sum(batch.padded_bytes for batch in batches)
         self._head = SegmentHead(
             cluster=self._cluster,
             node=self._node,
             number=number,
             segment=self._generate_id(),
             first=position.first,
-            chain=position.chain,
+            chain=position.previous_checksum,
             hard=position.hard,
-            snap=position.mark,
-            previous=previous,
-            previous_end=previous_end,
-            durable_end=BODY_START + sum(batch.padded_bytes for batch in batches),
+            snap=position.snapshot,
+            previous=predecessor.number,
+            previous_end=predecessor.end,
+            durable_end=end_of_batches,
             size=spare.size,
         )
 
-        # The file gets its final name only after its content is durable.
         for batch in batches:
             self.append(batch)
-        assert self.end == self._head.durable_end
+        assert self.end == end_of_batches
         self._disk.write(self._file, (encode_head(self._head),), 0)
         self.sync()
         self._recorded_end = self.end
@@ -332,18 +362,18 @@ class Segments:
 
         if old_file != _NO_FILE:
             self._disk.close(old_file)
-        self._update_marker()
+        self._update_newest_marker()
 
-    def _update_marker(self) -> None:
+    def _update_newest_marker(self) -> None:
         """Name the marker file after the active segment. An outdated marker is harmless."""
         disk = self._disk
         name = NEWEST + self.name.removesuffix(".log")
         try:
-            if self.marker:
-                disk.rename(self.marker, name)
+            if self.newest_marker:
+                disk.rename(self.newest_marker, name)
             else:
                 disk.close(disk.create(name, 0))
-            self.marker = name
+            self.newest_marker = name
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise

@@ -1,4 +1,8 @@
-"""The write-ahead log, which makes a core's writes durable in order.
+"""The write-ahead log, which makes the writes of the consensus protocol durable in order.
+
+The log is a sequence of *segment* files, of which only the newest is written to. Besides entries,
+it records the *hard state* (promised ballots and commit index), snapshots and *epochs* (parts of
+the log with fixed cluster members).
 
 ``write`` combines any number of writes into one batch, using one ``pwritev`` of the already encoded
 frames and one ``fdatasync``. A batch is atomic, so recovery always returns the state after a whole
@@ -9,19 +13,20 @@ the page cache therefore either become durable or disappear before they can be o
 disk has no room for the copy, the log continues in the existing segment. If that is impossible too,
 the log can only be read until a later write finds room for the copy.
 
-``write``, ``mark`` and ``drop_below`` must be called from a single thread. ``prepare`` may run
-concurrently on another thread. After ``StorageFailed``, all operations are rejected and the process
-must exit.
+``write``, ``record_progress`` and ``drop_below`` must be called from a single thread. ``prepare``
+may run concurrently on another thread. After ``StorageFailed``, all operations are rejected and the
+process must exit.
 """
 
 import contextlib
 import os
 from collections.abc import Callable, Sequence
 
+from msgspec.structs import replace
+
 from waypost._consensus.core.contract import (
     NO_SNAPSHOT,
     Boot,
-    HardState,
     Nid,
     Seq,
     SnapshotMeta,
@@ -31,16 +36,9 @@ from waypost._consensus.core.entry import Index
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.batches import StoredBatch, batches_of, epochs_of
 from waypost._consensus.storage.disk import Disk
-from waypost._consensus.storage.records import (
-    encode_hard_state,
-    encode_hole,
-    encode_left,
-    encode_snapmark,
-    encode_started,
-    encode_truncate,
-)
+from waypost._consensus.storage.log_state import LogState
 from waypost._consensus.storage.restart import RecoveredDirectory, recover_directory
-from waypost._consensus.storage.segments import LogPosition, Segments
+from waypost._consensus.storage.segments import NO_PREDECESSOR, LogPosition, Predecessor, Segments
 from waypost.errors import ReadOnly
 
 SEGMENT_BYTES = 16 << 20
@@ -61,23 +59,26 @@ class Wal:
     def __init__(self, segments: Segments, recovered: RecoveredDirectory) -> None:
         """Initialize the log from recovered state. Use ``Wal.open`` to create an instance."""
         log = recovered.log
-        self.notes = recovered.notes
+        self.warnings = recovered.warnings
         """Warnings from recovery. The caller should write them to the server log."""
         self._segments = segments
         self._uncopied = None if segments.is_open else recovered
         """The recovered state while no segment is writable. The next write retries the copy."""
 
-        # The state of the log after the last batch
-        self._last = log.last
-        self._chain = log.chain_at(log.last)  # The last entry's checksum, or 0 if unknown.
-        self._hard = log.hard  # The promised and accepted ballots, and the commit index.
-        self._mark = log.mark  # The latest recorded snapshot.
-        self._epoch = recovered.boot.epoch
-        self._left = recovered.boot.left  # A newer epoch that this node has not started yet.
+        self._state = LogState(
+            last=log.last,
+            last_checksum=log.checksum_at(log.last),
+            hard=log.hard,
+            snapshot=log.snapshot,
+            epoch=recovered.boot.epoch,
+            pending_epoch=recovered.boot.left,
+        )
+        """The state of the log after the last batch that was written."""
 
-        self._durable_mark: Index = log.mark.index  # The index of ``_mark`` at the last sync.
+        self._durable_snapshot_index = log.snapshot.index
         self._durable_seq: Seq = 0
-        self._is_commit_synced = True  # False after ``mark`` has stored a commit index unsynced.
+        self._is_commit_synced = True
+        """False from when ``record_progress`` stores a commit index until the next sync."""
 
     @classmethod
     def open(
@@ -146,108 +147,59 @@ class Wal:
         segments = self._segments
         segments.check()
 
-        # Track the new state in local variables, so that a failed write leaves it unchanged.
-        frames: list[bytes] = []
-        last = self._last
-        chain = self._chain
-        hard = self._hard
-        mark = self._mark
-        epoch = self._epoch
-        left = self._left
-        entry_frames = 0
-        sync = False
+        new_state = replace(self._state)  # Change a copy, so that a failed write has no effect.
+        batch = new_state.advance(writes, applied)
+        sync = any(write.sync for write in writes)
 
-        for write in writes:
-            if write.left is not None:
-                left = write.left
-                frames.append(encode_left(left))
-            if write.truncate is not None:
-                assert write.truncate <= last + 1, (
-                    f"Truncation index {write.truncate} is beyond the log."
-                )
-                frames.append(encode_truncate(write.truncate))
-                last = write.truncate - 1
-                chain = 0  # The checksum of the new last entry is unknown.
-            if write.entries:
-                for entry in write.entries:
-                    last += 1
-                    assert entry.index == last, f"Expected entry {last}, got {entry.index}."
-                    # An unreadable entry has no frame, and is stored as a placeholder.
-                    frames.append(entry.frame or encode_hole(last))
-                    if entry.frame:
-                        entry_frames += 1
-                chain = write.entries[-1].chain
-            if write.snap is not None:
-                mark = write.snap
-                frames.append(encode_snapmark(mark))
-                if mark.index > last:
-                    last = mark.index
-                    chain = mark.chain
-            if write.epoch is not None:
-                epoch = write.epoch
-                frames.append(encode_started(epoch))
-                if left is not None and left.number <= epoch.number:
-                    left = None
-            if write.hard is not None:
-                hard = write.hard
-                frames.append(encode_hard_state(hard))
-            sync = sync or write.sync
-
-        commit = min(applied, last)
-        if commit > hard.commit:
-            hard = HardState(hard.promised, hard.accepted, commit, hard.suspect)
-            frames.append(encode_hard_state(hard))
-
-        batch = StoredBatch(
-            frames, body_bytes=sum(map(len, frames)), last=last, notes=len(frames) - entry_frames
-        )
         try:
             if self._uncopied is not None:
                 _copy_newest(segments, self._uncopied)
                 self._uncopied = None
             if not segments.has_room(batch.padded_bytes):
-                basis = LogPosition(self._last + 1, self._chain, self._hard, self._mark)
-                # Each segment repeats the epoch records, because older ones get deleted.
-                repeated = epochs_of(self._epoch, self._left, self._last)
-                segments.rotate(batch.padded_bytes, basis, repeated)
+                self._start_next_segment(room=batch.padded_bytes)
             segments.append(batch)
             if sync:
                 segments.sync()
         except OSError as error:
             raise segments.failed(f"writing {segments.name}", error) from error
 
-        self._last = last
-        self._chain = chain
-        self._hard = hard
-        self._mark = mark
-        self._epoch = epoch
-        self._left = left
+        self._state = new_state
         if sync:
             self._durable_seq = writes[-1].seq
-            self._durable_mark = mark.index
+            self._durable_snapshot_index = new_state.snapshot.index
             self._is_commit_synced = True
         return self._durable_seq
 
-    def mark(self, applied: Index = 0) -> None:
-        """Append a batch without entries that records the commit index and the durable offset.
+    def _start_next_segment(self, room: int) -> None:
+        """Continue the log in a new segment that has at least ``room`` free bytes."""
+        state = self._state
+        position = LogPosition(state.last + 1, state.last_checksum, state.hard, state.snapshot)
+        # Each segment repeats the epoch records, because older segments get deleted.
+        epoch_records = epochs_of(state.epoch, state.pending_epoch, state.last)
+        self._segments.rotate(room, position, epoch_records)
+
+    def record_progress(self, applied: Index = 0) -> None:
+        """Append a batch without entries that records the commit index and the synced offset.
 
         Call this when the log is idle. Without this record, recovery could mistake corruption in
         the last batch for an interrupted write and discard the batch. The batch is not synced.
         """
         segments = self._segments
         segments.check()
-        if min(applied, self._last) > self._hard.commit:
+        if min(applied, self._state.last) > self._state.hard.commit:
             with contextlib.suppress(ReadOnly):
                 self.write((), applied)
                 self._is_commit_synced = False
-        elif segments.needs_mark:
+        elif segments.has_unrecorded_sync:
             try:
-                segments.append(StoredBatch(frames=[], body_bytes=0, last=self._last, notes=0))
+                segments.append(
+                    StoredBatch(frames=[], body_bytes=0, last=self._state.last, notes=0)
+                )
             except OSError as error:
                 raise segments.failed(f"writing {segments.name}", error) from error
 
     def sync_commit(self) -> None:
-        """Make the commit index that ``mark`` recorded durable, unless a later write has."""
+        """Make the commit index from ``record_progress`` durable, unless a later write has."""
         segments = self._segments
         segments.check()
         if not self._is_commit_synced:
@@ -256,7 +208,7 @@ class Wal:
             except OSError as error:
                 raise segments.failed(f"writing {segments.name}", error) from error
             self._is_commit_synced = True
-            self.mark()
+            self.record_progress()  # Record the offset up to which the file is now synced.
 
     def prepare(self) -> None:
         """Preallocate the next segment. Raise ``ReadOnly`` if the disk is full."""
@@ -270,12 +222,13 @@ class Wal:
         """
         segments = self._segments
         segments.check()
-        assert index <= self._durable_mark, (
-            f"Index {index} is beyond the last durable snapshot at {self._durable_mark}."
+        assert index <= self._durable_snapshot_index, (
+            f"Index {index} is beyond the last durable snapshot at {self._durable_snapshot_index}."
         )
         if not segments.is_open:
             return
 
+        # ``sealed`` lists the segments before the active one, oldest first.
         # A segment ends just before the first index of the segment that follows it.
         next_firsts = [head.first for _, head in segments.sealed[1:]] + [segments.first]
         count = 0
@@ -293,31 +246,39 @@ class Wal:
 
 
 def _start(segments: Segments, recovered: RecoveredDirectory) -> None:
-    """Open a segment for writing, if the disk allows it.
+    """Open a segment for writing, or leave the log read-only if the disk has no room at all."""
+    segments.newest_marker = recovered.newest_marker
 
-    This first tries to copy the newest segment to a new file of the normal size. On a full disk, it
-    tries to continue that segment in place if the log is intact, and then to copy it to a small
-    file. If all of these fail, the log can only be read.
-    """
-    log = recovered.log
-    segments.marker = recovered.marker
+    # Normally, the newest segment is copied to a new file of the full size.
     with contextlib.suppress(ReadOnly):
         _copy_newest(segments, recovered)
+    if segments.is_open:
+        return
 
-    is_intact = not recovered.notes and not log.is_restarted
-    if not segments.is_open and is_intact and log.tail is not None:
-        segments.sealed = list(recovered.chain[:-1])
-        name, head = recovered.chain[-1]
-        segments.resume(name, head, log.tail)
+    # The disk is full. Continuing in the existing file needs no new space.
+    if _try_resume(segments, recovered):
+        return
 
+    # A copy with very little free space may still fit.
     try:
-        if not segments.is_open:
-            _copy_newest(segments, recovered, is_small=True)
+        _copy_newest(segments, recovered, is_small=True)
     except ReadOnly:
-        if not recovered.chain:
-            raise
-        name, _ = recovered.chain[-1]
-        segments.sync_unused(name)
+        if not recovered.segments:
+            raise  # There is not even a log to read.
+        # The node will serve the entries that it has read, so they must be durable.
+        newest_file, _ = recovered.segments[-1]
+        segments.sync_read_only(newest_file)
+
+
+def _try_resume(segments: Segments, recovered: RecoveredDirectory) -> bool:
+    """Continue in the newest segment if it is intact and writable. Return True on success."""
+    log = recovered.log
+    is_intact = not recovered.warnings and not log.discards_older_segments
+    if is_intact and log.last_batch is not None:
+        segments.sealed = list(recovered.segments[:-1])
+        name, head = recovered.segments[-1]
+        segments.resume(name, head, log.last_batch)
+    return segments.is_open
 
 
 def _copy_newest(
@@ -325,32 +286,28 @@ def _copy_newest(
 ) -> None:
     """Copy the newest segment to a new file and delete the files that the copy replaces."""
     log = recovered.log
-    if log.is_restarted or not recovered.chain:
-        # No older segment is kept, so the new one has no predecessor.
+    if log.discards_older_segments or not recovered.segments:
+        # The copy will be the only segment.
         first = log.first
-        chain = log.chain_at(log.first - 1)
-        previous = 0
-        previous_end = 0
+        previous_checksum = log.checksum_at(log.first - 1)
+        predecessor = NO_PREDECESSOR
     else:
-        # ``recovered.chain`` lists the log's segments, oldest first. The copy replaces the last.
-        segments.sealed = list(recovered.chain[:-1])
-        _, head = recovered.chain[-1]
+        # The older segments stay, and the copy takes the place of the newest one.
+        segments.sealed = list(recovered.segments[:-1])
+        _, head = recovered.segments[-1]
         first = head.first
-        chain = head.chain
-        previous = head.previous
-        previous_end = head.previous_end
+        previous_checksum = head.chain
+        predecessor = Predecessor(head.previous, head.previous_end)
 
+    boot = recovered.boot
+    epoch_records = epochs_of(boot.epoch, pending_epoch=boot.left, last=first - 1)
     segments.begin(
-        LogPosition(first, chain, log.hard, log.mark),
-        number=recovered.number + 1,
-        previous=previous,
-        previous_end=previous_end,
-        batches=[
-            *epochs_of(recovered.boot.epoch, recovered.boot.left, first - 1),
-            *batches_of(log, first),
-        ],
+        LogPosition(first, previous_checksum, log.hard, log.snapshot),
+        number=recovered.highest_number + 1,
+        predecessor=predecessor,
+        batches=[*epoch_records, *batches_of(log, first)],
         is_small=is_small,
     )
 
-    replaced = [name for name, _ in recovered.chain[len(segments.sealed) :]]
+    replaced = [name for name, _ in recovered.segments[len(segments.sealed) :]]
     segments.delete((*recovered.stale, *replaced))

@@ -249,7 +249,7 @@ def _read_log(
     except CorruptData as error:
         # Without a log, the snapshot's epoch counts as known but not started, which is ``left``.
         return Boot(snap=snap, left=epoch), [error.message]
-    return recovered.boot, list(recovered.notes)
+    return recovered.boot, list(recovered.warnings)
 
 
 def _newest_head(disk: ReadOnlyDisk, logs: list[str]) -> SegmentHead | None:

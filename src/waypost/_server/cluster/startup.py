@@ -309,6 +309,6 @@ def _load_directory(
         why = f"it does not match the other files: {first_sentence}"
         raise unreadable_identity(config.data_dir, why) from None
 
-    for note in wal.notes:
+    for note in wal.warnings:
         log.warning("recovery: %s", note)
     return catalog, snapshots, wal, boot

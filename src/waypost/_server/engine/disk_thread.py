@@ -21,7 +21,7 @@ from waypost._consensus.storage.wal import Wal
 from waypost.errors import ReadOnly
 
 _MARK_AFTER_SECONDS: Final = 0.005
-"""How long the log must be idle before ``Wal.mark`` records the commit index.
+"""How long the log must be idle before ``Wal.record_progress`` records the commit index.
 
 A busy log does not need this extra record, because each new batch carries the same information. A
 killed node may forget the commits of this period, so it is barely longer than a commit takes.
@@ -241,7 +241,7 @@ class DiskThread:
         if work.must_stop:
             # If a full disk has left writes undone, ``applied`` may refer to entries that are not
             # on the disk. Pass 0, which leaves the stored commit index unchanged.
-            self._wal.mark(0 if self._unwritten else work.applied)
+            self._wal.record_progress(0 if self._unwritten else work.applied)
             self._wal.sync_commit()
             return False
 
@@ -250,7 +250,7 @@ class DiskThread:
 
     def _mark_idle_log(self, work: _Work) -> _Phase:
         """Record the commit index of an idle log, sync it when due, and return the next phase."""
-        self._wal.mark(work.applied)
+        self._wal.record_progress(work.applied)
         is_sync_due = self._phase is _Phase.MARKED and work.timed_out
         # A full disk skips MARKED, so that the thread checks for space at the shorter interval.
         if not is_sync_due and self._has_space:

@@ -197,12 +197,12 @@ def test_log_on_a_real_disk_survives_restarts(tmp_path: Path) -> None:
         disk = RealDisk(tmp_path)
         wal, boot = Wal.open(disk, cluster=CLUSTER, node=NODE, segment_bytes=16384)
         assert frames(boot) == fake.states[-1].frames
-        assert wal.notes == ()
+        assert wal.warnings == ()
         fake.restart(boot)
         for number in range(20):
             wal.write([fake.append(payload(number * 97, run), hard=number == 0)])
             if number == 10:
-                wal.mark()
+                wal.record_progress()
                 wal.prepare()
         wal.close()
         disk.shut()

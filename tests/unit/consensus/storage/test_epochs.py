@@ -159,7 +159,7 @@ def test_frozen_member_directory_opens(tmp_path: Path) -> None:
     )
     wal.close()
     disk.shut()
-    assert wal.notes == ()
+    assert wal.warnings == ()
     assert not boot.suspect
     assert [entry.index for entry in boot.entries] == [17, 18, 19, 20]
     assert boot.hard.commit == 20

@@ -76,7 +76,7 @@ def test_corrupt_batch_header_with_intact_frames_loses_nothing() -> None:
     wal, boot = opened(log.disk)
 
     assert frames(boot) == log.fake.states[-1].frames
-    assert wal.notes == (f"A batch header is corrupt ({log.file}, offset {BODY_START + 1536})",)
+    assert wal.warnings == (f"A batch header is corrupt ({log.file}, offset {BODY_START + 1536})",)
 
 
 def test_lost_durable_batch_marks_its_entries_faulty() -> None:
@@ -105,7 +105,7 @@ def test_zeros_after_the_last_batch_end_the_log() -> None:
     wal, boot = opened(log.disk)
 
     assert frames(boot) == log.fake.states[-1].frames
-    assert wal.notes == ()
+    assert wal.warnings == ()
 
 
 def test_last_batch_without_its_first_sector_is_discarded() -> None:
@@ -115,7 +115,7 @@ def test_last_batch_without_its_first_sector_is_discarded() -> None:
     wal, boot = opened(log.disk)
 
     assert frames(boot) == log.frames_before(2)
-    assert "A torn batch was discarded" in wal.notes[0]
+    assert "A torn batch was discarded" in wal.warnings[0]
 
 
 def test_corrupt_header_of_the_last_batch_is_suspect() -> None:
@@ -172,7 +172,7 @@ def test_torn_payload_discards_the_last_batch() -> None:
     wal, boot = opened(log.disk)
 
     assert frames(boot) == log.frames_before(2)
-    assert "A torn batch was discarded" in wal.notes[0]
+    assert "A torn batch was discarded" in wal.warnings[0]
 
 
 def test_corrupt_payload_in_the_last_batch_is_suspect() -> None:
@@ -230,7 +230,7 @@ def test_misdirected_frame_is_faulty() -> None:
     wal, _ = opened(disk, has_peers=True)
     wal.write([fake.append(payload(200, 1), hard=True)])
     wal.write([fake.append(payload(200, 2), payload(200, 3))])
-    wal.mark()
+    wal.record_progress()
     (file,) = segments(disk)
     data = disk.peek(file)
     misdirected = data.index(fake.log[1].frame)
@@ -340,7 +340,7 @@ def test_later_batch_advances_the_watermark() -> None:
 
 def test_idle_mark_advances_the_watermark() -> None:
     log = ThreeBatchLog()
-    log.wal.mark()
+    log.wal.record_progress()
     log.disk.flip(log.file, log.entry_at(2, 0) + HEADER_BYTES + 5)
 
     boot = log.boot_as_member()

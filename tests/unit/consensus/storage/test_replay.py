@@ -52,7 +52,7 @@ def test_entries_replaced_by_a_lost_batch_are_faulty() -> None:
     log.write(log.fake.commit(1))
     log.write(log.fake.replace(2, b"2'", b"3'"))
     log.write(log.fake.append(b"4'", sync=True))
-    log.wal.mark()
+    log.wal.record_progress()
     log.lose(2)
 
     boot = log.boot()
@@ -68,7 +68,7 @@ def test_later_hard_state_clears_suspect_but_not_faulty_entries() -> None:
     log.write(log.fake.append(b"1", b"2", b"3"))
     log.write(log.fake.replace(2, b"2'", b"3'"))
     log.write(log.fake.append(b"4'", hard=True))
-    log.wal.mark()
+    log.wal.record_progress()
     log.lose(1)
 
     boot = log.boot()
@@ -83,7 +83,7 @@ def test_chain_shows_that_a_lost_batch_replaced_nothing() -> None:
     log.write(log.fake.append(b"1", b"2"))
     log.write(log.fake.commit(0))
     log.write(log.fake.append(b"3", hard=True))
-    log.wal.mark()
+    log.wal.record_progress()
     log.lose(1)
 
     boot = log.boot()
@@ -98,7 +98,7 @@ def test_note_count_shows_that_only_entries_were_lost() -> None:
     log.write(log.fake.append(b"1", b"2", hard=True))
     log.write(log.fake.append(b"3", b"4"))
     log.write(log.fake.append(b"5"))
-    log.wal.mark()
+    log.wal.record_progress()
     log.lose(1)
 
     boot = log.boot()
@@ -114,7 +114,7 @@ def test_note_count_reveals_a_lost_truncation() -> None:
     log.fake.round += 1
     first = log.fake.append(b"2'", b"3'")
     log.write(Write(2, truncate=2, entries=first.entries))
-    log.wal.mark()
+    log.wal.record_progress()
     log.lose(1)
 
     assert log.boot().faulty == (1, 2, 3)
@@ -155,7 +155,7 @@ def test_faults_in_an_older_segment_survive_restarts() -> None:
     log.write(log.fake.append(b"1", b"2", payload(1500, 1), hard=True))
     log.write(log.fake.append(payload(100, 2)))
     log.write(log.fake.replace(2, payload(1500, 3), payload(300, 4)))
-    log.wal.mark()
+    log.wal.record_progress()
     assert len(segments(log.disk)) == 2
     log.lose(0, file=segments(log.disk)[1])
 
@@ -182,7 +182,7 @@ def test_losing_the_last_two_batches_makes_all_entries_faulty() -> None:
     log.write(log.fake.append(b"1", b"2", hard=True))
     log.write(log.fake.replace(1, b"1'"))
     log.write(log.fake.append(b"2'"))
-    log.wal.mark()
+    log.wal.record_progress()
     log.lose(1, 2)
 
     boot = log.boot()
@@ -196,7 +196,7 @@ def test_lost_truncation_is_inferred_from_the_next_header() -> None:
     log.write(log.fake.append(b"1", b"2", b"3", hard=True))
     log.write(log.fake.commit(1))
     log.write(log.fake.replace(2))
-    log.wal.mark()
+    log.wal.record_progress()
     log.lose(2)
 
     boot = log.boot()
@@ -211,7 +211,7 @@ def test_log_follows_an_installed_snapshot_whose_mark_is_lost() -> None:
     log.write(Write(2, truncate=2, snap=snap))
     entry = encode(1001, Ballot(1, 7, 2), KIND_BATCH, b"x", snap.chain)
     log.write(Write(3, HardState(Ballot(1, 7, 2)), entries=(entry,)))
-    log.wal.mark()
+    log.wal.record_progress()
     log.lose(1)
 
     boot = log.boot(snap)
@@ -250,7 +250,7 @@ def test_garbled_sector_loses_only_its_entries(sector: int) -> None:
     sizes = (300, 400, 350, 250)
     log.write(log.fake.append(*(payload(n, n) for n in sizes), hard=True))
     log.write(log.fake.append(b"end", hard=True))
-    log.wal.mark()
+    log.wal.record_progress()
     (file,) = segments(log.disk)
     log.disk.damage(file, BODY_START + sector * SECTOR, payload(SECTOR, 7))
 
@@ -272,7 +272,7 @@ def test_broken_chain_marks_earlier_entries_faulty() -> None:
     wal, boot = opened(log.disk, has_peers=True)
 
     assert boot.faulty == (1, 2)
-    assert wal.notes[0].startswith("Entry 3 does not follow the previous entry")
+    assert wal.warnings[0].startswith("Entry 3 does not follow the previous entry")
 
 
 def test_truncation_before_the_first_index_empties_the_log() -> None:

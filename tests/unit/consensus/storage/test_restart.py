@@ -48,7 +48,7 @@ def test_empty_directory_opens_as_an_empty_log() -> None:
     wal, boot = opened(disk)
 
     assert boot == Boot()
-    assert wal.notes == ()
+    assert wal.warnings == ()
     assert segments(disk) == ["wal-0000000000000001.log"]
 
 
@@ -336,7 +336,7 @@ def test_missing_newest_segment_is_reported(batches: int) -> None:
     with pytest.raises(CorruptData, match=f"missing .{newest}"):
         opened(disk)
     opened(disk, accept_data_loss=True)
-    assert not opened(disk)[0].notes
+    assert not opened(disk)[0].warnings
 
 
 @pytest.mark.parametrize(("size", "is_lost"), [(1500, True), (2048, True), (3584, False)])
@@ -357,7 +357,7 @@ def test_applied_index_is_stored_by_writes_and_by_idle_marks() -> None:
     wal, boot = opened(disk)
     assert boot.hard.commit == 2
 
-    wal.mark(applied=9)
+    wal.record_progress(applied=9)
     wal.sync_commit()
     disk.crash(lambda _: 1)  # Lose every sector that was not synced.
     assert opened(disk)[1].hard.commit == 3

@@ -129,12 +129,12 @@ def test_idle_log_is_marked_once_without_a_sync() -> None:
     wal.write([fake.append(b"a")])
     calls = calls_of(disk)
 
-    wal.mark()
-    wal.mark()
+    wal.record_progress()
+    wal.record_progress()
 
     assert calls == ["write"]
     wal.write([fake.append(b"b")])
-    wal.mark()
+    wal.record_progress()
     assert calls == ["write", "write", "sync", "write"]
     assert read_back(disk).frames == fake.states[-1].frames
 
@@ -144,9 +144,9 @@ def test_empty_log_and_unsynced_tail_are_not_marked() -> None:
     wal, _ = opened(disk)
     calls = calls_of(disk)
 
-    wal.mark()
+    wal.record_progress()
     wal.write([fake.append(b"a", sync=False)])
-    wal.mark()
+    wal.record_progress()
 
     assert calls == ["write"]
 
@@ -156,7 +156,7 @@ def test_mark_never_starts_a_segment() -> None:
     wal, _ = opened(disk, segment_bytes=BODY_START + 512)
     wal.write([fake.append(b"a")])
 
-    wal.mark()
+    wal.record_progress()
 
     assert len(segments(disk)) == 1
 
@@ -244,7 +244,7 @@ def test_failed_write_or_sync_stops_the_log_without_a_retry(operation: str) -> N
     calls = calls_of(disk)
     for call in (
         lambda: wal.write([fake.append(b"c")]),
-        wal.mark,
+        wal.record_progress,
         wal.prepare,
         lambda: wal.drop_below(0),
     ):

@@ -135,7 +135,7 @@ class LogMachine(RuleBasedStateMachine):
     @precondition(lambda self: not self.is_dead)
     @rule()
     def mark(self) -> None:
-        self.try_to(self.wal.mark)
+        self.try_to(self.wal.record_progress)
 
     @precondition(lambda self: not self.is_dead)
     @rule()
