@@ -180,8 +180,9 @@ class InboundReports:
         """Return True if an instance was evicted for its silence, or its identity was revoked."""
         catalog = self._node.catalog
         known = self._find(key)
-        if removed.cause == "lost":
-            # If the instance's port had been found closed, its session would have ended too.
+        was_evicted = removed.cause == "lost"  # The catalog's word, which includes a crash.
+        if was_evicted:
+            # A session that still exists shows that the instance's port was not found closed.
             return catalog.sessions.find(removed.session) is not None
         if known is None or not known.owner:
             return False

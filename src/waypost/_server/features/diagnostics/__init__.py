@@ -2,6 +2,6 @@
 
 ``operations`` serves the queries, with the help of ``service_list`` and ``dependencies``.
 ``history`` finds past changes, ``node_reports`` collects the state of all nodes, and
-``node_metrics`` builds the metrics. ``monitor`` detects problems that only show over time, and
-``disk_space`` warns before the disk is full.
+``node_metrics`` builds the metrics. ``monitor`` detects problems that only show over time, for
+which ``service_scan`` judges the changed services. ``disk_space`` warns before the disk is full.
 """

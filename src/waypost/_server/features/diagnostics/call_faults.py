@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol.native.diagnostics import Cause
+from waypost._protocol.native.diagnostics import Cause, TrafficFigures
 from waypost._protocol.reports.levels import SAMPLE_MIN
 from waypost._protocol.reports.statuses import CONNECT, NO_INSTANCE
 from waypost._server.features.checks.reachability import Reachability
@@ -22,12 +22,15 @@ from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.wakeups import wakeups
-from waypost.model import InstanceId, InstanceKey, ServiceName, is_pickable
+from waypost.model import Instance, InstanceId, InstanceKey, ServiceName, is_pickable
 
 ROUND_S: Final = 5.0
 """The time between two rounds of address tests, so that a repair shows soon."""
 _TESTS_PER_ROUND: Final = 25
-"""The number of tests in a round, which leaves most connections for the tests that evict."""
+"""The number of tests in a round.
+
+It leaves most of the node's test connections for the port tests that detect crashed instances.
+"""
 _NOT_FOUND_MIN: Final = 20
 """The number of "not found" responses that shows a fault. A few are normal in a quiet service."""
 _CHECK_ADDRESS: Final = (
@@ -68,12 +71,11 @@ class CallFaults:
     def fault_of(self, name: ServiceName, usable: int) -> tuple[Cause, str] | None:
         """Return the fault of a service with ``usable`` instances and an explanation, or None."""
         calls = self._traffic.store.summary(name)
+        # Callers retry, so failed attempts need not mean failed calls. Errors and failed address
+        # tests therefore count only if no attempt has succeeded.
         responds = self._responds(name)
 
-        # Callers retry, so failed attempts need not mean failed calls. The most frequent error
-        # therefore counts only if no attempt has succeeded.
-        only_error = calls.main_error if calls and not responds else ""
-        if only_error == CONNECT:
+        if calls and not responds and calls.main_error == CONNECT:
             return "unreachable", f"Its callers cannot connect. {_CHECK_ADDRESS}"
 
         is_unreached = len(self._unreached.get(name, ())) >= usable
@@ -81,36 +83,17 @@ class CallFaults:
             why = "The registry cannot connect, and no successful call is reported."
             return "unreachable", f"{why} {_CHECK_ADDRESS}"
 
-        is_failing = calls and calls.error_level == "failing" and calls.sources != ["tcp"]
-        fails_every_call = is_failing and only_error not in ("", NO_INSTANCE)
+        fails_every_call = calls and not responds and _are_errors_from_service(calls)
         if fails_every_call or name in self._traffic.call_health.failing:
             return "failing", "Many recent calls failed. Check its log and its latest changes."
 
-        status = self._rejecting_status(name)
+        status = _rejecting_status(calls) if calls else None
         if status is not None:
             return "rejecting", (
                 f"It rejects every call with {status}. Check its log, the callers' paths and "
                 "credentials, and that it accepts its name as a host (Django's ALLOWED_HOSTS)."
             )
         return None
-
-    def _rejecting_status(self, name: ServiceName) -> str | None:
-        """Return the most frequent status if a service rejects all calls, and otherwise None."""
-        calls = self._traffic.store.summary(name)
-        if not calls:
-            return None
-
-        # ``statuses`` counts the unsuccessful calls. Each count is rounded separately and may be
-        # one too low, so the sum may fall short of ``requests`` even if no call has succeeded.
-        unsuccessful = sum(calls.statuses.values())
-        has_successes = unsuccessful <= max(0, calls.requests - len(calls.statuses))
-        if has_successes:
-            return None
-
-        status = max(calls.statuses, key=lambda status: calls.statuses[status])
-        needed = _NOT_FOUND_MIN if status in ("404", "NOT_FOUND") else SAMPLE_MIN
-        rejected = unsuccessful - calls.errors  # A rejection, such as a 403, is not an error.
-        return status if rejected >= needed else None
 
     def _responds(self, name: ServiceName) -> bool:
         """Return True if a recent call to a service has ended without an error."""
@@ -126,7 +109,7 @@ class CallFaults:
             await wakeups().sleep(ROUND_S)
 
             failed = await self._reachability.repeat_failed(_TESTS_PER_ROUND)
-            own = [key async for key in cooperatively(failed) if self._is_unreached(key)]
+            own = await self._review_failures(failed)
             if own:
                 self._channel.broadcast(msgspec.msgpack.encode((node.name, own)))
             self._by_node[node.name] = _Unreached(own, node.clock())
@@ -142,20 +125,56 @@ class CallFaults:
             for service, instance_id in result.keys:
                 self._unreached.setdefault(service, set()).add(instance_id)
 
-    def _is_unreached(self, key: InstanceKey) -> bool:
-        """Return True if a failed test is about a usable instance. Forget it if it is outdated."""
-        service, instance_id = key
-        record = self._node.catalog.find(service, instance_id)
-        if (
-            record is None
-            or not self._reachability.has_failed(record.instance)
-            or self._responds(service)
-        ):
-            self._reachability.forget(key)
-            return False
-        return is_pickable(record)
+    async def _review_failures(self, failed: list[InstanceKey]) -> list[InstanceKey]:
+        """Forget the outdated failures, and return the usable instances among the rest."""
+        unreached = list[InstanceKey]()
+        async for key in cooperatively(failed):
+            service, instance_id = key
+            record = self._node.catalog.find(service, instance_id)
+            if record is None or self._is_failure_outdated(record.instance):
+                self._reachability.forget(key)
+            elif is_pickable(record):
+                unreached.append(key)
+        return unreached
+
+    def _is_failure_outdated(self, instance: Instance) -> bool:
+        """Return True if an instance has a new address, or if its service responds to calls."""
+        return not self._reachability.has_failed(instance) or self._responds(instance.service)
 
     async def _take_relayed(self, body: bytes) -> bytes:
         sender, keys = _decode_relayed(body)
         self._by_node[sender] = _Unreached(keys, self._node.clock())
         return b""
+
+
+def _are_errors_from_service(calls: TrafficFigures) -> bool:
+    """Return True if many calls end in errors, and those errors show a fault of the service."""
+    # A TCP proxy sees only connections, and not whether the calls on them succeed.
+    has_only_connections = calls.sources == ["tcp"]
+    if calls.error_level != "failing" or has_only_connections:
+        return False
+
+    # A call that found no instance has never reached the service.
+    return bool(calls.main_error) and calls.main_error != NO_INSTANCE
+
+
+def _rejecting_status(calls: TrafficFigures) -> str | None:
+    """Return the most frequent status if a service rejects all calls, and otherwise None.
+
+    An *unsuccessful* call is either an *error*, such as a 500 or a timeout, or a *rejection*, such
+    as a 403. ``calls.statuses`` counts both kinds by status.
+    """
+    unsuccessful = sum(calls.statuses.values())
+    if not unsuccessful:
+        return None
+
+    # The count of each status is rounded separately, so it may be too low by a fraction of a call.
+    rounding_slack = len(calls.statuses)
+    has_successes = calls.requests - unsuccessful >= rounding_slack
+    if has_successes:
+        return None
+
+    status = max(calls.statuses, key=lambda status: calls.statuses[status])
+    rejections = unsuccessful - calls.errors
+    rejections_needed = _NOT_FOUND_MIN if status in ("404", "NOT_FOUND") else SAMPLE_MIN
+    return status if rejections >= rejections_needed else None

@@ -2,6 +2,9 @@
 
 The *principal* is the sender of the current request. It sees the consumers only of the services
 that it may inspect. A consumer whose name it may not see is shown as "?".
+
+With mutual TLS, a service's inbound proxies report a *verdict* on each calling identity. The graph
+turns it into the *label* of an edge (``MtlsVerdict``), which also tells what happens to the calls.
 """
 
 from collections import Counter
@@ -64,7 +67,9 @@ class Dependencies:
     async def graph(self, namespace: str = "") -> Graph:
         """Return the dependencies on the services that the principal may inspect.
 
-        A dependency is included if its consumer or its service is in ``namespace``.
+        A dependency is included if its consumer or its service is in ``namespace``. Each has its
+        current traffic and its mutual TLS label. The graph also has the health of the visible
+        services at both ends.
         """
         shows = self._registry.visible().catalog.shows
         shown_as = consumer_names(self._registry)
@@ -74,20 +79,26 @@ class Dependencies:
         names = sorted(filter(shows, ends))
         services = [await self._services.health_of(name) async for name in cooperatively(names)]
 
+        edges = await self._describe_edges(counts, shown_as)
+        return Graph(edges, await self._services.with_traffic(services))
+
+    async def _describe_edges(
+        self, counts: Counter[_Edge], shown_as: Callable[[str], str]
+    ) -> list[Dependency]:
+        """Add the current traffic and the mutual TLS label to each edge's number of processes."""
         figures: dict[_Edge, TrafficFigures] = {}
-        verdicts: dict[_Edge, MtlsVerdict] = {}
+        labels: dict[_Edge, MtlsVerdict] = {}
         async for service in cooperatively({service for _, service in counts}):
-            for name, verdict in (await self._mtls_verdicts(service)).items():
-                verdicts[name, service] = verdict
+            for consumer, label in (await self._mtls_labels(service)).items():
+                labels[consumer, service] = label
             if window := self._traffic.store.window(service):
                 for row in await consumer_traffic(window, shown_as):
                     figures[row.consumer, service] = row.current
 
-        edges = [
-            Dependency(*edge, count, figures.get(edge), verdicts.get(edge, ""))
+        return [
+            Dependency(*edge, count, figures.get(edge), labels.get(edge, ""))
             for edge, count in sorted(counts.items())
         ]
-        return Graph(edges, await self._services.with_traffic(services))
 
     async def _count_processes(
         self, namespace: str, shown_as: Callable[[str], str]
@@ -103,34 +114,31 @@ class Dependencies:
                     counts[consumer, service] += dependency.processes
         return counts
 
-    async def _mtls_verdicts(self, service: str) -> dict[str, MtlsVerdict]:
-        """Return the value of ``Dependency.mtls`` for the consumers that have a certificate."""
+    async def _mtls_labels(self, service: str) -> dict[str, MtlsVerdict]:
+        """Return the label of each consumer that calls a service with a certificate."""
         protection = await self._protection_of(service)
         if protection is None:
             return {}
 
-        callers = protection.callers or []
-        shown = _shown_verdicts(protection)
+        # An identity can have several verdicts, because it may use several certificates.
+        label_by_verdict = _label_by_verdict(protection)
+        by_identity: dict[str, MtlsVerdict] = {}
+        for caller in protection.callers or []:
+            if caller.verdict in label_by_verdict:
+                _add_label(by_identity, caller.name, label_by_verdict[caller.verdict])
 
-        # An identity can have several verdicts, and "verified" must not hide another one. The
-        # verified callers are last in the list, so in reverse order the others overwrite them.
-        by_identity: dict[str, MtlsVerdict] = {
-            caller.name: shown[caller.verdict]
-            for caller in reversed(callers)
-            if caller.verdict in shown
-        }
-
-        # A consumer whose name differs from its identity gets that identity's verdict. Here too,
-        # only "verified" may be overwritten.
-        verdicts = dict(by_identity)
-        for name, identity in self._traffic.instance_calls.callers(service):
-            if identity in by_identity and verdicts.get(name, "verified") == "verified":
-                verdicts[name] = by_identity[identity]
-        return verdicts
+        # A consumer usually has the name of its identity. The traffic reports name the identities
+        # of the other consumers.
+        by_consumer = dict(by_identity)
+        for consumer, identity in self._traffic.instance_calls.callers(service):
+            if identity in by_identity:
+                _add_label(by_consumer, consumer, by_identity[identity])
+        return by_consumer
 
     async def calls(self, service: str) -> SampledCalls:
         """Return recent load-balancing decisions for a service, the newest first."""
         if not principal_may_inspect(service):
+            # This raises ``Denied``. ``CLUSTER`` needs a viewer, who may inspect every service.
             require_request(wire.CLUSTER, "view the calls to", service)
 
         reports = await self._reports.gather("calls", service)
@@ -143,12 +151,22 @@ class Dependencies:
         return SampledCalls(sorted(calls, key=lambda call: call.age_ms))
 
 
-def _shown_verdicts(protection: Protection) -> dict[str, MtlsVerdict]:
-    """Map each verdict on a caller's certificate to the verdict that the graph shows."""
-    # An address does not show which consumer has called in plaintext, so it may be any of them.
+def _add_label(labels: dict[str, MtlsVerdict], name: str, label: MtlsVerdict) -> None:
+    """Store a label. The first one wins, except that "verified" never hides a later one."""
+    if name not in labels or labels[name] == "verified":
+        labels[name] = label
+
+
+def _label_by_verdict(protection: Protection) -> dict[str, MtlsVerdict]:
+    """Map each verdict on a caller's certificate to the label of its edge in the graph."""
+    # A plaintext call has no certificate, so any consumer may have made it. Such calls may also go
+    # unnoticed, at instances that have no inbound proxy or have not reported their latest callers.
     has_plaintext = any(caller.verdict == "plaintext" for caller in protection.callers or [])
     may_have_plaintext = has_plaintext or protection.unprotected or protection.unreported
+    # A consumer is labeled "verified" only if all of its calls are. Otherwise, it has no label.
     are_all_calls_verified = protection.is_enforced or not may_have_plaintext
+
+    # A bad certificate is certain to be refused only if all instances enforce the current grants.
     refuses = protection.is_enforced and not protection.outdated
 
     return {

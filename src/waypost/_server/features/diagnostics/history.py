@@ -5,7 +5,8 @@ returns the same result.
 
 Changes are returned in pages, newest first. A response's ``before`` is the oldest revision on its
 page, or 0 on the last page. The client sends that value as ``before`` to get the next page, and 0
-to get the first one.
+to get the first one. A request's ``time_ms`` is the earliest time of interest. The last page has
+``is_complete=False`` if the history has already discarded changes from after that time.
 
 ``shows`` tests whether the client may see a service, and ``shows_author`` whether it may also see
 who changed that service. A history's ``floor`` is 0 until it has discarded old changes.
@@ -61,7 +62,8 @@ async def changes_of(
     before = request.before or history.revision + 1
     async for entry in cooperatively(history.backwards(request.service, before)):
         if _time_ms(entry) < request.time_ms:
-            return PastChanges(changes)
+            # The remaining changes are older than requested, so this is the last page.
+            return PastChanges(changes, before=0, is_complete=True)
 
         async for service, kind, author, row in cooperatively(entry.changes[::-1]):
             is_wanted = request.service in ("", service) and shows(service)
@@ -84,9 +86,10 @@ async def changes_of(
                 changes.append(change)
 
         if len(changes) >= request.limit:
-            return PastChanges(changes, before=entry.revision)
+            return PastChanges(changes, before=entry.revision, is_complete=True)
 
-    return PastChanges(changes, is_complete=begins_ms(history) <= request.time_ms)
+    # The history has no older changes, so this is the last page.
+    return PastChanges(changes, before=0, is_complete=begins_ms(history) <= request.time_ms)
 
 
 def _event_of(kind: ChangeKind, record: Record) -> InstanceEvent:
@@ -103,7 +106,10 @@ async def with_rules(
     shows: Callable[[str], bool],
     shows_author: Callable[[str], bool],
 ) -> PastChanges:
-    """Add the changes to splits and call settings to a page, and cut it to the limit again."""
+    """Add the changes to splits and call settings to a page, and cut it to the limit again.
+
+    ``page`` is the result of ``changes_of``, which has only the changes to instances.
+    """
     if request.id:  # The history of a single instance has no rules.
         return page
 
@@ -111,22 +117,29 @@ async def with_rules(
 
     revisions = [change.revision for change in page.changes]
     revisions += [event.revision for event in events]
-    revisions.sort()
-    if not events or len(revisions) < request.limit:
-        # The page needs no cut. It is incomplete if it is the last one, and changes to rules
-        # within the requested time have been discarded.
-        is_last_page = not page.before
-        has_discarded = history.floor > 0 and history.floor_ms >= request.time_ms
-        has_gap = is_last_page and has_discarded
-        oldest = page.before
-        is_complete = page.is_complete and not has_gap
-    else:
-        oldest = revisions[-request.limit]  # Keep only the newest ``limit`` changes.
-        is_complete = True
+    if events and len(revisions) >= request.limit:
+        # Keep the newest ``limit`` changes. The older ones follow on the next page.
+        oldest_kept = sorted(revisions)[-request.limit]
+        return _page_of(page.changes, events, oldest=oldest_kept, is_complete=True)
 
+    is_last_page = not page.before
+    has_discarded_rules = history.floor > 0 and history.floor_ms >= request.time_ms
+    has_gap = is_last_page and has_discarded_rules
+    is_complete = page.is_complete and not has_gap
+    return _page_of(page.changes, events, oldest=page.before, is_complete=is_complete)
+
+
+def _page_of(
+    changes: list[PastChange],
+    events: list[PastSplit | PastCallSettings],
+    *,
+    oldest: int,
+    is_complete: bool,
+) -> PastChanges:
+    """Build a page that reaches back to revision ``oldest``, or the last page if that is 0."""
     events = [event for event in events if event.revision >= oldest]
     return PastChanges(
-        changes=[change for change in page.changes if change.revision >= oldest],
+        changes=[change for change in changes if change.revision >= oldest],
         before=oldest,
         is_complete=is_complete,
         splits=[event for event in events if isinstance(event, PastSplit)],
@@ -179,6 +192,9 @@ def _past_rule(change: RuleChange, *, with_names: bool) -> PastSplit | PastCallS
     if split.rollout is not None:
         why = f"version {split.rollout.version}: {rollout_text(split.rollout)}"
     elif author.is_node:
+        # The registry has changed the rule by itself, outside a rollout. It does that when a new
+        # version registers while only rejected versions run. It then accepts those versions again,
+        # so that the new one does not get all calls at once.
         why = "the rejected versions that ran have become the baseline of a new one"
     return PastSplit(
         change.revision, change.time_ms, author.protocol, by, address, split, event_of(split), why
@@ -205,9 +221,11 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
     rows = rows_of(catalog.history, service, catalog.revision)
     records = {record.instance.id: record async for record in cooperatively(present)}
 
-    # Walk backward through the changes. A row has only the state after its change, so the state of
-    # an instance at ``time_ms`` is in its last change up to that time. An instance that changed
-    # later is uncertain until that change is found, which may have left the history already.
+    # Walk backward through the changes. A row has only the state after its change, so an instance
+    # that changed after ``time_ms`` is *uncertain* until the walk finds its state at that time.
+    # For example, an instance registered at 10:00 and turned critical at 10:20. For 10:10, the row
+    # of 10:20 makes it uncertain, and the row of 10:00 settles it. If the history has discarded the
+    # row of 10:00, the instance stays uncertain, with the row of 10:20 as the best guess.
     uncertain: set[InstanceId] = set()
     async for at_ms, kind, row in cooperatively(rows):
         record = unpack(row)
@@ -257,6 +275,7 @@ def rows_of(
 
 
 def _time_ms(entry: EntryChanges) -> int:
+    """Return the leader's wall time of an entry, or its cluster time if it has no wall time."""
     return entry.wall_ms or entry.at_ms
 
 

@@ -1,8 +1,8 @@
 """Count the instances of each service by health and version, and cache the result.
 
-An instance is *suspect*, or *silent*, if the registry has lost contact with it, and is otherwise
-*heard*. A *usable* instance is one for which ``is_pickable`` is true. A *resolvable* one is usable,
-or would be if it were heard. A version is *rejected* if the service's routing rule says so.
+An instance is *suspect* if the registry has lost contact with it, and is otherwise *heard*. A
+*pickable* instance is one that a load balancer may choose. A *resolvable* one is pickable, or would
+be if it were heard. A version is *rejected* if the service's routing rule says so.
 
 ``Steps`` are generators that yield regularly, so that other work can run.
 """
@@ -44,13 +44,13 @@ class InstanceSummary(msgspec.Struct, gc=False):
     failed: dict[InstanceId, str] = {}
     """A sentence for each of the first few instances that are critical or suspect."""
     is_checked: bool = False
-    """True if a usable instance has a health check of its own."""
+    """True if a pickable instance has a health check of its own."""
     has_suspects: bool = False
-    """True if an instance is resolvable but not usable, because it is silent."""
+    """True if an instance is resolvable but not pickable, because it is suspect."""
     needs_suspects: bool = False
-    """True if the heard instances cannot replace the silent ones."""
+    """True if the heard instances cannot replace the suspect ones."""
     has_failures: bool = False
-    """True if an instance is silent, or is critical without being drained or in maintenance."""
+    """True if an instance is suspect, or is critical without being drained or in maintenance."""
 
 
 class InstanceSummaries:
@@ -109,14 +109,15 @@ class InstanceSummaries:
                     summary.is_checked = bool(catalog.checks.own(key_of(record)))
             elif is_resolvable(record) or self._has_failed(record):
                 summary.has_failures = True
-                summary.has_suspects |= is_resolvable(record)
+                if is_resolvable(record):  # It would be pickable, but it is suspect.
+                    summary.has_suspects = True
                 # One note more than can be named shows that further instances are affected.
                 if len(summary.failed) <= NAMED_MAX and not self.is_rejected(record):
                     summary.failed[record.instance.id] = _failure_note(record)
             yield
 
         if summary.has_suspects:
-            summary.needs_suspects = yield from self._needs_silent(name)
+            summary.needs_suspects = yield from self._needs_suspects(name)
         common = dict(versions.most_common(5))  # More do not fit in a row of the overview.
         summary.health = ServiceHealth(
             name, counts.total(), pickable, dict(counts), versions=common, rejected=rejected
@@ -129,22 +130,22 @@ class InstanceSummaries:
                 self.evicted_from.discard(name)
         return summary
 
-    def _needs_silent(self, name: ServiceName) -> Steps[bool]:
-        """Return True if a service has a silent instance that its heard ones cannot replace."""
+    def _needs_suspects(self, name: ServiceName) -> Steps[bool]:
+        """Return True if a service has a suspect instance that its heard ones cannot replace."""
         catalog = self._node.catalog
         census = Census(catalog.routing(name))
-        silent_by_version = dict[str, Record]()
+        suspect_by_version = dict[str, Record]()
         for record in catalog.records(name):
             census.add(record)
             if record.suspect and is_resolvable(record):
-                silent_by_version[record.instance.version] = record
+                suspect_by_version[record.instance.version] = record
             yield
 
-        # A silent instance is dispensable if at least half of its version's instances are heard, or
-        # if a version with a larger share of the calls has a heard instance.
+        # A suspect instance is dispensable if at least half of its version's instances are heard,
+        # or if a version with a larger share of the calls has a heard instance.
         return not all(
             census.is_half_heard(record) or census.has_heard_larger_share(record)
-            for record in silent_by_version.values()
+            for record in suspect_by_version.values()
         )
 
     def _has_failed(self, record: Record) -> bool:

@@ -4,6 +4,12 @@ A crash is called a *loss*. It is shown until another instance replaces the lost
 ``LOST_MS`` has passed. Repeated crashes of one version on one host are shown as a crash loop, even
 if each instance was replaced.
 
+A lost instance counts as *replaced* in three cases:
+
+- Another instance has registered between the last contact with it and its eviction.
+- Its process has restarted and registered again before the eviction.
+- The service later has more instances than the crash had left it.
+
 Every node derives the losses from the log, so a node that starts from a snapshot misses earlier
 crashes.
 """
@@ -12,7 +18,7 @@ from typing import Final, NamedTuple
 
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.runs import CRASH_GAP_MS
-from waypost._server.catalog.state import Applied
+from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.features.diagnostics import crash_loops
 from waypost._server.features.diagnostics.crash_loops import LOOP_CRASHES
 from waypost._server.features.diagnostics.failures import located
@@ -22,6 +28,10 @@ from waypost.model import InstanceId, Record, Revision, ServiceName
 
 LOST_MS: Final = 5 * 60_000
 """How long a crash is shown without a replacement. The service may no longer need the instance."""
+_RETAINED_MS: Final = CRASH_GAP_MS
+"""How long a crash counts toward a crash loop. That is longer than ``LOST_MS``."""
+_LOSSES_MAX: Final = NAMES_MAX
+"""The number of crashes that are retained per service, which is as many as a message can name."""
 _SERVICES_MAX: Final = 1_000
 """The number of services whose crashes are retained. No quota bounds removed instances."""
 
@@ -46,21 +56,59 @@ class _Loss(NamedTuple):
     """The time of the first of the crashes that ``repeats`` counts."""
 
 
+class _Arrivals:
+    """The latest registrations of each service, which may turn out to replace a lost instance.
+
+    A platform often starts the replacement before the registry evicts the lost instance.
+    """
+
+    def __init__(self) -> None:
+        self._by_service: dict[ServiceName, list[tuple[int, Row]]] = {}
+        """The time and the encoded record of each registration."""
+
+    def record(self, applied: Applied, catalog: Catalog) -> None:
+        """Add the registrations in a log entry, and forget the services that it has emptied."""
+        for name, kind, _author, row in applied.entry.changes:
+            if kind == "up":
+                # Remove and add the key, so that the dict stays ordered by the latest arrival.
+                earlier = self._by_service.pop(name, [])[-_LOSSES_MAX:]
+                self._by_service[name] = [*earlier, (catalog.now_ms, row)]
+                if len(self._by_service) > _SERVICES_MAX:
+                    oldest = next(iter(self._by_service))
+                    del self._by_service[oldest]
+            elif kind == "down" and not catalog.service(name):
+                self._by_service.pop(name, None)
+
+    def take_replacement(self, lost: Record) -> bool:
+        """Return True if another instance has registered since ``lost`` was last heard from.
+
+        That registration is then removed, so that it replaces only one instance.
+        """
+        if lost.silence is None:
+            return False
+
+        arrivals = self._by_service.get(lost.instance.service, [])
+        for at_ms, row in arrivals:
+            if at_ms > lost.silence.heard_ms and unpack(row).instance.id != lost.instance.id:
+                arrivals.remove((at_ms, row))
+                return True
+        return False
+
+
 class Losses:
     """The latest crashes of each service."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._losses: dict[ServiceName, list[_Loss]] = {}
-        self._arrivals: dict[ServiceName, list[tuple[int, Row]]] = {}
-        """The time and the encoded record of the latest registrations of each service."""
+        self._arrivals = _Arrivals()
         node.observers.on_applied.append(self._on_applied)
 
     def _on_applied(self, _: Revision, applied: Applied) -> None:
-        self._record_arrivals(applied)
+        self._arrivals.record(applied, self._node.catalog)
 
         for record in applied.crashed:
-            self._add(record, record.why, is_replaced=self._take_replacement(record))
+            self._add(record, record.why, is_replaced=self._arrivals.take_replacement(record))
 
         for record, _incarnation in applied.superseded:
             if record.suspect:  # The process has restarted before its eviction.
@@ -70,18 +118,6 @@ class Losses:
             for name in applied.changed:
                 if name in self._losses:
                     self._mark_replaced(name)
-
-    def _record_arrivals(self, applied: Applied) -> None:
-        for name, kind, _author, row in applied.entry.changes:
-            if kind == "up":
-                # Remove and add the key, so that the dict stays ordered by the latest arrival.
-                earlier = self._arrivals.pop(name, [])[-NAMES_MAX:]
-                self._arrivals[name] = [*earlier, (self._node.catalog.now_ms, row)]
-                if len(self._arrivals) > _SERVICES_MAX:
-                    oldest = next(iter(self._arrivals))
-                    del self._arrivals[oldest]
-            elif kind == "down" and not self._count(name):
-                self._arrivals.pop(name, None)
 
     def _mark_replaced(self, name: ServiceName) -> None:
         """Mark the losses that new instances make up for.
@@ -93,22 +129,6 @@ class Losses:
             loss._replace(is_replaced=True) if count > loss.instances_left else loss
             for loss in self._losses[name]
         ]
-
-    def _take_replacement(self, record: Record) -> bool:
-        """Return True if another instance has registered since this one was last heard from.
-
-        A platform often starts the replacement before the registry evicts the lost instance. That
-        registration is removed from ``_arrivals``, so that it replaces only one instance.
-        """
-        if record.silence is None:
-            return False
-
-        arrivals = self._arrivals.get(record.instance.service, [])
-        for at_ms, row in arrivals:
-            if at_ms > record.silence.heard_ms and unpack(row).instance.id != record.instance.id:
-                arrivals.remove((at_ms, row))
-                return True
-        return False
 
     def _count(self, name: ServiceName) -> int:
         return len(self._node.catalog.service(name) or ())
@@ -123,13 +143,15 @@ class Losses:
         instance = record.instance
         rule = catalog.routing(instance.service)
         if rule and not rule.accepts(instance.version):
-            return  # The rollout reports this crash, and the instance needs no replacement.
+            # The version is a canary, or its rollout has rejected it. The rollout reports this
+            # crash, and the instance needs no replacement.
+            return
 
         losses = self._recent(instance.service, catalog.now_ms)
         place = instance.host, instance.version
-        restarted = [
-            loss for loss in losses if (loss.host, loss.version) == place and loss.is_replaced
-        ]
+        restarted = [old for old in losses if (old.host, old.version) == place and old.is_replaced]
+        earlier_repeats = max((old.repeats for old in restarted), default=0)
+        first_crash_ms = min((old.first_crash_ms for old in restarted), default=catalog.now_ms)
 
         loss = _Loss(
             id=instance.id,
@@ -139,21 +161,21 @@ class Losses:
             at_ms=catalog.now_ms,
             instances_left=self._count(instance.service),
             is_replaced=is_replaced,
-            repeats=1 + max((loss.repeats for loss in restarted), default=0),
+            repeats=earlier_repeats + 1,
             version=instance.version,
-            first_crash_ms=min((loss.first_crash_ms for loss in restarted), default=catalog.now_ms),
+            first_crash_ms=first_crash_ms,
         )
 
         # Remove and add the key, so that the dict stays ordered by the latest crash.
         self._losses.pop(instance.service, None)
         others = [other for other in losses if other not in restarted]
-        self._losses[instance.service] = [*others, loss][-NAMES_MAX:]
+        self._losses[instance.service] = [*others, loss][-_LOSSES_MAX:]
         if len(self._losses) > _SERVICES_MAX:
             oldest = next(iter(self._losses))
             del self._losses[oldest]
 
     def _recent(self, name: ServiceName, now_ms: int) -> list[_Loss]:
-        return [loss for loss in self._losses.get(name, ()) if now_ms - loss.at_ms < CRASH_GAP_MS]
+        return [loss for loss in self._losses.get(name, ()) if now_ms - loss.at_ms < _RETAINED_MS]
 
     def loops(self, name: ServiceName) -> list[_Loss]:
         """Return the latest crash of each of a service's current crash loops."""
@@ -161,11 +183,11 @@ class Losses:
 
         loops = list[_Loss]()
         for loss in self._recent(name, now_ms):
-            if loss.repeats >= LOOP_CRASHES and not self._is_version_replaced(name, loss):
+            if loss.repeats >= LOOP_CRASHES and not self._has_newer_version_taken_over(name, loss):
                 loops.append(loss)
         return loops
 
-    def _is_version_replaced(self, name: ServiceName, loss: _Loss) -> bool:
+    def _has_newer_version_taken_over(self, name: ServiceName, loss: _Loss) -> bool:
         records = self._node.catalog.records(name)
         replicas = ((record.instance.version, record.since_ms) for record in records)
         return crash_loops.is_replaced(loss.version, loss.first_crash_ms, replicas)

@@ -5,7 +5,11 @@ configuration declares it, or clients call it. The catalog has the first two. Ca
 to the node whose clients watch or look up the name, so each node regularly sends these names to its
 peers. They need not be stored, because the clients call again after a node has restarted.
 
-A client can call any name that its grants cover, so each tenant can add only a few names.
+A client can call any name that its grants cover, so each tenant can add only a few names. A
+client's *account* is the name of its identity, or "" if it has none. Each belongs to a *tenant*.
+
+A worker or a job (``program_kind``) is a declared program that is not a service, so it is never
+missing.
 """
 
 from collections import Counter

@@ -3,14 +3,13 @@
 All durations are measured on the monotonic clock, so a jump of the wall clock has no effect.
 
 The node's periodic *tick* drives two background jobs. The *survey* reviews the calls, programs,
-agents and rollouts about once per second. The *scan* judges the services that may have changed, and
-does a limited amount of work per tick. Both are generators that yield after each small step.
+agents and rollouts about once per second. It is a generator that yields after each small step, so
+that other work can run. The *scan* judges the services that may have changed (``service_scan``).
 """
 
 import os
 from collections import deque
 from collections.abc import Callable, Iterator
-from itertools import islice, repeat
 from typing import Final, NamedTuple
 
 from waypost._balance._averages import median
@@ -22,6 +21,7 @@ from waypost._server.features.diagnostics.placements import PlacementStates
 from waypost._server.features.diagnostics.programs import ProgramStates
 from waypost._server.features.diagnostics.rollouts import RolloutSurvey
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
+from waypost._server.features.diagnostics.service_scan import ServiceScan
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
@@ -49,16 +49,6 @@ _FILE_SAMPLES: Final = 100
 """The number of descriptors to check, which estimates the share in use to about one percent."""
 _SAMPLE_NS: Final = 1_000_000_000
 """The interval between samples of a counter, which bounds the number of samples in the window."""
-_SCAN_STEPS: Final = 5_000
-"""The number of instances to examine per tick, which takes about 10 ms."""
-_CHUNK_STEPS: Final = 250
-"""The number of instances between two yields to the scheduler, which has a cost of its own."""
-_STEPS_PER_SERVICE: Final = 10
-"""The number of instances that take as long to examine as the rest of a service's state."""
-_SCAN_PAUSE_TICKS: Final = 3
-"""The ticks between two scans. Without a pause, busy services would cost 3 % of the CPU time."""
-_END_OF_TICK: Final = True
-"""The value that the scan yields to wait for the next tick. Its other steps yield a false value."""
 _SURVEY_NS: Final = 1_000_000_000
 """The interval between reviews of the calls, agents and rollouts. Every alert takes longer."""
 
@@ -115,19 +105,15 @@ class Monitor:
         self.programs = ProgramStates(node)
         self.placements = PlacementStates(node, states.losses)
         self._rollouts = rollouts
-        self._states = states
 
         self._survey_at_ns = 0
         """The earliest time for the next survey."""
         self._is_surveying = False
         self._elections = RecentIncrease(lambda: node.engine.trace.elections)
         self._expired = RecentIncrease(lambda: node.liveness.evicted_count)
-        self._changed = set(node.catalog.services.by_name)
-        """The services that the scan still has to judge."""
-        self._scan = self._scan_changed()
+        self._scan = ServiceScan(node, states, self.services)
 
-        node.observers.on_services_changed.append(self._changed.update)
-        node.on_tick.extend((self._continue_scan, self._begin_survey))
+        node.on_tick.extend((self._scan.on_tick, self._begin_survey))
         for source in (self._check_elections, self._check_disk, self._check_leases, _check_files):
             node.problems.add(source)
         node.problems.add_filtered(self._rollouts.problems)
@@ -178,8 +164,7 @@ class Monitor:
         try:
             yield from self._traffic.judge_calls(exists)
             yield from missing.update()
-            # These services can gain or lose a problem without a change to the catalog.
-            self._changed.update(self._states.candidates(), self.services.judgments)
+            self._scan.queue_uncertain_services()
             yield from self.services.update_dependencies()
             yield from self.programs.update()
             yield from self.placements.update()
@@ -188,34 +173,6 @@ class Monitor:
         finally:
             self._survey_at_ns = self._node.clock() + _SURVEY_NS
             self._is_surveying = False
-
-    def _continue_scan(self) -> None:
-        scheduler().run(self._scan_for_a_tick())
-
-    def _scan_for_a_tick(self) -> Iterator[None]:
-        """Advance the scan by the steps of one tick, and let other work run between chunks."""
-        # Work faster if there is a backlog, so that the set of changed services stays bounded.
-        steps = _SCAN_STEPS + len(self._changed) // 10
-        for _ in range(0, steps, _CHUNK_STEPS):
-            yield
-            # Advance the scan by one chunk. The search stops the scan at an ``_END_OF_TICK``.
-            if _END_OF_TICK in islice(self._scan, _CHUNK_STEPS):
-                return
-
-    def _scan_changed(self) -> Iterator[bool | None]:
-        """Judge the services that may have changed, forever. Each yield counts as one step."""
-        while True:
-            while self._changed:
-                name = self._changed.pop()
-                judgment = yield from self._states.judge(name)
-                if judgment.reason:
-                    self.services.judgments[name] = judgment
-                else:
-                    self.services.judgments.pop(name, None)
-                # Count the fixed cost of a service toward the steps of this tick.
-                yield from repeat(False, _STEPS_PER_SERVICE)
-
-            yield from repeat(_END_OF_TICK, _SCAN_PAUSE_TICKS)
 
 
 def _check_files() -> Iterator[NodeProblem]:

@@ -113,7 +113,7 @@ class ServiceProblems:
         self._node = node
         self._traffic = traffic
         self.judgments: dict[ServiceName, Judgment] = {}
-        """The judgment of each unhealthy service. ``Monitor`` maintains it."""
+        """The judgment of each unhealthy service. ``ServiceScan`` maintains it."""
         self.dependencies: dict[ServiceName, list[ServiceName]] = {}
         """The dependencies of each unhealthy service that has any."""
         self._depths: dict[ServiceName, int] = {}

@@ -386,7 +386,7 @@ async def test_plaintext_caller_leaves_no_dependency_verified(server: LocalServe
 
     async def verdict(*callers: ReportedCaller) -> str:
         await report(server, orders, callers=callers)
-        return (await server.features.diagnostics.dependencies._mtls_verdicts("orders"))["web"]
+        return (await server.features.diagnostics.dependencies._mtls_labels("orders"))["web"]
 
     assert await verdict(verified) == "verified"
     assert await verdict(verified, plain := ReportedCaller("127.0.0.1", "", False, 0)) == ""

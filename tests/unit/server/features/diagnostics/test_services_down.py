@@ -13,7 +13,7 @@ from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import Apply, Deregister, Expire, PutCheck, Suspect
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.native.diagnostics import PastChanges
-from waypost._server.features.diagnostics import monitor
+from waypost._server.features.diagnostics import service_scan
 from waypost.model import Health, Instance
 
 LOST = "error", "There is no usable instance of web, because the instances have expired"
@@ -28,7 +28,7 @@ PARTLY_SILENT = "warning", "Most instances of web, or of its main version, are s
 @pytest.fixture
 async def server(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalServer]:
     """Start a node that scans the changed services in every tick."""
-    monkeypatch.setattr(monitor, "_SCAN_PAUSE_TICKS", 1)
+    monkeypatch.setattr(service_scan, "_SCAN_PAUSE_TICKS", 1)
     async with running_server() as server:
         yield server
 
