@@ -15,7 +15,7 @@ from waypost._protocol.native.commands import LogBatch, Register
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.checks.assignment import (
-    from_outside,
+    at_instance_host,
     owner_of,
     required_node,
     seed_of,
@@ -96,7 +96,7 @@ def test_only_loopback_targets_require_a_specific_node(
 
     assert required_node(catalog, key, check) == ("a" if outside else "")
     if outside:
-        assert from_outside(catalog, key, check).target == outside
+        assert at_instance_host(catalog, key, check).target == outside
 
 
 def test_checks_spread_evenly_and_only_a_lost_members_move() -> None:

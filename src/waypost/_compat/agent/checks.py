@@ -32,11 +32,11 @@ from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.schedule import (
     SOON_S,
-    appears_in_s,
+    confirmation_delay_s,
+    grace_delay_s,
     is_other_failure,
-    judge,
     next_s,
-    second_s,
+    update_streak,
 )
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import ACCOUNT
@@ -248,12 +248,14 @@ class _RunningCheck:
         """
         if self.tracker.status == "critical" and self.tracker.finding is None:
             self._record(result)
-        return appears_in_s(self.tracker.in_catalog.check, grace_left_s)
+        return grace_delay_s(self.tracker.in_catalog.check, grace_left_s)
 
     def _handle_regular(self, result: ProbeResult, regular_delay_s: float) -> float:
         """Apply the check's thresholds to a result, and return the delay before the next probe."""
         check = self.tracker.in_catalog.check
-        has_changed, self._streak = judge(check, self.tracker.status, result.status, self._streak)
+        has_changed, self._streak = update_streak(
+            check, self.tracker.status, result.status, self._streak
+        )
         if has_changed or self._is_status_provisional or self._fails_for_new_reason(result):
             self._is_status_provisional = False
             self._streak = 0
@@ -262,7 +264,7 @@ class _RunningCheck:
 
         # The first result that differs from the status is verified early, by a second probe.
         is_first_deviation = abs(self._streak) == 1
-        return second_s(check) if is_first_deviation else regular_delay_s
+        return confirmation_delay_s(check) if is_first_deviation else regular_delay_s
 
     async def _probe(self) -> ProbeResult:
         # The catalog's ``registered_from`` names both this agent and the client that registered the

@@ -11,11 +11,12 @@ This is harmless, because proposing the same result twice has no further effect.
 Most check definitions use ``localhost``, because a Consul agent probes the services on its own
 machine. Such a target needs special handling:
 
-- If the machine has a registry node, that node runs the check.
-- While that node is down, another node probes the instance's address instead, which detects the
-  loss of the whole machine. A refused connection is ignored, because the machine is then still up.
-- If the machine has no registry node, the probe connects to the machine's address. The loopback
-  interface of the probing node would report on the wrong machine.
+- If the machine has a registry node, that node runs the check (``required_node``).
+- While that node is down, another node probes the instance's address instead
+  (``at_instance_host``), which detects the loss of the whole machine. A refused connection is
+  ignored, because the machine is then still up.
+- If the machine has no registry node, the probe connects to the machine's address
+  (``host_behind_loopback``). The probing node's own loopback would report on the wrong machine.
 """
 
 from collections.abc import Sequence
@@ -37,7 +38,7 @@ from waypost._protocol.health_checks import (
     agent_session,
 )
 from waypost._server.catalog.state import Catalog
-from waypost._server.features.checks.probe import where
+from waypost._server.features.checks.probe import endpoint_of
 from waypost._server.transport.allowed_addresses import ANYWHERE
 
 _MASK: Final = 2**64 - 1
@@ -75,22 +76,25 @@ def required_node(catalog: Catalog, key: CheckKey, check: Check) -> NodeName:
     return node if record is None else record.instance.node
 
 
-def has_agent(catalog: Catalog, key: CheckKey, check: Check) -> bool:
+def is_served_by_its_agent(catalog: Catalog, key: CheckKey, check: Check) -> bool:
     """Return True if a check is still on the machine of the agent that registered it."""
     service, instance_id, node, _ = key
-    name, _ = agent_of(check)
-    is_there = node == name or (service, instance_id) in catalog.nodes.with_id(name, instance_id)
-    return is_there and agent_session(catalog.checks.of_node(name)) is not None
+    agent_node, _ = agent_of(check)
+    # The check belongs either to the agent's node itself, or to an instance on that node.
+    is_on_agent_node = node == agent_node or (
+        (service, instance_id) in catalog.nodes.with_id(agent_node, instance_id)
+    )
+    return is_on_agent_node and agent_session(catalog.checks.of_node(agent_node)) is not None
 
 
-def from_outside(catalog: Catalog, key: CheckKey, check: Check) -> Check:
+def at_instance_host(catalog: Catalog, key: CheckKey, check: Check) -> Check:
     """Return a copy of a check with its loopback address replaced by the instance's host."""
     service, instance_id, _, _ = key
     record = catalog.find(service, instance_id)
     return check if record is None else at_host(check, record.instance.host)
 
 
-def machine_host(catalog: Catalog, key: CheckKey, check: Check) -> str:
+def host_behind_loopback(catalog: Catalog, key: CheckKey, check: Check) -> str:
     """Return the host that the loopback address in a check stands for, or "" if none is known."""
     if not _is_on_loopback(check):
         return ""
@@ -108,7 +112,7 @@ def machine_host(catalog: Catalog, key: CheckKey, check: Check) -> str:
 
 def at_host(check: Check, host: str) -> Check:
     """Return a copy of a check that connects to the same port on another host."""
-    _, port, _ = where(check)
+    port = endpoint_of(check).port
     address = join_host_port(host, port)
     if check.kind == "http":
         url = urlsplit(check.target)
@@ -128,5 +132,4 @@ def is_remote(check: Check) -> bool:
 def _is_on_loopback(check: Check) -> bool:
     if check.kind not in DIALLED_KINDS:
         return False
-    host, _, _ = where(check)
-    return is_loopback(host)
+    return is_loopback(endpoint_of(check).host)

@@ -3,7 +3,8 @@
 An instance is *silent* while one of its TTL checks, or the session of its machine's agent, is
 expired. It may only have lost its route to the registry, so the catalog can keep it for a long
 time. The leader therefore tries to connect to the instance's port, and evicts the instance early
-if the connection is refused.
+if the connection is refused. An instance that has a session of its own with the registry is left to
+``silent_ports`` while that session is silent.
 
 ``PortEvidence`` judges the results. It distrusts a refusal if the agent is silent too, because a
 firewall may be the cause of both.
@@ -97,15 +98,16 @@ class ExpiredPorts:
         if known is not None and known.silence == silence:
             return known
 
-        states = *checks.own(key), *checks.of_node(checks.instances[key].node)
-        ttls = [state for state in states if state.check.kind == "ttl"]
-        expired = [state for state in ttls if state.is_silent]
+        own_states = checks.own(key)
+        machine_states = checks.of_node(checks.instances[key].node)
+        states = *own_states, *machine_states
+        expired = [state for state in states if state.check.kind == "ttl" and state.is_silent]
         if not expired:
             return None
 
         # Take the origin only from the instance's own checks. Another identity may have registered
         # those of its machine, and that must not widen the addresses that this test can reach.
-        own_ttls = [state for state in ttls if state.service]
+        own_ttls = [state for state in own_states if state.check.kind == "ttl"]
         origin = own_ttls[0].check.registered_from if own_ttls else ""
         owner = catalog.owners.owner_of(key)
         has_silent_agent = any(map(is_agent_session, expired))

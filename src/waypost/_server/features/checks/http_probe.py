@@ -85,12 +85,20 @@ def request_of(check: Check) -> bytes:
 
 def _sent_host(check: Check) -> str:
     """Return the ``Host`` header of a check's request."""
-    for name, value in check.headers.items():
-        if name.lower() == "host":
-            return value
+    configured = _configured_host(check)
+    if configured is not None:
+        return configured
 
     host = urlsplit(check.target).netloc.rpartition("@")[2].removesuffix(":")
     return host if host.isascii() else host.encode("idna").decode()
+
+
+def _configured_host(check: Check) -> str | None:
+    """Return the ``Host`` header that a check sets explicitly, or None."""
+    for name, value in check.headers.items():
+        if name.lower() == "host":
+            return value
+    return None
 
 
 def shown(check: Check) -> str:
@@ -233,15 +241,18 @@ def _advice_on_redirect(check: Check, redirected: Check) -> str:
     is_same_host = urlsplit(redirected.target).netloc.lower() == _sent_host(check).lower()
 
     if schemes == ("http", "https") and not claims_scheme:
-        fix = "Set check_header to X-Forwarded-Proto=https, or check"
+        fix = "Set check_header to X-Forwarded-Proto=https, or check a path that does not redirect."
     elif not is_same_host:
-        fix = "Set check_header to Host=NAME with the program's public name, or check"
+        fix = (
+            "Set check_header to Host=NAME with the program's public name, or check a path that "
+            "does not redirect."
+        )
     else:
-        fix = "Check"
+        fix = "Check a path that does not redirect."
 
     return (
         f"The check sent the host {_sent_host(check)}, and follows no redirect to another host, "
-        f"port or scheme. {fix} a path that does not redirect."
+        f"port or scheme. {fix}"
     )
 
 
@@ -258,19 +269,21 @@ def _redirected(check: Check, code: int, location: str) -> Check | None:
         target = urldefrag(urljoin(check.target, quote(location, _URL_SAFE))).url
         before = urlsplit(check.target)
         after = urlsplit(target)
-        names_host = bool(urlsplit(location).netloc)
+        is_absolute = bool(urlsplit(location).netloc)
 
         # A server builds redirects from ``Host``, which may be a name that DNS does not know. If
         # the redirect names that host, keep connecting to the check's own address.
-        host = next((value for name, value in check.headers.items() if name.lower() == "host"), "")
-        if after.scheme == before.scheme and after.netloc in (host, f"{host}:{before.port}"):
+        host = _configured_host(check) or ""
+        is_own_name = after.netloc in (host, f"{host}:{before.port}")
+        keeps_address = after.scheme == before.scheme and is_own_name
+        if keeps_address:
             after = after._replace(netloc=before.netloc)
             target = after.geturl()
-            names_host = False
         is_trusted = _is_same_server(before, after)
     except ValueError:
         return None
 
+    names_host = is_absolute and not keeps_address
     headers = _headers_after_redirect(check, is_trusted=is_trusted, names_host=names_host)
     body = check.body if is_trusted else ""  # A body may hold credentials too.
     redirected = structs.replace(check, target=target, headers=headers, body=body)

@@ -21,6 +21,7 @@ from waypost._protocol.health_checks import (
     ALIVE,
     DIALLED_KINDS,
     Check,
+    CheckState,
     CheckStatus,
     NodeEntry,
     NodeName,
@@ -128,18 +129,23 @@ class CheckOperations:
         require(command)
         await self._node.freshness.require_majority()
 
-        # Skip the write if the report only renews a TTL. After a restore from a backup, even an
-        # unchanged result must be written if it confirms that restored instances still exist.
         state = self._node.catalog.checks.find((service, instance_id), node, check_id)
-        if (
-            state is not None
-            and state.check.kind == "ttl"
-            and (state.status, state.output) == (status, output)
-            and not confirmed_by(self._node.catalog, state)
-            and await self._runner.renew_ttl(state)
-        ):
-            return self._node.revision
+        if state is not None and self._is_mere_renewal(state, command):
+            is_renewed = await self._runner.renew_ttl(state)
+            if is_renewed:
+                return self._node.revision
         return await self._write(command)
+
+    def _is_mere_renewal(self, state: CheckState, report: ReportCheck) -> bool:
+        """Return True if a report only renews a TTL, so that it needs no log entry."""
+        is_unchanged = (state.status, state.output) == (report.status, report.output)
+        if state.check.kind != "ttl" or not is_unchanged:
+            return False
+
+        # After a restore from a backup, even an unchanged result must be written if it confirms
+        # that restored instances still exist.
+        instances_to_confirm = confirmed_by(self._node.catalog, state)
+        return not instances_to_confirm
 
     async def put_node(self, entry: NodeEntry) -> Revision:
         """Add a node to the catalog, or replace the node's existing catalog entry."""

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 from urllib.parse import urlsplit
 
 import msgspec
@@ -42,15 +42,25 @@ class ResponseReader(Protocol):
         ...
 
 
-class _Progress(msgspec.Struct):
-    """How far a probe has come, and which server received its latest request.
+class Endpoint(NamedTuple):
+    """The host and port to which a probe connects."""
 
-    The probe updates this object as it proceeds, so that a timeout or an error can be described.
-    """
+    host: str
+    port: int
+    is_tls: bool
 
-    host: str = ""
-    address: str = ""
+
+class _Server(NamedTuple):
+    """A server that has responded to a request."""
+
+    host: str
+    address: str
     """The IP address that ``host`` was resolved to."""
+
+
+class _Progress(msgspec.Struct):
+    """How far a probe has come. It is read only to build the result after a timeout or an error."""
+
     has_connected: bool = False
     """Whether any request of the probe has established its connection."""
     stage: str = ""
@@ -85,16 +95,9 @@ class Probes:
         timeout_s = check.probe_timeout_ms / 1000
         progress = _Progress()
         try:
-            return await self._follow(check, timeout_s, progress)
+            return await self._follow_redirects(check, timeout_s, progress)
         except TimeoutError:
-            reader = progress.reader
-            if isinstance(reader, http_probe.HttpResponseReader) and reader.has_error_status:
-                return reader.end()  # The target has failed, even though its body is late.
-            output = progress.describe(check, f"timed out after {timeout_s:g} s")
-            is_silent = not progress.has_connected
-            return ProbeResult(
-                "critical", output, is_slow=True, is_unreachable=True, is_silent=is_silent
-            )
+            return _result_of_timeout(check, timeout_s, progress)
         except NotDialled as error:
             output = f"{_title(check)}: {error}"
             return ProbeResult(
@@ -119,54 +122,65 @@ class Probes:
             )
         return await self._scripts.run(check)
 
-    async def _follow(self, check: Check, left_s: float, progress: _Progress) -> ProbeResult:
-        """Probe the target and follow any redirects. All requests together may take ``left_s``."""
+    async def _follow_redirects(
+        self, check: Check, left_s: float, progress: _Progress
+    ) -> ProbeResult:
+        """Send the check's request, and one more for each redirect, all within ``left_s``."""
         loop = asyncio.get_running_loop()
         next_check = check
+        previous: _Server | None = None
         for _ in range(REDIRECTS_MAX + 1):
             progress.stage = "looking up the host"
             progress.reader = None
-            host, _, is_tls = where(next_check)
-            await self._dialer.load_names(host, check.registered_from)
+            endpoint = endpoint_of(next_check)
+            await self._dialer.load_names(endpoint.host, check.registered_from)
             # The time to load the certificates must not count against the target.
-            context = await self._contexts.of(next_check) if is_tls else None
+            context = await self._contexts.of(next_check) if endpoint.is_tls else None
 
             ends_s = loop.time() + left_s
             async with asyncio.timeout_at(ends_s):
-                result = await self._probe(next_check, context, progress)
+                result, previous = await self._send_request(next_check, context, previous, progress)
             left_s = ends_s - loop.time()
 
-            if result.elsewhere is None:  # There is no redirect to follow.
+            redirected_check = result.elsewhere
+            if redirected_check is None:
                 return result
-            next_check = result.elsewhere
+            next_check = redirected_check
             # Omit the path and the query, which may differ in every redirect.
-            next_host, next_port, _ = where(next_check)
-            progress.redirect = f" (redirected to {join_host_port(next_host, next_port)})"
+            host, port, _ = endpoint_of(next_check)
+            progress.redirect = f" (redirected to {join_host_port(host, port)})"
 
         return ProbeResult(
             "critical", f"{_title(check)}: redirected more than {REDIRECTS_MAX} times."
         )
 
-    async def _probe(
-        self, check: Check, context: ssl.SSLContext | None, progress: _Progress
-    ) -> ProbeResult:
-        """Send one request, and update ``progress``, which still describes the previous one."""
-        host, port, _ = where(check)
+    async def _send_request(
+        self,
+        check: Check,
+        context: ssl.SSLContext | None,
+        previous: _Server | None,
+        progress: _Progress,
+    ) -> tuple[ProbeResult, _Server]:
+        """Send one request, and return its result and the server that has responded.
 
-        async def talk(address: str) -> ProbeResult:
-            progress.host = host
-            progress.address = address
+        ``previous`` is the server that has redirected the probe, or None for the first request.
+        """
+        host, port, _ = endpoint_of(check)
+
+        async def try_address(address: str) -> tuple[ProbeResult, _Server]:
             progress.stage = "connecting"
             server_name = check.tls_server_name or host
-            return await _exchange(check, address, port, server_name, context, progress)
+            result = await _exchange(check, address, port, server_name, context, progress)
+            return result, _Server(host, address)
 
-        # Resolve each name only once per probe. A second lookup could return another server, which
-        # would then receive the credentials that are meant for the first one.
+        # After a redirect to the same host, reuse its address. A second lookup could return another
+        # server, which would then receive the credentials that are meant for the first one.
+        destination = previous.address if previous and previous.host == host else host
+        redirected_by = previous.address if previous else ""
+
+        # The dialer calls ``try_address`` with each allowed address, until one call succeeds.
         return await self._dialer.dial(
-            progress.address if host == progress.host else host,
-            check.registered_from,
-            talk,
-            redirected_by=progress.address,
+            destination, check.registered_from, try_address, redirected_by=redirected_by
         )
 
 
@@ -195,20 +209,20 @@ class TlsContexts:
 class _ProbeConnection(asyncio.Protocol):
     """Sends a request and feeds the response to a reader until the result is known."""
 
-    def __init__(self, request: bytes, progress: _Progress) -> None:
+    def __init__(self, request: bytes, reader: ResponseReader | None, progress: _Progress) -> None:
         self._request = request
-        self._responder = progress
-        self._reader = progress.reader
+        self._reader = reader
+        self._progress = progress
         self.result: asyncio.Future[ProbeResult] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._responder.stage = "waiting for a response"
+        self._progress.stage = "waiting for a response"
         if self._request:
             transport.write(self._request)  # type: ignore[attr-defined]
 
     def data_received(self, data: bytes) -> None:
         if self._reader is not None and not self.result.done():
-            self._responder.stage = "reading the response"
+            self._progress.stage = "reading the response"
             result = self._reader.feed(data)
             if result is not None:
                 self.result.set_result(result)
@@ -243,11 +257,11 @@ async def _exchange(
         reader = grpc_probe.GrpcResponseReader(check)
 
     progress.reader = reader
-    connection = _ProbeConnection(request, progress)
+    connection = _ProbeConnection(request, reader, progress)
     transport: asyncio.Transport | None = None
 
     # Connect separately, because a busy server accepts a connection but delays the handshake.
-    sock = await _connect(address, port)
+    sock = await _open_socket(address, port)
     progress.has_connected = True
     if context is not None:
         progress.stage = "negotiating TLS"
@@ -272,7 +286,7 @@ async def _exchange(
                 connection.result.exception()
 
 
-async def _connect(address: str, port: int) -> socket.socket:
+async def _open_socket(address: str, port: int) -> socket.socket:
     sock = socket.socket(address_family(address))
     try:
         sock.setblocking(False)
@@ -283,14 +297,16 @@ async def _connect(address: str, port: int) -> socket.socket:
     return sock
 
 
-def where(check: Check) -> tuple[str, int, bool]:
+def endpoint_of(check: Check) -> Endpoint:
     """Return the host and port of a check's target, and whether it uses TLS."""
     if check.kind == "http":
         url = urlsplit(check.target)
         is_tls = url.scheme == "https"
-        return _host_to_dial(url.hostname), url.port or (443 if is_tls else 80), is_tls
+        default_port = 443 if is_tls else 80
+        return Endpoint(_host_to_dial(url.hostname), url.port or default_port, is_tls)
+
     host, port = split_host_port(check.target.partition("/")[0])
-    return _host_to_dial(host), port, check.tls
+    return Endpoint(_host_to_dial(host), port, check.tls)
 
 
 def _host_to_dial(host: str | None) -> str:
@@ -304,6 +320,16 @@ def _title(check: Check) -> str:
     if check.kind == "http":
         return http_probe.shown(check)
     return f"{'TCP connect' if check.kind == 'tcp' else 'gRPC check'} {check.target}"
+
+
+def _result_of_timeout(check: Check, timeout_s: float, progress: _Progress) -> ProbeResult:
+    reader = progress.reader
+    if isinstance(reader, http_probe.HttpResponseReader) and reader.has_error_status:
+        return reader.end()  # The target has failed, even though its body is late.
+
+    output = progress.describe(check, f"timed out after {timeout_s:g} s")
+    is_silent = not progress.has_connected
+    return ProbeResult("critical", output, is_slow=True, is_unreachable=True, is_silent=is_silent)
 
 
 def _describe_error(error: Exception) -> str:

@@ -6,7 +6,16 @@ from waypost._protocol.health_checks import Check, CheckStatus
 
 
 class ProbeResult(msgspec.Struct, frozen=True, gc=False):
-    """The status of a probed target and the output shown to users."""
+    """The status of a probed target and the output shown to users.
+
+    The flags overlap. The common failures set these:
+
+    - A refused connection: ``is_unreachable``, ``is_silent`` and ``is_refused``.
+    - A timeout while connecting: ``is_unreachable``, ``is_silent`` and ``is_slow``.
+    - A timeout after connecting: ``is_unreachable`` and ``is_slow``.
+    - A connection that is reset: ``is_unreachable``.
+    - An error response, such as HTTP 500: ``is_answered``.
+    """
 
     status: CheckStatus
     output: str

@@ -1,7 +1,7 @@
 """Start the probes of this node's checks on time, within a limit on concurrent probes.
 
-If a probe is slow to complete, a second probe starts in parallel, in a cluster from another member.
-A failure can therefore be confirmed within the interval plus the timeout (see ``schedule``).
+If a probe is slow to complete, a *confirmation probe* starts in parallel, in a cluster from another
+member. A failure can therefore be confirmed within the interval plus the timeout (``schedule``).
 
 The concurrent probes are limited by two separate pools, called *lanes*. If a critical check's probe
 times out, the check moves to the slow lane until its target responds. Unresponsive targets
@@ -18,7 +18,7 @@ from typing import Final
 
 from waypost._protocol.health_checks import BY_AGENT, NodeName
 from waypost._server.features.checks.alias import result_of_alias
-from waypost._server.features.checks.assignment import has_agent
+from waypost._server.features.checks.assignment import is_served_by_its_agent
 from waypost._server.features.checks.members import Members
 from waypost._server.features.checks.peer_probes import member_after
 from waypost._server.features.checks.probe_result import ProbeResult
@@ -26,7 +26,11 @@ from waypost._server.features.checks.prober import Prober
 from waypost._server.features.checks.proposals import Proposals
 from waypost._server.features.checks.results import ResultJudge
 from waypost._server.features.checks.roster import RosterEntry
-from waypost._server.features.checks.schedule import needs_second, next_s, second_s
+from waypost._server.features.checks.schedule import (
+    confirmation_delay_s,
+    needs_confirmation,
+    next_s,
+)
 from waypost._server.registry.node import Node
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import FairQueue, SharedLimit
@@ -64,8 +68,15 @@ class _Lane:
 class ProbeScheduler:
     """Runs the probes of the checks, and passes their results on to a ``ResultJudge``.
 
-    A check's timer calls ``probe_now``, which sets the next timer and starts a task. If the check's
-    lane is full, the check waits in the lane's queue until another task is done.
+    The state of each check is in its ``RosterEntry``. A check cycles through three states:
+
+    1. Idle. Its ``timer`` calls ``probe_now``, which at once sets the timer for the next probe.
+    2. Waiting (``is_waiting``), only if its lane is full. It starts when a slot is released.
+    3. Probing (``probes`` has one or two tasks). Each task passes its result to the judge.
+
+    If the timer fires in state 2 or 3, it only sets ``is_late``. The missed probe then starts as
+    soon as the running ones have finished. ``is_mine`` becomes False when the check is removed or
+    moves to another node, which ends the cycle in any state.
     """
 
     def __init__(
@@ -136,17 +147,24 @@ class ProbeScheduler:
         self.probe_in(entry, next_s(check, self._random.random()))
 
         if check.registered_from.startswith(BY_AGENT):
-            # The agent probes the target itself. This node only verifies that the agent exists.
-            if not has_agent(self._node.catalog, entry.key, check):
-                self._judge.take(entry, _NO_AGENT, is_sure=True)
-            return
-        if check.kind == "alias":
-            # No result is accepted during a pending write, so evaluate again after that write.
-            entry.is_late = entry.is_proposing
-            self._judge.take(entry, result_of_alias(self._node.catalog, entry.state), is_sure=True)
-            return
+            self._verify_agent(entry)
+        elif check.kind == "alias":
+            self._evaluate_alias(entry)
+        else:
+            self._begin_or_queue(entry)
 
-        self._begin_or_queue(entry)
+    def _verify_agent(self, entry: RosterEntry) -> None:
+        """Fail a check that an agent on the target's machine probes, if that agent is gone."""
+        if not is_served_by_its_agent(self._node.catalog, entry.key, entry.state.check):
+            self._judge.take(entry, _NO_AGENT, is_from_catalog=True)
+
+    def _evaluate_alias(self, entry: RosterEntry) -> None:
+        """Take the result of a check that mirrors another instance's health from the catalog."""
+        # The judge ignores results while a write for the check is pending. ``is_late`` makes
+        # ``Proposals`` evaluate the check again once that write has been committed.
+        entry.is_late = entry.is_proposing
+        result = result_of_alias(self._node.catalog, entry.state)
+        self._judge.take(entry, result, is_from_catalog=True)
 
     def _begin_or_queue(self, entry: RosterEntry) -> None:
         times_out = entry.is_slow and entry.state.status == "critical"
@@ -159,22 +177,25 @@ class ProbeScheduler:
             lane.waiting.push(entry.account, entry)
 
     def _begin_first(self, entry: RosterEntry, lane: _Lane) -> None:
-        """Start a probe in a lane that has room, and schedule a second probe if one is needed."""
+        """Start a probe in a lane that has room, and schedule its confirmation if it needs one."""
         entry.is_waiting = False
         if not entry.is_mine:
             return
 
         entry.began_s = self._loop.time()
-        if needs_second(entry.state, entry.streak, is_shared=self._prober.is_shared(entry)):
-            delay_s = second_s(entry.state.check)
-            entry.second_timer = self._loop.call_later(delay_s, self._begin_second, entry, lane)
-        self._start_task(entry, lane, entry.prober)
+        if needs_confirmation(entry.state, entry.streak, is_shared=self._prober.is_shared(entry)):
+            delay_s = confirmation_delay_s(entry.state.check)
+            entry.confirmation_timer = self._loop.call_later(
+                delay_s, self._begin_confirmation, entry, lane
+            )
+        self._start_task(entry, lane, entry.probing_member)
 
-    def _begin_second(self, entry: RosterEntry, lane: _Lane) -> None:
-        """Start a second probe while the first is running, if the concurrency limit allows."""
-        entry.second_timer = None
+    def _begin_confirmation(self, entry: RosterEntry, lane: _Lane) -> None:
+        """Start the confirmation probe on the next member, unless the lane is full."""
+        entry.confirmation_timer = None
         if lane.has_room(entry.account):
-            self._start_task(entry, lane, member_after(entry.prober, self._members.living))
+            next_member = member_after(entry.probing_member, self._members.living)
+            self._start_task(entry, lane, next_member)
 
     def _start_task(self, entry: RosterEntry, lane: _Lane, member: NodeName) -> None:
         lane.count(entry.account, 1)
@@ -204,16 +225,14 @@ class ProbeScheduler:
         """Run one probe from ``member``, and process its result."""
         ACCOUNT.set(entry.account)
         check = entry.state.check
-        preferred = self._members.preferred_for(entry, self._members.all)
-        # This node is a stand-in if the check belongs on another node, which is unavailable.
-        is_stand_in = preferred not in ("", self._node.name)
-        result = await self._prober.probe(entry, member, preferred)
+        home_node = self._members.preferred_for(entry, self._members.all)
+        result = await self._prober.probe(entry, member, home_node)
 
         self.probed += 1
         entry.is_slow = result.is_slow
-        if entry.second_timer is not None:  # The scheduled second probe is not needed.
-            entry.second_timer.cancel()
-            entry.second_timer = None
+        if entry.confirmation_timer is not None:  # The probe has finished before this timer fired.
+            entry.confirmation_timer.cancel()
+            entry.confirmation_timer = None
 
         if result.status == "critical" and entry.state.status != "critical":
             # This node may have just lost its network, which it takes seconds to notice. A write
@@ -221,17 +240,15 @@ class ProbeScheduler:
             with suppress(WaypostError):
                 await self._node.barrier()
 
-        # From here on, ``entry.probes`` has only the check's other probes.
+        # Remove this task now, so that ``cancel_probes`` below cancels only the other probe, and so
+        # that the judge can see whether another probe is still running.
         task = asyncio.current_task()
         assert task is not None
         entry.probes.discard(task)
 
-        # The target may accept connections only from its own machine, so this proves no failure.
-        if is_stand_in and (result.is_refused or result.is_forbidden):
+        if self._is_blocked_from_outside(result, home_node):
             return
-        # A probe that was skipped because the node is busy reveals nothing about the target.
-        has_settled_status = bool(entry.state.output) and not entry.grace_ends_s
-        if result.is_busy and has_settled_status:
+        if _is_ignorable_skip(entry, result):
             self._log_skipped(entry, result)
             return
 
@@ -239,7 +256,17 @@ class ProbeScheduler:
         if entry.is_mine and entry.state.check is check:
             if result.status == entry.state.status:
                 entry.cancel_probes()  # There is nothing left to confirm.
-            self._judge.take(entry, result, is_sure=False)
+            self._judge.take(entry, result, is_from_catalog=False)
+
+    def _is_blocked_from_outside(self, result: ProbeResult, home_node: NodeName) -> bool:
+        """Return True if a probe may have failed only because it came from another machine.
+
+        A check of a loopback address belongs on ``home_node``, the node on the target's machine. It
+        is "" for a check that any node can run. While that node is down, this node probes in its
+        place, but the target may accept only local connections.
+        """
+        is_stand_in = home_node not in ("", self._node.name)
+        return is_stand_in and (result.is_refused or result.is_forbidden)
 
     def _log_skipped(self, entry: RosterEntry, result: ProbeResult) -> None:
         level = logging.DEBUG if self._has_warned else logging.WARNING
@@ -247,3 +274,14 @@ class ProbeScheduler:
             level, "Check %s could not be probed and keeps its status: %s", entry.key, result.output
         )
         self._has_warned = True
+
+
+def _is_ignorable_skip(entry: RosterEntry, result: ProbeResult) -> bool:
+    """Return True if the node was too busy to probe, and the check has a status that it can keep.
+
+    A check that has no result yet, or whose target is new, has no such status. It takes the
+    skipped probe as a failure, whose output tells users why the target was not probed.
+    """
+    has_result = bool(entry.state.output)
+    has_new_target = bool(entry.grace_ends_s)
+    return result.is_busy and has_result and not has_new_target

@@ -7,6 +7,8 @@ tenant has a share of both.
 
 A native client requests a test after it has registered, and logs the result. An HTTP client cannot
 be called back, so ``BackgroundTests`` retains a failure until the client's next request.
+``Reachability`` keeps a list of failures for another purpose: the diagnostics repeat those tests,
+to show the services that stay unreachable.
 
 ``seen_as`` is the address from which the provider's own connection has come. An *account* is the
 name under which a client's use of the shared limits is counted.

@@ -5,11 +5,12 @@ instance is removed, or its machine if the check is the session of an agent.
 
 A wrong removal is often permanent, because many providers never register again. The wait therefore
 begins again whenever a good result could not have arrived, for example while the check's agent is
-down. It also begins again while ``catalog.eviction`` keeps an unreachable instance in use.
+down. It also begins again while ``catalog.eviction`` keeps a *silent* instance in use, which is
+one that the registry cannot reach but that may be alive.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from waypost._protocol.health_checks import (
@@ -22,7 +23,7 @@ from waypost._protocol.native.commands import ReapCheck, RemoveMachine
 from waypost._server.features.checks.proposals import RETRY_S, Proposals
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.registry.node import Node
-from waypost.model import is_resolvable
+from waypost.model import InstanceKey, is_resolvable
 
 _RESTARTED_WAIT_MS_MAX: Final = 3_600_000
 """The limit for a wait that begins again.
@@ -32,7 +33,13 @@ Without it, a registry that restarts daily would never finish a wait of several 
 
 
 class Reaper:
-    """Applies the ``deregister_after_ms`` of the checks that are assigned to this node."""
+    """Applies the ``deregister_after_ms`` of the checks that are assigned to this node.
+
+    Each critical check has a deadline, ``reap_from_s``, which only ever moves later. ``arm`` sets
+    it, and ``restart`` postpones it. The check's ``reap_timer`` does not wait for that deadline,
+    but polls every ``RETRY_S``. Each poll either postpones the deadline, because the check cannot
+    recover at the moment, or proposes the removal if the deadline has passed.
+    """
 
     def __init__(self, node: Node, proposals: Proposals, lacks_member: Callable[[], bool]) -> None:
         """Create the object. ``lacks_member`` returns True while a cluster member is down."""
@@ -40,6 +47,23 @@ class Reaper:
         self._proposals = proposals
         self._lacks_member = lacks_member
         self._loop = asyncio.get_running_loop()
+
+    def arm(self, entry: RosterEntry) -> None:
+        """Schedule or cancel the deregistration, according to the check's current status."""
+        state = entry.state
+        after_ms = state.check.deregister_after_ms
+        if entry.reap_timer is not None:
+            entry.reap_timer.cancel()
+            entry.reap_timer = None
+
+        is_removable = _is_instance_check(state) or is_agent_session(state)
+        if after_ms and is_removable and state.status == "critical":
+            left_ms = state.since_ms + after_ms - self._node.catalog.now_ms
+            entry.reap_from_s = max(entry.reap_from_s, self._loop.time() + left_ms / 1000)
+            # Begin polling one hour before the deadline. A restarted wait is limited to an hour, so
+            # a restart by an earlier poll would not move the deadline.
+            delay_s = max(RETRY_S, (left_ms - _RESTARTED_WAIT_MS_MAX) / 1000)
+            entry.reap_timer = self._loop.call_later(delay_s, self._poll, entry)
 
     def restart(self, entry: RosterEntry, *, after_outage: bool = False) -> None:
         """Begin the wait again. After an outage, it lasts at least until the next result is due."""
@@ -50,37 +74,22 @@ class Reaper:
             wait_ms = max(wait_ms, next_result_ms)
         entry.reap_from_s = max(entry.reap_from_s, self._loop.time() + wait_ms / 1000)
 
-    def arm(self, entry: RosterEntry) -> None:
-        """Schedule or cancel the deregistration, according to the check's current status."""
-        state = entry.state
-        after_ms = state.check.deregister_after_ms
-        if entry.reap_timer is not None:
-            entry.reap_timer.cancel()
-            entry.reap_timer = None
-
-        is_removable = bool(state.service) or is_agent_session(state)
-        if after_ms and is_removable and state.status == "critical":
-            left_ms = state.since_ms + after_ms - self._node.catalog.now_ms
-            entry.reap_from_s = max(entry.reap_from_s, self._loop.time() + left_ms / 1000)
-            # An earlier poll would have no effect, because even a restarted wait would end in time.
-            delay_s = max(RETRY_S, (left_ms - _RESTARTED_WAIT_MS_MAX) / 1000)
-            entry.reap_timer = self._loop.call_later(delay_s, self._poll, entry)
-
     def _poll(self, entry: RosterEntry) -> None:
         """Propose the removal if it is due, and poll again while the status is unchanged."""
-        state = self._proposals.state_of(entry)
-        if state is None or (state.status, state.since_ms) != ("critical", entry.state.since_ms):
+        # ``entry.state`` may lag behind the catalog. If the status has changed there, stop polling.
+        # The runner calls ``arm`` again when it copies the new state into the entry.
+        current = self._proposals.state_of(entry)
+        if current is None:
+            return
+        is_same_outage = current.status == "critical" and current.since_ms == entry.state.since_ms
+        if not is_same_outage:
             return
 
         entry.reap_timer = self._loop.call_later(RETRY_S, self._poll, entry)
-        if not self._can_receive_results(state) or self._is_kept_in_use(state):
+        if not self._can_receive_results(current) or self._has_silent_instance_in_use(current):
             self.restart(entry, after_outage=True)
         elif self._loop.time() >= entry.reap_from_s:
-            if state.service:
-                reap = ReapCheck(state.service, state.id, state.check.id, state.since_ms)
-                self._proposals.offer(entry, reap)
-            else:
-                self._proposals.offer(entry, RemoveMachine(state.node, state.revision))
+            self._proposals.offer(entry, _removal_of(current))
 
     def _can_receive_results(self, state: CheckState) -> bool:
         """Return False if an agent or a node that may deliver the check's results is down."""
@@ -93,9 +102,25 @@ class Reaper:
         # one, so any member that is down could be the reason for the missing renewals.
         return state.check.kind != "ttl" or not self._lacks_member()
 
-    def _is_kept_in_use(self, state: CheckState) -> bool:
-        """Return True if a checked instance is unreachable, but has not been evicted yet."""
-        nodes = self._node.catalog.nodes
-        services = self._node.catalog.services
-        keys = nodes.each_on(state.node) if state.node else [(state.service, state.id)]
+    def _has_silent_instance_in_use(self, state: CheckState) -> bool:
+        """Return True if the removal would include a silent instance that clients can resolve."""
+        catalog = self._node.catalog
+        if _is_instance_check(state):
+            keys: Iterable[InstanceKey] = [(state.service, state.id)]
+        else:
+            keys = catalog.nodes.each_on(state.node)  # All instances on the checked machine
+
+        services = catalog.services
         return any(key in services.silent and is_resolvable(services.record(key)) for key in keys)
+
+
+def _is_instance_check(state: CheckState) -> bool:
+    """Return True if a check belongs to an instance, or False if it belongs to a machine."""
+    return bool(state.service)
+
+
+def _removal_of(state: CheckState) -> ReapCheck | RemoveMachine:
+    """Return the command that removes the instance or the machine that a check belongs to."""
+    if _is_instance_check(state):
+        return ReapCheck(state.service, state.id, state.check.id, state.since_ms)
+    return RemoveMachine(state.node, state.revision)

@@ -1,28 +1,37 @@
 """Decide whether the result of a check is written to the log.
 
-A result that confirms the current status causes no write. A different status is written once enough
-consecutive results agree on it (see ``schedule.judge``). There are three exceptions:
+A result that matches the current status causes no write. A different status is written once enough
+consecutive results agree on it. ``RosterEntry.streak`` counts those results: -2 means two results
+in a row that are worse than the status, and +1 means one that is better.
 
-- The first result of a check is written at once.
-- A new target has a grace period of one interval, in which failures do not change its status.
-- A critical check is written again when the cause of its failure changes.
+These results are written without waiting for a streak:
+
+- The first result of a check, and the first one that counts for a new target.
+- A good result that confirms instances which were restored from a backup.
+- A changed status that is read from the catalog, like that of an alias check.
+- A failure of a critical check whose cause has changed.
+
+These results do not change the status yet:
+
+- A failure during a new target's *grace period* of one interval, in which it may still be starting.
+- The first failure to reach a target, if another cluster member can try as well.
 """
 
 import asyncio
 from collections.abc import Callable
 
-from waypost._protocol.health_checks import DIALLED_KINDS, CheckState
+from waypost._protocol.health_checks import DIALLED_KINDS, Check, CheckState
 from waypost._server.catalog.checks import confirmed_by
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.proposals import Proposals
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.features.checks.schedule import (
     RECHECKS_LAST_MS,
-    appears_in_s,
+    confirmation_delay_s,
+    grace_delay_s,
     is_other_failure,
-    judge,
     recheck_s,
-    second_s,
+    update_streak,
 )
 from waypost._server.registry.node import Node
 
@@ -51,10 +60,10 @@ class ResultJudge:
         self._probe_in = probe_in
         self._loop = asyncio.get_running_loop()
 
-    def take(self, entry: RosterEntry, result: ProbeResult, *, is_sure: bool) -> None:
+    def take(self, entry: RosterEntry, result: ProbeResult, *, is_from_catalog: bool) -> None:
         """Report a result, or schedule another probe to confirm it.
 
-        ``is_sure`` is True for a result that comes from the catalog, and not from a probe. Such a
+        ``is_from_catalog`` is True if the result was read from the catalog, and not probed. Such a
         result needs no confirmation and gets no grace period.
         """
         state = self._proposals.state_of(entry)
@@ -62,32 +71,39 @@ class ResultJudge:
             return
 
         grace_left_s = entry.grace_ends_s - self._loop.time()
-        if grace_left_s > 0 and result.status == "critical" and not is_sure:
+        if grace_left_s > 0 and result.status == "critical" and not is_from_catalog:
             self._tolerate_in_grace(entry, state, result, grace_left_s)
             return
 
-        check = state.check
-        is_first = self._counts_as_first(entry, state, result)
+        is_decided = self._count(entry, state, result)
+        if result.status == "critical" and not result.is_slow and self._keeps_service_down(entry):
+            self._probe_in(entry, recheck_s(state.check))  # Notice the service's recovery sooner.
+
+        is_catalog_change = is_from_catalog and result.status != state.status
+        if is_decided or is_catalog_change or _has_new_cause(state, result):
+            self._proposals.report(entry, result)
+        else:
+            self._schedule_confirmation(entry, state.check)
+
+    def _count(self, entry: RosterEntry, state: CheckState, result: ProbeResult) -> bool:
+        """Add a result to the streak and end the grace period. Return True to report the result."""
+        needs_no_streak = self._needs_no_streak(entry, state, result)
         entry.grace_ends_s = 0.0
-        is_streak_complete, entry.streak = judge(check, state.status, result.status, entry.streak)
-        is_decided = is_first or is_streak_complete
+        is_streak_complete, entry.streak = update_streak(
+            state.check, state.status, result.status, entry.streak
+        )
 
         is_first_failure = entry.streak == -1
         if result.is_unreachable and is_first_failure and self._is_shared(entry):
-            # Only one member has failed to reach the target so far. Wait for another to confirm it.
-            is_decided = False
+            return False  # The fault may be this member's. Wait for another one to confirm it.
+        return needs_no_streak or is_streak_complete
 
-        if result.status == "critical" and not result.is_slow and self._keeps_service_down(entry):
-            self._probe_in(entry, recheck_s(check))  # Notice the service's recovery sooner.
-
-        is_sure_change = is_sure and result.status != state.status
-        is_first_deviation = abs(entry.streak) == 1
-        if is_decided or is_sure_change or _has_new_cause(state, result):
-            self._proposals.report(entry, result)
-        elif is_first_deviation and check.kind != "alias" and not entry.probes:
-            # Probe again soon to confirm the result, instead of waiting for a full interval.
-            since_s = self._loop.time() - entry.began_s
-            self._probe_in(entry, max(0.0, second_s(check) - since_s))
+    def _schedule_confirmation(self, entry: RosterEntry, check: Check) -> None:
+        """Probe again soon if a streak has just begun, instead of waiting for a full interval."""
+        has_streak_begun = abs(entry.streak) == 1
+        if has_streak_begun and check.kind != "alias" and not entry.probes:
+            elapsed_s = self._loop.time() - entry.began_s
+            self._probe_in(entry, max(0.0, confirmation_delay_s(check) - elapsed_s))
 
     def _tolerate_in_grace(
         self, entry: RosterEntry, state: CheckState, result: ProbeResult, grace_left_s: float
@@ -96,15 +112,20 @@ class ResultJudge:
         # A new check starts as critical. Store its first output, so that users can see why.
         if not state.output and state.status == "critical":
             self._proposals.report(entry, result)
-        self._probe_in(entry, appears_in_s(state.check, grace_left_s))
+        self._probe_in(entry, grace_delay_s(state.check, grace_left_s))
 
-    def _counts_as_first(self, entry: RosterEntry, state: CheckState, result: ProbeResult) -> bool:
+    def _needs_no_streak(self, entry: RosterEntry, state: CheckState, result: ProbeResult) -> bool:
         """Return True if a result is reported at once, because no earlier one is trusted."""
-        ends_grace = entry.grace_ends_s > 0
-        if not state.output or ends_grace:
+        is_first_result = not state.output
+        has_new_target = entry.grace_ends_s > 0
+        if is_first_result or has_new_target:
             return True
+        if result.status == "critical":
+            return False
+
         # After a restore from a backup, a good result confirms that the instances still exist.
-        return result.status != "critical" and bool(confirmed_by(self._node.catalog, state))
+        instances_to_confirm = confirmed_by(self._node.catalog, state)
+        return bool(instances_to_confirm)
 
     def _keeps_service_down(self, entry: RosterEntry) -> bool:
         """Return True if a failing check belongs to the only instance, and the failure is new."""
@@ -125,15 +146,27 @@ class ResultJudge:
 
 
 def _has_new_cause(state: CheckState, result: ProbeResult) -> bool:
-    """Return True if a check stays critical, but its stored state no longer says why."""
+    """Return True if a check stays critical, but its stored state no longer says why.
+
+    That is the case after any of these transitions:
+
+    - The probes timed out, and this one has failed in time.
+    - The probes got no connection, and this one has failed in another way.
+    - The target has answered with an error, such as HTTP 500, for the first time in this outage.
+    - The output names another cause.
+    """
     if state.status != "critical" or result.status != "critical":
         return False
 
+    # Timeouts come first, because the catalog may store a timeout as ``is_silent`` too.
     if state.has_timed_out:
-        has_cause_ended = not result.is_slow
-    else:
-        has_cause_ended = state.is_silent and not result.is_silent
-    has_begun_to_answer = result.is_answered and not state.has_failed
-    if has_cause_ended or has_begun_to_answer:
+        times_out_again = result.is_slow
+        if not times_out_again:
+            return True
+    elif state.is_silent and not result.is_silent:
+        return True
+
+    has_answered_before = state.has_failed  # Only an error from the target itself sets this flag.
+    if result.is_answered and not has_answered_before:
         return True
     return is_other_failure(state.check, state.output, result.output)

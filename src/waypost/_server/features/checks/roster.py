@@ -11,10 +11,10 @@ import msgspec
 from waypost._protocol.health_checks import CheckKey, CheckState, NodeName
 from waypost._server.catalog.tables.checks import CheckTable, States
 from waypost._server.features.checks.assignment import seed_of
-from waypost.model import ServiceName
+from waypost.model import InstanceKey, ServiceName
 
-_Owner = tuple[str, str, str]
-"""The owner of checks: (service, instance id, "") for an instance, or ("", "", name) for a node."""
+_Owner = InstanceKey | NodeName
+"""The owner of checks: the (service, instance id) of an instance, or the name of a node."""
 
 
 class RosterEntry:
@@ -24,6 +24,7 @@ class RosterEntry:
         "account",
         "alias_service",
         "began_s",
+        "confirmation_timer",
         "due_s",
         "grace_ends_s",
         "is_late",
@@ -32,12 +33,11 @@ class RosterEntry:
         "is_slow",
         "is_waiting",
         "key",
-        "prober",
         "probes",
+        "probing_member",
         "reap_from_s",
         "reap_timer",
         "renewed_s",
-        "second_timer",
         "seed",
         "state",
         "streak",
@@ -56,12 +56,12 @@ class RosterEntry:
 
         # Probes. All times in this class are on the event loop's clock.
         self.probes: set[asyncio.Task[None]] = set()
-        """The running probe tasks. A second probe starts if the first one is slow to complete."""
-        self.second_timer: asyncio.TimerHandle | None = None
-        """The timer that starts that second probe."""
+        """The running probe tasks. A confirmation probe starts if the first one is slow."""
+        self.confirmation_timer: asyncio.TimerHandle | None = None
+        """The timer that starts that confirmation probe."""
         self.began_s = 0.0
         """The time at which the first running probe started."""
-        self.prober: NodeName = ""
+        self.probing_member: NodeName = ""
         """The member that runs the next probe (see ``peer_probes``)."""
         self.account = ""
         """The identity that owned the check when its latest probe was due, if any did."""
@@ -123,23 +123,17 @@ class Roster:
     def scan(self, checks: CheckTable) -> RosterChanges:
         """Update the roster from the catalog's check table and return the changes."""
         changes = RosterChanges([], [], [])
-        # Each item is the name of a node, or the (service, instance id) of an instance.
         changed = list(checks.changed or ())
         # Compare all checks if this is the first scan or if the catalog was replaced.
         if checks is not self._table:
-            known = [
-                node or (service, instance_id) for service, instance_id, node in self._by_owner
-            ]
-            changed = [*checks.instances, *checks.nodes, *known]
+            changed = [*checks.instances, *checks.nodes, *self._by_owner]
 
         self._table = checks
         checks.changed = {}
 
         for owner in changed:
-            if isinstance(owner, str):
-                self._update_owner(("", "", owner), checks.of_node(owner), changes)
-            else:
-                self._update_owner((*owner, ""), checks.own(owner), changes)
+            states = checks.of_node(owner) if isinstance(owner, str) else checks.own(owner)
+            self._update_owner(owner, states, changes)
         return changes
 
     def _update_owner(self, owner: _Owner, states: States, changes: RosterChanges) -> None:
@@ -154,7 +148,7 @@ class Roster:
         for check_id, state in current.items():
             entry = known.get(check_id)
             if entry is None:
-                entry = RosterEntry((*owner, check_id), state)
+                entry = RosterEntry(_check_key(owner, check_id), state)
                 known[check_id] = entry
                 self.entries[entry.key] = entry
                 changes.redefined.append(entry)
@@ -170,3 +164,11 @@ class Roster:
             self._by_owner[owner] = known
         else:
             self._by_owner.pop(owner, None)
+
+
+def _check_key(owner: _Owner, check_id: str) -> CheckKey:
+    """Return (service, instance id, node, check id), with "" for the parts that do not apply."""
+    if isinstance(owner, str):
+        return "", "", owner, check_id
+    service, instance_id = owner
+    return service, instance_id, "", check_id

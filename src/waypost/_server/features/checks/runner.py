@@ -189,11 +189,13 @@ class CheckRunner:
 
     def _assign(self, entry: RosterEntry) -> None:
         """Find the node that should run a check, and start or stop the check here accordingly."""
-        # Other nodes cannot take over a node-level check, because it has no address that they could
-        # probe. Leave such a check assigned to its node, even while that node is down.
+        # A check of a loopback address prefers the member on its machine. If the check belongs to
+        # that machine itself, it stays there even while the member is down, because it has no
+        # instance whose address another member could probe.
         _, _, checked_node, _ = entry.key
         candidates = self._members.all if checked_node else self._members.living
         preferred = self._members.preferred_for(entry, candidates)
+        # A check that is tied to no member, as one of a remote address is, goes to any living one.
         owner = preferred or owner_of(entry.seed, self._members.living)
         is_mine = owner == self._node.name
 
@@ -206,7 +208,7 @@ class CheckRunner:
         entry.is_mine = True
         self.mine += 1
         entry.streak = 0
-        entry.prober = self._node.name
+        entry.probing_member = self._node.name
 
         check = entry.state.check
         if check.kind == "ttl":
@@ -229,11 +231,11 @@ class CheckRunner:
             self.mine -= 1
         entry.is_mine = False
 
-        for timer in (entry.timer, entry.second_timer, entry.reap_timer):
+        for timer in (entry.timer, entry.confirmation_timer, entry.reap_timer):
             if timer is not None:
                 timer.cancel()
         entry.timer = None
-        entry.second_timer = None
+        entry.confirmation_timer = None
         entry.reap_timer = None
         entry.cancel_probes()
 

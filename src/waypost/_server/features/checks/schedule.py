@@ -1,10 +1,10 @@
 """Probe timing, and the number of consecutive results needed to change a check's status.
 
 By default a failure needs two consecutive failed probes, yet it is detected within the interval
-plus the timeout. To achieve this, the first probe starts early enough for a second one to start in
-the same interval, without waiting for the first to complete. Each probe gets its full timeout, so a
-slow but healthy target passes. Only the second probe starts early, because a check that requires
-five consecutive failures is meant to tolerate an outage of a few intervals.
+plus the timeout. To achieve this, the first probe starts early enough for a *confirmation probe* to
+start in the same interval, without waiting for the first to complete. Each probe gets its full
+timeout, so a slow but healthy target passes. Further probes do not start early, because a check
+that requires five consecutive failures is meant to tolerate an outage of a few intervals.
 
 A program often registers, or changes its port, shortly before it starts listening. A new target
 therefore gets a grace period of one interval, during which it is probed with increasing delays and
@@ -25,13 +25,13 @@ from waypost._protocol.health_checks import (
     cut_output,
 )
 
-SECOND_SHARE: Final = 20
+CONFIRMATION_SHARE: Final = 20
 """The ratio of a check's interval to the delay before a confirmation probe.
 
-A confirmation probe is a second probe that verifies a failure. Regular probes start earlier by this
-delay, so a short delay keeps the probe rate close to the configured rate.
+Regular probes start earlier by this delay, so a short delay keeps the probe rate close to the
+configured rate.
 """
-SECOND_S_MAX: Final = 1.0
+CONFIRMATION_S_MAX: Final = 1.0
 """The maximum delay before a failed probe is repeated, regardless of the check's interval."""
 SOON_S: Final = 0.25
 """The minimum delay between probes during a new target's grace period.
@@ -62,18 +62,18 @@ _QUOTED: Final = re.compile(r" (?:Location|Output): .*", re.DOTALL)
 """The part of an output that quotes the target, and may differ in every response."""
 
 
-def second_s(check: Check) -> float:
+def confirmation_delay_s(check: Check) -> float:
     """Return the delay in seconds from the start of a probe to its confirmation probe."""
-    return min(SECOND_S_MAX, check.interval_ms / 1000 / SECOND_SHARE)
+    return min(CONFIRMATION_S_MAX, check.interval_ms / 1000 / CONFIRMATION_SHARE)
 
 
 def next_s(check: Check, fraction: float) -> float:
     """Return the seconds between the starts of two regular probes.
 
-    ``fraction`` is a random number between 0 and 1 that adds jitter. The result plus ``second_s``
-    is always less than the check's interval.
+    ``fraction`` is a random number between 0 and 1 that adds jitter. The result plus
+    ``confirmation_delay_s`` is always less than the check's interval.
     """
-    room_s = check.interval_ms / 1000 - second_s(check)
+    room_s = check.interval_ms / 1000 - confirmation_delay_s(check)
     return room_s * (EARLIEST + (LATEST - EARLIEST) * fraction)
 
 
@@ -83,7 +83,7 @@ def recheck_s(check: Check) -> float:
     return min(interval_s, max(_RECHECK_S_MIN, interval_s / _RECHECKS_PER_INTERVAL))
 
 
-def appears_in_s(check: Check, left_s: float) -> float:
+def grace_delay_s(check: Check, left_s: float) -> float:
     """Return the seconds until the next probe of a new target that has not responded yet.
 
     ``left_s`` is the remaining time in the target's grace period, which lasts one interval. The
@@ -92,13 +92,13 @@ def appears_in_s(check: Check, left_s: float) -> float:
     return min(left_s, max(SOON_S, check.interval_ms / 1000 - left_s))
 
 
-def needs_second(state: CheckState, streak: int, *, is_shared: bool = False) -> bool:
-    """Return True if a second probe may start while the first probe is still running.
+def needs_confirmation(state: CheckState, streak: int, *, is_shared: bool = False) -> bool:
+    """Return True if a confirmation probe may start while the first probe is still running.
 
-    A second probe speeds up failure detection if the check is not critical yet and needs more than
-    one failure to become critical. ``is_shared`` means that another member can probe the target. A
-    timeout then always needs a second failure. Script checks never run in parallel. ``judge``
-    defines ``streak``.
+    It speeds up failure detection if the check is not critical yet and needs more than one failure
+    to become critical. ``is_shared`` means that another member can probe the target. A timeout then
+    always needs two failures, because the first may be the probing member's own fault. Script
+    checks never run in parallel. ``update_streak`` defines ``streak``.
     """
     if state.check.kind == "script":
         return False
@@ -120,7 +120,9 @@ def is_other_failure(check: Check, known: str, latest: str) -> bool:
     return check.kind in DIALLED_KINDS and known_cause != latest_cause
 
 
-def judge(check: Check, known: CheckStatus, latest: CheckStatus, streak: int) -> tuple[bool, int]:
+def update_streak(
+    check: Check, known: CheckStatus, latest: CheckStatus, streak: int
+) -> tuple[bool, int]:
     """Return whether the status should change from ``known`` to ``latest``, and the new streak.
 
     The streak counts consecutive results that differ from the known status. It is positive for

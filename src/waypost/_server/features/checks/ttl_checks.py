@@ -4,6 +4,9 @@ A client must renew a TTL check regularly. A renewal that confirms the current s
 deadline in memory, and is not written to the log. An expired check becomes critical and *silent*,
 which means that the provider may be alive but unable to reach the registry. ``catalog.eviction``
 decides whether its instances stay in use.
+
+An *agent* is a process that serves the providers on one machine. Its *session* is a TTL check of
+that machine, which the agent renews for as long as it runs.
 """
 
 import asyncio
@@ -100,7 +103,7 @@ class TtlChecks:
         """
         node = self._node
         service, instance_id, machine, _ = entry.key
-        if is_agent_session(entry.state):
+        if is_agent_session(entry.state):  # The agent renews this itself, and does not forward it.
             return False
 
         machine = machine or node.catalog.services.record((service, instance_id)).instance.node

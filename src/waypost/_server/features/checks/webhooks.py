@@ -9,7 +9,7 @@ from typing import Final
 
 from waypost._protocol.check_validation import validate_check
 from waypost._protocol.health_checks import Check
-from waypost._server.features.checks.probe import Probes, where
+from waypost._server.features.checks.probe import Probes, endpoint_of
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.transport.dialer import Dialer, NotDialled
 from waypost.errors import Invalid, Unavailable
@@ -38,7 +38,7 @@ class Webhooks:
         try:
             check = _request(url, origin, "")
             validate_check(check)
-            host, _, _ = where(check)
+            host = endpoint_of(check).host
         except (Invalid, ValueError):
             raise Invalid(
                 f"The value of {field} is not a valid URL. Use at most {TARGET_CHARS_MAX} "

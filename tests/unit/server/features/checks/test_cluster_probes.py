@@ -16,7 +16,7 @@ from waypost._server.features.checks import runner as runner_module
 from waypost._server.features.checks.peer_probes import PeerProbes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.runner import CheckRunner
-from waypost._server.features.checks.schedule import second_s
+from waypost._server.features.checks.schedule import confirmation_delay_s
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime import ticker
@@ -169,11 +169,11 @@ async def test_timeout_is_confirmed_after_the_probing_member_leaves(
     members: TwoMembers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def times_out() -> ProbeResult:
-        await asyncio.sleep(2 * second_s(CHECK))
+        await asyncio.sleep(2 * confirmation_delay_s(CHECK))
         return await fails()
 
     members.add_member(monkeypatch)
-    members.runner._roster.entries[KEY].prober = "departed"
+    members.runner._roster.entries[KEY].probing_member = "departed"
     members.local.result = times_out
     await members.expect_no_write(members.remote)
 

@@ -6,12 +6,12 @@ from hypothesis import strategies as st
 
 from waypost._protocol.health_checks import SEVERITIES, Check, CheckState, CheckStatus
 from waypost._server.features.checks.schedule import (
-    appears_in_s,
+    confirmation_delay_s,
+    grace_delay_s,
     is_other_failure,
-    judge,
-    needs_second,
+    needs_confirmation,
     next_s,
-    second_s,
+    update_streak,
 )
 
 INTERVALS = st.integers(1_000, 120_000)
@@ -31,7 +31,7 @@ def test_hang_is_detected_within_interval_plus_timeout(
     check = Check("c", kind="http", interval_ms=interval_ms, timeout_ms=1 + int(share * 30_000))
     interval_s, timeout_s = interval_ms / 1000, check.probe_timeout_ms / 1000
     first_s = next_s(check, fraction)
-    second_ends_s = first_s + second_s(check) + timeout_s
+    second_ends_s = first_s + confirmation_delay_s(check) + timeout_s
     assert first_s + timeout_s < second_ends_s < interval_s + timeout_s
     assert first_s > 0.88 * interval_s, "the probe rate must stay close to the configured rate"
 
@@ -41,20 +41,22 @@ def test_refused_connection_is_detected_within_the_interval(
     interval_ms: int, fraction: float
 ) -> None:
     check = Check("c", kind="tcp", interval_ms=interval_ms)
-    assert next_s(check, fraction) + second_s(check) < interval_ms / 1000
+    assert next_s(check, fraction) + confirmation_delay_s(check) < interval_ms / 1000
 
 
 def test_second_probe_runs_only_if_it_speeds_up_detection() -> None:
     check = Check("c", kind="http")
-    assert needs_second(state_of(check), 0)
-    assert needs_second(state_of(check, "warning"), 1)
-    assert not needs_second(state_of(check), -1), "the next failure already decides"
-    assert not needs_second(state_of(Check("c", kind="http", down_after=5)), -1), (
+    assert needs_confirmation(state_of(check), 0)
+    assert needs_confirmation(state_of(check, "warning"), 1)
+    assert not needs_confirmation(state_of(check), -1), "the next failure already decides"
+    assert not needs_confirmation(state_of(Check("c", kind="http", down_after=5)), -1), (
         "only one probe may start early"
     )
-    assert not needs_second(state_of(check, "critical"), 0)
-    assert not needs_second(state_of(check, output=""), 0), "the first result counts immediately"
-    assert not needs_second(state_of(Check("c", kind="http", down_after=1)), 0)
+    assert not needs_confirmation(state_of(check, "critical"), 0)
+    assert not needs_confirmation(state_of(check, output=""), 0), (
+        "the first result counts immediately"
+    )
+    assert not needs_confirmation(state_of(Check("c", kind="http", down_after=1)), 0)
 
 
 @given(INTERVALS)
@@ -64,7 +66,7 @@ def test_new_target_is_probed_with_growing_delays(
     check = Check("c", kind="http", interval_ms=interval_ms)
     left_s, waits = interval_ms / 1000, list[float]()
     while left_s > 0:
-        waits.append(appears_in_s(check, left_s))
+        waits.append(grace_delay_s(check, left_s))
         left_s -= waits[-1]
 
     assert left_s == 0
@@ -79,7 +81,7 @@ STATUSES: st.SearchStrategy[CheckStatus] = st.sampled_from(["passing", "warning"
 def follow(check: Check, known: CheckStatus, results: list[CheckStatus]) -> list[CheckStatus]:
     streak, output = 0, []
     for each in results:
-        changes, streak = judge(check, known, each, streak)
+        changes, streak = update_streak(check, known, each, streak)
         if changes:
             known, streak = each, 0
         output.append(known)
