@@ -69,7 +69,8 @@ class Server:
 
     1. Open the links to other sites and the native port, and start the node.
     2. Build the features and serve the native port, which the node's peers use too.
-    3. Wait until the node has caught up, and then open the other ports for clients.
+    3. Wait until the node has caught up and, if it must be secured, until the registry requires
+       authentication. Then open the other ports for clients.
     4. Open the operator socket (a local socket for admin commands) and the TLS ports, if they are
        needed. A background task repeats this step, because a registry can be secured later.
 
@@ -252,6 +253,27 @@ class Server:
 
     async def _serve(self, port: NativePort) -> None:
         """Build the features and serve the native port. Open the other ports after catching up."""
+        backups = self._build_features(port)
+
+        native = NativeListener(self._context)
+        self.native = native.server
+        await self._start_listeners([native])
+        self._check_runner = self.features.check_runner
+        self._check_runner.start()
+
+        await wait_for_peers(self.node, self._clock)
+        may_be_open = not self.config.node.must_be_secured
+        await wait_until_secured(self.registry, may_be_open=may_be_open)
+
+        await self._start_listeners(client_listeners(self._context))
+        await self._open_secured_ports()
+
+        self._start_task(self._follow_securing(), "task that opens the TLS ports")
+        if backups is not None:
+            self._start_task(backups.run(), "scheduled backup")
+
+    def _build_features(self, port: NativePort) -> ScheduledBackups | None:
+        """Set ``registry``, ``features`` and ``_context``. Return the backups to run, if any."""
         config = self.config
         advertised, _ = split_host_port(config.node.address or self.native_address)
         own_host = "" if is_loopback(config.host) else advertised
@@ -282,23 +304,7 @@ class Server:
         self._context = context
         for extension in self._extensions.values():
             extension.attach(context)
-
-        native = NativeListener(context)
-        self.native = native.server
-        await self._start_listeners([native])
-        self._check_runner = features.check_runner
-        self._check_runner.start()
-
-        await wait_for_peers(self.node, self._clock)
-        may_be_open = not self.config.node.must_be_secured
-        await wait_until_secured(self.registry, may_be_open=may_be_open)
-
-        await self._start_listeners(client_listeners(self._context))
-        await self._open_secured_ports()
-
-        self._start_task(self._follow_securing(), "task that opens the TLS ports")
-        if backups is not None:
-            self._start_task(backups.run(), "scheduled backup")
+        return backups
 
     def _start_task(self, work: Coroutine[object, None, None], name: str) -> None:
         self._tasks.append(self.node.problems.watch(asyncio.create_task(work), name))
@@ -340,6 +346,11 @@ class Server:
         return bool(self.node.fingerprint)
 
     def _needs_operator_socket(self) -> bool:
+        """Return True if this node should have the operator socket, and can have it.
+
+        The socket gives admin access to a secured registry. It is also the only way to register a
+        script check there. A node that other machines can reach has it even in an open registry.
+        """
         config = self.config
         has_had_identities = self.node.catalog.identities.revision != 0
         needs_admins = self._has_cluster_secret or has_had_identities

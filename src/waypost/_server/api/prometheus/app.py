@@ -63,9 +63,9 @@ class PrometheusApi(HttpApi[Route[Handler]]):
         # List the instances of only one site, without falling back to other sites. Otherwise, the
         # Prometheus servers of two sites would scrape the same instance.
         reads = self.reads.at_site(params.one("site"))
-        await reads.make_fresh(Resolve(""))
+        await reads.make_fresh(Resolve(""))  # Only its default consistency matters, not the name.
         if not names:
-            reads.admit("list")
+            reads.admit("list")  # An overloaded node refuses to list all services.
             names = [
                 name for name in reads.catalog.service_names() if is_listed(name, request.namespace)
             ]

@@ -72,8 +72,8 @@ class RestApi(HttpApi[Operation]):
         self._has_sites = bool(self.reads.site_names)
         self._encoded: dict[str, _EncodedService] = {}
         """The responses for small services, which ``at_once`` builds without a task."""
-        # Drop the cached response of a service when the service is removed.
-        reads.on_removal(self._encoded, self._encoded.pop)
+        # When a service that is in the cache is removed, drop its response.
+        reads.on_removal(table=self._encoded, forget=self._encoded.pop)
 
     def filtered_for(self, reads: ReadView) -> "RestApi":
         """Return a copy of the API that only exposes the data visible through ``reads``.
@@ -115,7 +115,7 @@ class RestApi(HttpApi[Operation]):
 
         if query:  # The only query that gets here asks for a linearizable read.
             if request.awaited is None:
-                return self.reads.barrier()
+                return self.reads.barrier()  # This is the first of the two calls.
             if request.awaited.exception() is not None:
                 return None  # The ordinary handler reports the error.
             started = request.awaited_since

@@ -301,6 +301,7 @@ async def calls(call: Call) -> Response:
 
 
 async def set_weight(call: Call, body: WeightBody) -> Response:
+    # Clear the old weight first, so that a body without a weight restores the provider's.
     return await _override(call, OperatorValues(body.weight), reset=("weight",))
 
 

@@ -120,7 +120,7 @@ async def set_health(call: Call, body: HealthReport) -> Response:
 
 
 async def drain_to_stop(call: Call, body: DrainOrder) -> Response:
-    """Mark an instance as draining, and wait for the watchers of its service."""
+    """Let a stopping provider drain its own instance, and wait for the service's watchers."""
     check_incarnation(body.incarnation)
     drained = await call.registry.drain(call.service, call.id, body.deadline_ms, body.incarnation)
     return _drain_report(drained)
@@ -261,7 +261,8 @@ async def resolve(call: Call) -> Response:
     if has_current(call.request.headers, tag):
         return BufferedResponse(304, headers, b"")
 
-    # Encode the other fields, and insert the instances before the closing brace.
+    # The instances are already encoded, in several parts. Without them, the envelope ends in
+    # ``"instances":}``, so insert the parts before its closing brace.
     envelope = service_response(shown, resolved.revision, resolved.age_ms, resolved.source, b"")
     head = envelope.removesuffix(b"}")
     return response_of(compacted([head, *parts, b"}"]), b"application/json", headers)

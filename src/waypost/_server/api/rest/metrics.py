@@ -45,6 +45,7 @@ class HttpMetrics:
         for route, counts in self._latencies.items():
             for bound, total in zip(bounds, accumulate(counts), strict=True):
                 latencies.append(({"route": route, "le": bound}, total))
+            # The sample without the label "le" is the histogram's sum.
             latencies.append(({"route": route}, self._seconds[route]))
 
         return [

@@ -4,18 +4,19 @@ Each write waits until the previous write has reached the socket, and the regist
 the changes that occur in the meantime. A client that stops reading therefore costs one 64 KiB chunk
 plus the kernel's buffers, and the kernel drops its connection after ``server.UNREAD_MS``.
 
-The last event of each revision has that revision as its ``id``. A client that reconnects with the
-id in ``Last-Event-ID``, as browsers do automatically, receives only the changes that it missed.
+Some events have a revision as their ``id``, which means that the client now has everything up to
+that revision. A client that reconnects with the id in ``Last-Event-ID``, as browsers do
+automatically, receives only the changes that it missed.
 
-The changes of a batch are followed by an event for each other instance whose role has changed. An
-instance's *role* is its part in routing, such as "serving", and can depend on the other instances.
-For example, a fallback instance starts to serve when the last preferred instance is removed.
+An instance's *role* is its part in routing, such as "serving", and can depend on the other
+instances. For example, a fallback instance starts to serve when the last preferred instance is
+removed. A batch of changes is therefore followed by an event for each such *reassigned* instance.
 """
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Collection, Iterator, Mapping
-from itertools import chain, pairwise
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator, Mapping
+from itertools import pairwise
 from typing import Final
 
 import msgspec
@@ -54,20 +55,25 @@ _encode = msgspec.json.Encoder().encode
 
 
 class EventStreams:
-    """State shared by all event streams: their count, the shutdown signal and two caches."""
+    """State shared by all event streams of a node."""
 
     def __init__(self, roles: RoleIndex) -> None:
         self.roles = roles
+        """A cache of the roles of the watched services."""
         self.open = 0
         """The number of open streams."""
         self.closing = asyncio.Event()
+        """Set when the server stops."""
         self._latest_changes: list[Change] = []
+        """The list that ``encoded`` has last encoded, with the result in ``_latest_events``."""
         self._latest_events = b""
 
     def encoded(self, revision: Revision, changes: list[Change], roles: _Roles) -> bytes:
         """Encode changes as server-sent events.
 
-        The most recent result is cached, because many streams send the same list of changes.
+        The most recent result is cached, because many streams send the same list of changes. The
+        list suffices as the key. It belongs to one batch, so ``revision`` is the same for all
+        streams, and the ``roles`` of any stream are at least as new as that batch.
         """
         if changes is not self._latest_changes:
             self._latest_events = b"".join(_encode_changes(revision, changes, roles))
@@ -114,8 +120,8 @@ class EventStream:
         """The node's revision when the stream began."""
         self._chunk = bytearray()
         """The output that waits for ``_flush``."""
-        self._bookmark_at = 0.0
-        """The event loop time from which a bookmark is due."""
+        self._idle_at = 0.0
+        """The event loop time from which the stream is idle. Each write postpones it."""
 
     async def send(self, request: Request) -> None:
         """Send events until the client disconnects or the server stops."""
@@ -152,7 +158,9 @@ class EventStream:
                 await self._add(request, _bookmark(item))
 
             self._sent = item if isinstance(item, int) else item.revision
-            if not self._chunk and asyncio.get_running_loop().time() >= self._bookmark_at:
+            # Send a bookmark if nothing is about to be sent, and nothing was sent lately.
+            is_idle = not self._chunk and asyncio.get_running_loop().time() >= self._idle_at
+            if is_idle:
                 await self._add(request, _bookmark(self._sent))
             await self._flush(request)
             item = await anext(self._items)
@@ -170,7 +178,7 @@ class EventStream:
             self._chunk.clear()
             await request.write(chunk)
             await asyncio.sleep(0)  # Yield to the event loop between chunks.
-            self._bookmark_at = asyncio.get_running_loop().time() + BOOKMARK_S
+            self._idle_at = asyncio.get_running_loop().time() + BOOKMARK_S
 
     async def _write_snapshot(self, request: Request, snapshot: FeedSnapshot) -> None:
         head = b'event: snapshot\nid: %d\ndata: {"revision":%d,"instances":['
@@ -197,13 +205,17 @@ class EventStream:
         index = self._streams.roles
         services = self._services
         changes = batch.changes
+        # Roles can change in a service with a changed instance, or with a changed routing rule.
         names = {*batch.rerouted, *(change.record.instance.service for change in changes)}
         if services:
             names.intersection_update(services)
             changes = [change for change in changes if change.record.instance.service in services]
 
+        # Find the other instances whose role has changed after ``_sent``. While ``_sent`` is below
+        # ``_resumed_at``, the client still has its roles from an earlier stream. Those are unknown
+        # here, so the index then returns every instance whose role might differ.
         roles = dict[ServiceName, ServiceRoles]()
-        reassigned = list[Row]()  # The other instances whose role has changed.
+        reassigned = list[Row]()
         for name in sorted(names):
             roles[name] = await index.current(name)
             reassigned += index.reassigned(name, roles[name], batch, self._sent, self._resumed_at)
@@ -211,7 +223,7 @@ class EventStream:
 
         if reassigned:
             await self._write_with_roles(request, batch.revision, changes, reassigned, roles)
-        elif services:
+        elif services:  # The filtered list of changes is specific to this stream.
             for event in _encode_changes(batch.revision, changes, roles):
                 await self._add(request, event)
         elif changes:  # The changes are not filtered, so other streams can share their encoding.
@@ -225,26 +237,36 @@ class EventStream:
         reassigned: list[Row],
         roles: _Roles,
     ) -> None:
-        """Send changes and then the roles of other instances, with an id only at the end."""
-        at_ms = changes[-1].at_ms if changes else 0
+        """Send changes, and then the reassigned instances.
 
-        def role_change(row: Row) -> Change | None:
-            record = unpack(row)
-            if record.revision > self._sent:
-                return None  # A newer record gets its role with its own change.
-            return Change(revision, "changed", record, at_ms)
+        Only the very last event has an id, even if the batch has several revisions. The client does
+        not have everything up to any of those revisions until it also has the new roles.
+        """
+        # Stay one event behind, because only the end of the loop shows which event is the last.
+        previous: Change | None = None
+        async for change in self._with_role_changes(revision, changes, reassigned):
+            if previous is not None:
+                await self._add(request, _encode_change(previous, roles, event_id=None))
+            previous = change
 
-        # Hold back one change at a time, because only the last one gets the id.
-        last: Change | None = None
-        for change in chain(changes, map(role_change, reassigned)):
-            if change is not None:
-                if last is not None:
-                    await self._add(request, _encode_change(last, roles, event_id=None))
-                last = change
+        if previous is not None:
+            await self._add(request, _encode_change(previous, roles, event_id=revision))
+
+    async def _with_role_changes(
+        self, revision: Revision, changes: list[Change], reassigned: list[Row]
+    ) -> AsyncIterator[Change]:
+        """Yield ``changes``, and then a change for each reassigned instance that needs one."""
+        for change in changes:
+            yield change
             await pause()
 
-        if last:
-            await self._add(request, _encode_change(last, roles, event_id=revision))
+        at_ms = changes[-1].at_ms if changes else 0
+        for record in map(unpack, reassigned):
+            # A record that was written after ``_sent`` has an event of its own, in this batch or a
+            # later one, and that event includes the role.
+            if record.revision <= self._sent:
+                yield Change(revision, "changed", record, at_ms)
+            await pause()
 
 
 def _encode_changes(revision: Revision, changes: list[Change], roles: _Roles) -> Iterator[bytes]:

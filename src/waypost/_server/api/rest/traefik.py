@@ -45,7 +45,7 @@ async def traefik_configuration(call: Call) -> Response:
         )
 
     reads = call.reads.across_sites()
-    await reads.make_fresh(Resolve(""))
+    await reads.make_fresh(Resolve(""))  # Only its default consistency matters, not the name.
 
     # The lists of servers are cached as JSON, so write the document around them by hand.
     parts = [b'{"http":{"services":{']
