@@ -504,8 +504,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "57",
         "retried-write-is-applied-twice",
         "waypost._server.catalog.deduplication",
-        "if seq in seqs:",
-        "if seq < 0:",
+        "if saved is not None:",
+        "if False:",
         ("tests/unit/server/catalog/test_deduplication.py",),
     ),
     # Timeouts

@@ -13,6 +13,10 @@ These layers use ``rows`` (encoded records), ``eviction`` (the table of eviction
 ``deduplication`` (retried writes) and ``history`` (recent changes). ``snapshot_format`` encodes the
 whole catalog, with the help of ``snapshot_frames``, ``snapshot_writer`` and ``snapshot_loader``.
 
+The handlers of checks use ``check_states``, ``check_effects`` and ``confirmations``, and those of
+instances use ``incarnations``. ``deduplication`` uses ``write_windows``, ``bulk_outcomes`` and
+``client_fairness``.
+
 ``permissions`` authorizes commands, and ``request_permissions`` authorizes native requests. They
 use ``service_access`` and ``session_ids``, and ``denials`` builds their errors.
 

@@ -70,7 +70,7 @@ def put_application(catalog: Catalog, command: PutApplication) -> Outcome:
     elif before.deploy == record.deploy:
         if before.serial > record.serial:
             return 0  # A later write of the same deploy has overtaken this one.
-    elif before.deploy > command.after:
+    elif before.deploy > command.after:  # ``after`` is the latest deploy that the writer has seen.
         return Refused(
             Rejected.code,
             f"Another deploy of {record.source!r} has begun in the meantime. Run the command "
@@ -104,8 +104,9 @@ def _end_tokens(catalog: Catalog, departures: Sequence[Departure]) -> bool:
     """End the tokens that machines hold of departed programs. Return True if there were any."""
     holders = dict[str, set[_Holder]]()
     for departure in departures:
-        # A departure names a holder only if the token is delegated. Otherwise, an admin has
-        # obtained the token under the machine's name.
+        # A departure names a holder only if the token is *delegated*, which means that the machine
+        # has obtained it with its own identity. Otherwise, an admin has obtained the token under
+        # the machine's name.
         is_delegated = bool(departure.holder)
         holder = _Holder(departure.holder or departure.machine, is_delegated)
         holders.setdefault(departure.program, set()).add(holder)

@@ -125,6 +125,8 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
         # exactly those, unless the entry has also changed the routing of a service.
         services = entry.services() if applied.rerouted else applied.changed
         catalog.history.add(entry, services)
+
+    # Keys that the entry has deleted no longer count toward the quotas of their owners.
     if applied.touched is not None and catalog.owners.owned:
         release_removed_keys(catalog, applied.touched.keys)
     return applied
@@ -139,7 +141,7 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
     outcomes: list[Outcome] = []
     acts_for = commands[0] if commands else None
     if type(acts_for) is ActFor:
-        refused = catalog.identities.change_of(acts_for)
+        refused = catalog.identities.refusal_if_changed(acts_for)
         commands = commands[1:]
         protocol = protocol or acts_for.protocol
         catalog.services.author = Author(protocol, acts_for.name, acts_for.address)

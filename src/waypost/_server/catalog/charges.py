@@ -69,7 +69,10 @@ _DECLARATION_BYTES: Final = 8 << 10
 Every node monitors a declared service and exports its metrics, which costs more than its row.
 """
 _RUNS_BYTES: Final = 64 << 10
-"""The further bytes that a worker or a job counts, which covers all its runs in ASCII."""
+"""The further bytes that a worker or a job counts, for the records of its runs.
+
+The runs are not charged one by one. This amount covers all of them if their text is ASCII.
+"""
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -202,6 +205,9 @@ def without_takeovers(catalog: Catalog, charges: dict[Resource, Share]) -> dict[
     """Adjust the quota charges of an admin's write so that existing resources keep their owner.
 
     Otherwise, revoking an admin would also remove every instance that the admin had edited.
+
+    A resource without an owner is charged only if the write creates it, and the admin is not the
+    local operator. Otherwise, it is omitted from the result and stays without an owner.
     """
     retained: dict[Resource, Share] = {}
     for resource, share in charges.items():

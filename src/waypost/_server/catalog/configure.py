@@ -52,8 +52,9 @@ def apply(catalog: Catalog, command: Apply) -> Outcome:
             _store(catalog, change, entry, source)
         catalog.applied.configured.append((author, command.source, change, entry))
         if change.kind in ("workers", "jobs"):
-            catalog.crashes.pop(change.name, None)  # The name may have been that of a service.
-            catalog.applied.ran.append(change.name)
+            # If a service of this name has crashed earlier, stop reporting that service as down.
+            catalog.crashes.pop(change.name, None)
+            catalog.applied.ran.append(change.name)  # Report the worker or job as changed.
 
     kinds = {change.kind for change in changes if change.action != "take"}
     if "trust" in kinds:
@@ -74,6 +75,7 @@ def _store(catalog: Catalog, change: EntryChange, entry: Entry, source: EntrySou
     table = catalog.declarations
     match entry:
         case DeclaredService():
+            # The setting ``mtls`` is not stored with the declaration, but by ``enforcement``.
             with recording_call_settings(catalog, name):
                 table.services[name] = replace(entry, source=source.name, mtls=None)
             if entry.mtls is not None:

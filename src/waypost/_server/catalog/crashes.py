@@ -23,17 +23,17 @@ CRASHES_MAX: Final = 300
 """The maximum number of crashed services. They have no instances, so no quota bounds them."""
 
 
-def note_removal(catalog: Catalog, last: Record) -> None:
+def note_removal(catalog: Catalog, record: Record) -> None:
     """Record the effect of an instance's removal, before its owner's quota is released."""
-    name = last.instance.service
+    name = record.instance.service
     is_last = name not in catalog.services.by_name
     if is_last:
         catalog.crashes.pop(name, None)
-    if last.cause != "removed" and not is_drained(last):
-        catalog.applied.crashed.append(last)
+    if record.cause != "removed" and not is_drained(record):
+        catalog.applied.crashed.append(record)
         if is_last:
-            owner = catalog.owners.owner_of(key_of(last))
-            catalog.crashes[name] = Crash(last.instance.id, last.why, catalog.now_ms, owner)
+            owner = catalog.owners.owner_of(key_of(record))
+            catalog.crashes[name] = Crash(record.instance.id, record.why, catalog.now_ms, owner)
 
 
 def dismiss(catalog: Catalog, key: InstanceKey) -> None:

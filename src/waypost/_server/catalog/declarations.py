@@ -6,9 +6,10 @@ A configuration consists of *entries*: services, workers and jobs (together the 
 identities and trust rules. It is applied under a name, its *source*. To *prune* is to remove the
 entries that a source no longer contains.
 
-An entry belongs to the source that has created it, and to the identity that applied that source.
-Only they can change or prune it. An admin may act for any identity, and take entries over. An entry
-that already has the wanted value keeps its source, so applying an export changes nothing.
+The *applicant* is the client that applies a configuration. An entry belongs to the source that has
+created it and to that source's applicant, which an ``EntrySource`` records with the namespace.
+Only they can change or prune it. An admin may act for any applicant, and take entries over. An
+entry that already has the wanted value keeps its source, so applying an export changes nothing.
 
 A plan gives each entry one action:
 
@@ -52,6 +53,7 @@ class Applicant(NamedTuple):
     """The client that compares, applies or exports a configuration."""
 
     identity: str
+    """The name under which the client is authenticated, or "" if it is anonymous."""
     grants: Grants
 
     def may_read(self, key: EntryKey) -> bool:
@@ -63,6 +65,10 @@ class Applicant(NamedTuple):
     def acts_for(self, source: EntrySource) -> bool:
         """Return True for an admin, the identity of the source, or a source without one."""
         return self.grants.admin or source.identity in ("", self.identity)
+
+    def owns(self, source: EntrySource, command: Apply) -> bool:
+        """Return True if a command may change a source's entries without taking them over."""
+        return source.name == command.source and self.acts_for(source)
 
     def may_take(self, source: EntrySource) -> bool:
         """Return True if the applicant may take over the entries of a source.
@@ -105,7 +111,8 @@ def stored_keys(catalog: Catalog) -> list[EntryKey]:
 def stored_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry | None:
     """Return the value of an entry in the form that a configuration has, or None.
 
-    A service has the key ``mtls`` only if the ``wanted`` entry has it too.
+    The result is meant to be compared with the ``wanted`` entry, so it lacks the fields that the
+    registry has added. A service has the key ``mtls`` only if ``wanted`` has it too.
     """
     kind, name = key
     match kind:
@@ -114,6 +121,7 @@ def stored_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry
             if service and isinstance(wanted, DeclaredService) and wanted.mtls is not None:
                 mtls = "enforced" if name in catalog.enforced else "optional"
                 service = replace(service, mtls=mtls)
+            # ``as_written`` omits the fields that say where the declaration came from.
             return None if service is None else service.as_written
         case "workers":
             return catalog.declarations.workers.get(name)
@@ -126,6 +134,7 @@ def stored_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry
             rule = catalog.identities.rules.get(name)
             if rule is None:
                 return None
+            # The claims are pairs of a name and a glob, whose order and repetition have no meaning.
             return replace(rule.without_catalog_state, claims=tuple(sorted(set(rule.globs))))
 
 
@@ -152,30 +161,39 @@ def _plan_entry(
     if not may_declare(applicant.grants, key):
         return _refused(key, Refused(Denied.code, _needed_grant(key)))
 
-    source = catalog.declarations.sources.get(key)
-    if command.takes_over and source is not None:
-        if not applicant.may_take(source):
-            return _refused(key, _conflict(command, source, applicant))
-        if source.name != command.source:
-            refusal = _refusal_of_deployed(catalog, key)
-            if refusal is not None:
-                return refusal
+    owner = catalog.declarations.sources.get(key)
+    if command.takes_over and owner is not None:
+        refusal = _refusal_of_takeover(catalog, command, applicant, key, owner)
+        if refusal is not None:
+            return refusal
 
     before = stored_entry(catalog, key, entry)
     written = entry.as_written if isinstance(entry, DeclaredService) else entry
-    is_own = source is not None and source.name == command.source and applicant.acts_for(source)
-    action: EntryAction
-    if written == before:
-        is_taken = command.takes_over and source != applicant.source_of(command)
-        action = "take" if is_taken else "keep"
-    elif source is None or is_own or command.takes_over:
-        action = "add" if before is None else "change"
-    else:
-        return _refused(key, _conflict(command, source, applicant))
+    is_unchanged = written == before
 
-    # The change names the stored source, unless the entry already belongs to the applicant.
-    other_source = None if is_own and action != "take" else source
-    return EntryChange(*key, action, other_source)
+    # A takeover rewrites the whole ``EntrySource``, so it has an effect even if only the namespace
+    # or the identity differs. The change names the previous owner.
+    if is_unchanged and command.takes_over and owner != applicant.source_of(command):
+        return EntryChange(*key, "take", owner)
+
+    # Any other change names the owner only if that is someone else.
+    other_owner = owner if owner is not None and not applicant.owns(owner, command) else None
+    if is_unchanged:
+        return EntryChange(*key, "keep", other_owner)
+    if other_owner is not None and not command.takes_over:
+        return _refused(key, _conflict(command, other_owner, applicant))
+    return EntryChange(*key, "add" if before is None else "change", other_owner)
+
+
+def _refusal_of_takeover(
+    catalog: Catalog, command: Apply, applicant: Applicant, key: EntryKey, owner: EntrySource
+) -> Refused | None:
+    """Return a refusal if a command must not take an entry over from its present owner."""
+    if not applicant.may_take(owner):
+        return _refused(key, _conflict(command, owner, applicant))
+    if owner.name != command.source:
+        return _refusal_of_deployed(catalog, key)
+    return None
 
 
 def _plan_stale(
@@ -204,16 +222,16 @@ def _plan_stale(
 def _refusal_of_deployed(catalog: Catalog, key: EntryKey) -> Refused | None:
     """Return a refusal if an entry's source still runs its program, which would then run twice."""
     kind, name = key
-    source = catalog.declarations.sources[key].name
-    stored = catalog.applications.get(source)
+    source_name = catalog.declarations.sources[key].name
+    stored = catalog.applications.get(source_name)  # The record of what a deploy has started.
     if stored is None or kind not in NAMED_KINDS:
         return None
 
     for program in stored.record.programs.values():
         if program.service == name and program.machines:
             message = (
-                f"{source!r} still runs this program. First deploy {source!r} without it, or end "
-                "that application with 'waypost deploy --remove FOLDER'."
+                f"{source_name!r} still runs this program. First deploy {source_name!r} without "
+                "it, or end that application with 'waypost deploy --remove FOLDER'."
             )
             return _refused(key, Refused(Rejected.code, message))
     return None

@@ -8,6 +8,8 @@ with a clock that is a year ahead, and the token expires. The token is retained,
 original deadline in a ``Downtime``. When a later log entry shows that the wall clock was set back,
 the token becomes valid again for the rest of its 10 days.
 
+In this module, a name with ``wall`` is a reading of the wall clock. Any other time is cluster time.
+
 Setting the clock back could also undo a real downtime, so this works only for a few days.
 
 Invariant: a correction returns only downtime. It never extends the time for which a token is valid
@@ -24,20 +26,22 @@ from waypost._server.catalog.state import Catalog
 RECORD_EVERY_MS: Final = 3_600_000
 """The longest time without a log entry while a token or invite is due to expire.
 
-This bounds the time that is lost if the wall clock is set back while all nodes are down. A longer
-gap between two entries is downtime.
+An idle cluster writes an entry at this interval, so a longer gap between entries is downtime.
+Each entry records both clocks, so a wall clock that is set back during a downtime can hide only
+about this much running time.
 """
 JUMP_MS: Final = 60_000
 """The smallest change of the wall clock that is recorded. It is far above the skew under NTP."""
-_EARLIER_MS: Final = 86_400_000
-"""How far a corrected clock may be before the start of the downtime. It allows for time zones.
+_TIME_ZONE_SLACK_MS: Final = 86_400_000
+"""How long before the start of a downtime a corrected wall clock may be, and still be trusted.
 
-A clock that is even earlier is wrong itself, for example after the loss of its battery.
+A correct clock shows a time after the downtime began. One day of slack allows for a wrong time
+zone. A clock that is even earlier is wrong itself, for example after the loss of its battery.
 """
 _CORRECTABLE_MS: Final = 3 * 86_400_000
 """The running time after a downtime in which a correction counts. It covers a weekend.
 
-An attacker who later sets the leader's clock back cannot revive a token.
+After that time, an attacker who sets the leader's clock back cannot revive a token.
 """
 
 
@@ -59,6 +63,7 @@ def follow_clock(catalog: Catalog, before_ms: int, wall_before_ms: int) -> None:
     gap_ms = now_ms - before_ms
     wall_gap_ms = wall_ms - wall_before_ms
     was_down = gap_ms > RECORD_EVERY_MS + JUMP_MS
+    # Both clocks normally advance equally. Only the wall clock can be set back, and then it lags.
     is_set_back = gap_ms - wall_gap_ms > JUMP_MS
     if not (was_down or is_set_back):
         return
@@ -66,16 +71,16 @@ def follow_clock(catalog: Catalog, before_ms: int, wall_before_ms: int) -> None:
     step = _ClockStep(before_ms, now_ms, wall_before_ms, wall_ms, was_down, is_set_back)
     table = catalog.identities
     is_changed = False
-    for before in list(table.by_name.values()):
-        expired = [_updated(token, step) for token in before.expired]
-        valid = [_updated(token, step) for token in before.credentials]
+    for stored in list(table.by_name.values()):
+        expired = [_updated(token, step) for token in stored.expired]
+        valid = [_updated(token, step) for token in stored.credentials]
         restored = [token for token in expired if token.until_ms > now_ms]
         identity = replace(
-            before,
+            stored,
             credentials=(*restored, *valid),
             expired=tuple(token for token in expired if token.until_ms <= now_ms),
         )
-        if identity != before:
+        if identity != stored:
             table.put(identity)
             is_changed = True
 
@@ -86,6 +91,7 @@ def follow_clock(catalog: Catalog, before_ms: int, wall_before_ms: int) -> None:
 
 
 def _updated(token: Credential, step: _ClockStep) -> Credential:
+    """Return a token after one step of the clocks."""
     # Forget a downtime that is too old to be corrected.
     if token.downtime and step.before_ms >= token.downtime.ended_ms + _CORRECTABLE_MS:
         token = replace(token, downtime=None)
@@ -93,33 +99,49 @@ def _updated(token: Credential, step: _ClockStep) -> Credential:
     if step.was_down and token.until_ms:  # A token whose ``until_ms`` is 0 never expires.
         token = _with_downtime(token, step)
     if step.is_set_back:
-        token = _with_time_returned(token, step.now_ms, step.wall_ms)
+        token = _with_time_returned(token, step)
     return token
 
 
 def _with_downtime(token: Credential, step: _ClockStep) -> Credential:
-    """Return a token that records the downtime which has just ended."""
+    """Return a token that records the downtime which has just ended.
+
+    The token's own deadline, ``until_ms``, does not change. The record holds what is needed to move
+    that deadline later, in case the downtime turns out to have been shorter.
+    """
+    downtime_ms = step.now_ms - step.before_ms  # In the module's example, a year and a minute.
+    left_ms = token.until_ms - step.before_ms  # In the example, 10 days.
+
     began_wall_ms = step.wall_before_ms
     if token.downtime:
         began_wall_ms = min(token.downtime.began_wall_ms, began_wall_ms)
 
-    gap_ms = step.now_ms - step.before_ms
-    left_ms = token.until_ms - step.before_ms
     downtime = Downtime(
-        latest_ms=token.latest_ms + gap_ms,
+        # The deadline if no downtime counted at all. ``token.latest_ms`` starts as ``until_ms``,
+        # and grows with each downtime. In the example, this is 10 days after the restart.
+        latest_ms=token.latest_ms + downtime_ms,
+        # The original deadline by the wall clock. In the example, 10 days after the stop.
         until_wall_ms=step.wall_before_ms + left_ms,
+        # The start of the first downtime, against which a corrected clock is checked.
         began_wall_ms=began_wall_ms,
+        # The end of this downtime, from which ``_CORRECTABLE_MS`` counts.
         ended_ms=step.now_ms,
     )
     return replace(token, downtime=downtime)
 
 
-def _with_time_returned(token: Credential, now_ms: int, wall_ms: int) -> Credential:
+def _with_time_returned(token: Credential, step: _ClockStep) -> Credential:
     """Return a token that lasts until the corrected wall clock reaches its original deadline."""
     downtime = token.downtime
-    if downtime is None or wall_ms < downtime.began_wall_ms - _EARLIER_MS:
+    if downtime is None:
+        return token
+    is_clock_too_early = step.wall_ms < downtime.began_wall_ms - _TIME_ZONE_SLACK_MS
+    if is_clock_too_early:
         return token
 
-    left_ms = downtime.until_wall_ms - wall_ms
-    until_ms = min(now_ms + left_ms, token.latest_ms)
-    return replace(token, until_ms=max(token.until_ms, until_ms))
+    # In the module's example, the corrected clock leaves 10 days, less the time since the stop.
+    left_ms = downtime.until_wall_ms - step.wall_ms
+    # The limit ``latest_ms`` keeps the invariant: the token gets back no more than the downtime.
+    corrected_ms = min(step.now_ms + left_ms, token.latest_ms)
+    # A correction never shortens a token.
+    return replace(token, until_ms=max(token.until_ms, corrected_ms))

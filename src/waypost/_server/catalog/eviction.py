@@ -15,10 +15,6 @@ Otherwise, it turns critical until its checks are heard again.
 Two cases bypass the table. A provider whose port refuses a connection is dead, and is evicted at
 once. Locks are released without waiting for an eviction.
 
-In the rows, an *address* is a host and a port. For a check or an agent, the *lease* is the TTL, or
-else the interval plus the timeout. A service's only instance is evicted as soon as its TTL check
-expires, because Consul's users rely on that.
-
 docs/explanation/outages.md has the same rows, and a test compares them.
 """
 
@@ -39,7 +35,7 @@ An hour is enough to be paged and to repair a firewall or an issuer.
 """
 
 
-_Share = tuple[int, float]
+_Rank = tuple[int, float]
 """A sort key for a version's part of the calls, which is larger for a preferred version.
 
 It consists of the negated routing tier (a lower tier is better), and the share within that tier.
@@ -59,8 +55,8 @@ class Census:
         self._heard = Counter[str | None]()
         """The number of heard instances for each result of ``_version_of``."""
         self._silent = Counter[str | None]()
-        self._largest_heard: _Share | None = None
-        """The largest share among the heard instances, or None if no instance is heard."""
+        self._best_heard: _Rank | None = None
+        """The highest rank among the heard instances, or None if no instance is heard."""
         self.size = 0
 
     def add(self, record: Record) -> None:
@@ -74,13 +70,13 @@ class Census:
             return
 
         self._heard[version] += 1
-        share = self._share_of(record)
-        if self._largest_heard is None or share > self._largest_heard:
-            self._largest_heard = share
+        rank = self._rank_of(record)
+        if self._best_heard is None or rank > self._best_heard:
+            self._best_heard = rank
 
     @property
     def has_heard(self) -> bool:
-        return self._largest_heard is not None
+        return self._best_heard is not None
 
     def is_half_heard(self, record: Record) -> bool:
         """Return True if at least half of the instances of the record's version are heard."""
@@ -90,7 +86,7 @@ class Census:
         return heard >= silent
 
     def has_heard_larger_share(self, record: Record) -> bool:
-        return self._largest_heard is not None and self._largest_heard > self._share_of(record)
+        return self._best_heard is not None and self._best_heard > self._rank_of(record)
 
     def _version_of(self, record: Record) -> str | None:
         """Return an instance's version, or None if all accepted versions count as one."""
@@ -98,7 +94,7 @@ class Census:
         version = record.instance.version
         return version if rule.shares or not rule.accepts(version) else None
 
-    def _share_of(self, record: Record) -> _Share:
+    def _rank_of(self, record: Record) -> _Rank:
         rule = self._rule
         version = record.instance.version
         default_share = 1.0 if rule.accepts(version) else 0.0
@@ -124,6 +120,8 @@ class TableRow(msgspec.Struct, frozen=True):
     matches: Callable[[Case], bool]
 
 
+# In the rows, an *address* is a host and a port. For a check or an agent, the *lease* is the TTL,
+# or else the interval plus the timeout.
 _EVICT = True
 _KEEP = False
 TABLE: Final = (
@@ -138,6 +136,7 @@ TABLE: Final = (
         _KEEP,
         lambda case: case.silent_ms < case.silence.lease_ms,
     ),
+    # Consul's users rely on this row.
     TableRow(
         "It is the service's only usable instance, and its own TTL check has expired",
         _EVICT,

@@ -36,7 +36,10 @@ class FailedEntry(CorruptData):
 
 
 def names_of(write: Sequence[Command]) -> set[str]:
-    """Return the identity, the address and the commands of a write, with and without subjects."""
+    """Return the identity, the address and the commands of a write.
+
+    Each command is named both by its type and with its subject: "Register" and "Register:billing".
+    """
     names = set[str]()
     for command in write:
         if isinstance(command, ActFor):

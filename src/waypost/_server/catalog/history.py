@@ -311,6 +311,7 @@ def _entries_mentioning(service: ServiceName, block: Block) -> Iterator[EntryCha
     for entry in _items_with(name, zstandard.decompress(block.entries)):
         revision, at_ms, wall_ms, changes = _split_entry(entry)
         mentioning = list(map(_decode_change, _items_with(name, bytes(changes))))
+        # ``_items_with`` goes backward, so restore the order of the changes within the entry.
         yield EntryChanges(revision, at_ms, wall_ms, mentioning[::-1])
 
 

@@ -97,51 +97,78 @@ def _create_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
 
 
 def _change_identity(catalog: Catalog, command: PutIdentity, before: Identity) -> Outcome:
-    """Change an identity's grants, token or lifetime. A new token replaces all earlier tokens."""
+    """Change an identity's grants, and either its token or the lifetime of its tokens.
+
+    With a new token, a lifetime of 0 in the command means that the token never expires. Without a
+    new token, it means that the lifetime stays as it is.
+    """
     name = command.name
-    credentials = before.credentials
-    expired = before.expired
-    known_hashes = [token.sha256 for token in credentials]
+    known_hashes = [token.sha256 for token in before.credentials]
     has_new_token = bool(command.sha256) and command.sha256 not in known_hashes
-    keeps_lifetime = not command.lifetime_ms and not has_new_token
-    lifetime_ms = before.lifetime_ms if keeps_lifetime else command.lifetime_ms
-    has_new_lifetime = lifetime_ms != before.lifetime_ms
+    has_new_lifetime = command.lifetime_ms not in (0, before.lifetime_ms)
 
     if before.grants == command.grants and not has_new_token and not has_new_lifetime:
         return 0
     if refused := _refusal_of_change(command, before, has_new_token=has_new_token):
         return refused
 
-    until_ms = end_of_lifetime(catalog, command.lifetime_ms)
+    changed: Identity | Refused = before
     if has_new_token:
-        if refused := refusal_of_duplicate(catalog, command.sha256, expired_of=name):
-            return refused
-        credentials = (Credential(command.sha256, until_ms),)
-        expired = ()
+        changed = _with_new_token(catalog, command, before)
     elif has_new_lifetime:
-        if not credentials:
-            return Refused(
-                Rejected.code,
-                f"The identity {name!r} has no valid token whose expiry could be set. Run "
-                f"'waypost rotate {name}' first.",
-            )
-        # The lifetime applies to the token in the command, or else to the latest token.
-        chosen = command.sha256 or credentials[-1].sha256
-        credentials = tuple(_with_new_end(token, chosen, until_ms) for token in credentials)
-        expired = tuple(ending_by(token, until_ms) for token in expired)
+        changed = _with_new_lifetime(catalog, command, before)
+    if isinstance(changed, Refused):
+        return changed
 
     generation = catalog.next_serial()
-    stamp = catalog.stamp() if has_new_token else before.stamp
     identity = Identity(
-        name, command.grants, generation, credentials, expired, lifetime_ms=lifetime_ms, stamp=stamp
+        name,
+        command.grants,
+        generation,
+        changed.credentials,
+        changed.expired,
+        lifetime_ms=changed.lifetime_ms,
+        stamp=catalog.stamp() if has_new_token else before.stamp,
     )
     if last_admin(catalog.identities, {name}, [identity]):
         return only_admin(name)
 
     catalog.identities.put(identity)
+    # Replacing all tokens at once is the remedy for a leak. In that case, also end the tokens of
+    # other identities that were obtained with the old ones.
     review_holders(catalog, before, has_leaked=has_new_token)
     access_changed(catalog)
     return 1
+
+
+def _with_new_token(catalog: Catalog, command: PutIdentity, before: Identity) -> Identity | Refused:
+    """Return an identity whose only token is the one in the command."""
+    if refused := refusal_of_duplicate(catalog, command.sha256, expired_of=command.name):
+        return refused
+    token = Credential(command.sha256, end_of_lifetime(catalog, command.lifetime_ms))
+    return replace(before, credentials=(token,), expired=(), lifetime_ms=command.lifetime_ms)
+
+
+def _with_new_lifetime(
+    catalog: Catalog, command: PutIdentity, before: Identity
+) -> Identity | Refused:
+    """Give the command's lifetime to the token in the command, or else to the latest token."""
+    name = command.name
+    if not before.credentials:
+        return Refused(
+            Rejected.code,
+            f"The identity {name!r} has no valid token whose expiry could be set. Run "
+            f"'waypost rotate {name}' first.",
+        )
+
+    chosen = command.sha256 or before.credentials[-1].sha256
+    until_ms = end_of_lifetime(catalog, command.lifetime_ms)
+    return replace(
+        before,
+        credentials=tuple(_with_new_end(token, chosen, until_ms) for token in before.credentials),
+        expired=tuple(ending_by(token, until_ms) for token in before.expired),
+        lifetime_ms=command.lifetime_ms,
+    )
 
 
 def _refusal_of_change(
@@ -183,6 +210,8 @@ def end_of_lifetime(catalog: Catalog, lifetime_ms: int) -> int:
 
 def ending_by(credential: Credential, end_ms: int) -> Credential:
     """Return a credential that expires at ``end_ms`` at the latest."""
+    # If a wrong clock has overstated a downtime of the cluster, the module ``downtime`` may later
+    # extend the token up to ``latest_ms``. Limit that time too.
     downtime = credential.downtime
     if downtime is not None:
         downtime = replace(downtime, latest_ms=min(downtime.latest_ms, end_ms))
@@ -212,11 +241,15 @@ def remove_identity(catalog: Catalog, name: str) -> int:
     table.drop(name)
     if identity is not None:
         review_holders(catalog, identity)
-    rule = table.rules.get(rule_name_of(name))  # Only a login's identity has a trust rule.
+
+    # If a trust rule has created the identity for a login, give the rule a new serial number. Later
+    # logins then get new tokens, and not the revoked ones again.
+    rule = table.rules.get(rule_name_of(name))
     if rule is not None:
         table.rules[rule.name] = replace(rule, serial=catalog.next_serial())
 
-    catalog.origins.drop_outcomes({name})
+    catalog.origins.drop_outcomes({name})  # Free the responses that are saved for its retries.
+
     before = catalog.services.instance_count
     end_resources(catalog, name, catalog.owners.resources_of(name))
     return before - catalog.services.instance_count
@@ -227,12 +260,12 @@ def end_resources(catalog: Catalog, name: str, resources: list[Resource]) -> Non
     for resource in resources:
         catalog.owners.release(resource)
 
-    # The resource of an instance is (service name, instance id). Any other is (kind, id).
-    for kind, resource_id in resources:
+    for resource in resources:
+        kind, resource_id = resource
         if kind == LOCK_SESSION:
             close_lock_session(catalog, CloseLockSession(resource_id))
-        elif service := catalog.services.by_name.get(kind):
-            remove(catalog, service, service[resource_id], "its identity was revoked")
+        else:
+            _remove_if_instance(catalog, resource)
 
     for kind, resource_id in resources:
         # End only the identity's own client sessions. A lease is a session too, but it belongs to
@@ -244,36 +277,54 @@ def end_resources(catalog: Catalog, name: str, resources: list[Resource]) -> Non
     host_drains.drop_owned(catalog, resources)
 
 
+def _remove_if_instance(catalog: Catalog, resource: Resource) -> None:
+    """Remove a resource if it is an instance, which is named by (service name, instance id)."""
+    service_name, instance_id = resource
+    service = catalog.services.by_name.get(service_name)
+    if service:
+        remove(catalog, service, service[instance_id], "its identity was revoked")
+
+
 def log_out(catalog: Catalog, command: LogOut) -> Outcome:
     catalog.identities.log_out(command.name, (command.ends_ms, command.nonce), catalog.wall_ms)
     return 0
 
 
 def set_access(catalog: Catalog, command: SetAccess) -> Outcome:
-    """Start or end the enforcement of grants.
-
-    Without an admin, enforcement needs ``has_operators``, which means that the cluster secret
-    gives admin access.
-    """
+    """Start or end the enforcement of grants."""
     table = catalog.identities
     if command.is_first:
-        if table.revision:  # The command applies only if access has never been changed.
+        # A node sends this command when it creates a registry that is secured from the start. No
+        # client is using that registry yet, so nobody can be locked out.
+        was_access_ever_changed = table.revision != 0
+        if was_access_ever_changed:
             return 0
-    elif command.is_enforced and catalog.trust.is_reopened:
-        return Refused(
-            Rejected.code, "The registry was switched to open mode in the meantime. Try again."
-        )
-    elif command.is_enforced and not (table.has_admin or command.has_operators):
-        return Refused(
-            Rejected.code,
-            "Enforcing grants without an admin would lock everyone out. Create an admin with "
-            "'waypost allow NAME --admin', then use its token.",
-        )
+    elif command.is_enforced:
+        refused = _refusal_of_enforcement(catalog, command)
+        if refused:
+            return refused
 
     if table.is_enforced != command.is_enforced:
         table.is_enforced = command.is_enforced
         access_changed(catalog)
     return 0
+
+
+def _refusal_of_enforcement(catalog: Catalog, command: SetAccess) -> Refused | None:
+    """Return a refusal if a registry that is in use must not start to enforce grants."""
+    if catalog.trust.is_reopened:  # An operator has switched the secured registry back to open.
+        return Refused(
+            Rejected.code, "The registry was switched to open mode in the meantime. Try again."
+        )
+
+    # ``has_operators`` means that the cluster secret gives admin access.
+    if not (catalog.identities.has_admin or command.has_operators):
+        return Refused(
+            Rejected.code,
+            "Enforcing grants without an admin would lock everyone out. Create an admin with "
+            "'waypost allow NAME --admin', then use its token.",
+        )
+    return None
 
 
 def access_changed(catalog: Catalog) -> None:

@@ -1,21 +1,16 @@
 """Apply the commands that register, update, take over and deregister instances.
 
+A record shows the combination of three inputs: the provider's registration, an operator's
+``overrides``, and the results of the health checks. The first two give the *declared* health.
+``catalog.checks.declare`` stores it, and returns the worst of that health and the check results. A
+record is *suspect*, and has a ``silence``, if a check has stopped hearing from the instance.
+
 An *incarnation* is a number that distinguishes the processes that use the same instance id. The
 higher one supersedes the lower one, and 0 in a registration asks the catalog to choose.
 
-The catalog chooses incarnations from a counter, ``catalog.serial``, which never repeats a number.
-After a data loss, clients may request incarnations that the counter has not reached. In an open
-registry, such a request raises the counter. In a secured one, it affects only its own instance,
-because all identities share the counter.
-
-A record shows the combination of three inputs: the provider's registration, an operator's
-``overrides``, and the results of the ``checks``. ``catalog.checks.declare`` stores the health from
-the first two, and returns the worst of that health and the check results.
-
-Registration is the most frequent write, so its steps are inline and skip the tables that are empty.
-
-Registering with checks is a separate command. Plain registrations thus have no extra cost, and an
-instance is never visible without its checks.
+Registration is the most frequent write, so this module avoids function calls. A test such as ``if
+catalog.overrides.layers:`` only skips a step whose table is empty, and ``Record`` gets positional
+arguments because they are faster.
 """
 
 from msgspec.structs import replace
@@ -30,15 +25,11 @@ from waypost._protocol.native.commands import (
     RegisterChecked,
     SetHealth,
 )
-from waypost._server.catalog import crashes, overrides
-from waypost._server.catalog.checks import (
-    CHECKS_MAX,
-    instance_gone,
-    instance_moved,
-    known_states,
-    set_checked,
-)
+from waypost._server.catalog import check_states, crashes, overrides
+from waypost._server.catalog.check_effects import instance_gone, instance_moved, set_checked
+from waypost._server.catalog.checks import CHECKS_MAX
 from waypost._server.catalog.enforcement import refusal_of_plaintext
+from waypost._server.catalog.incarnations import accept_requested, superseded
 from waypost._server.catalog.routing import note_version
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Catalog
@@ -46,20 +37,9 @@ from waypost._server.catalog.tables.checks import CheckedInstance
 from waypost._server.catalog.tables.overrides import overridden
 from waypost._server.catalog.tables.services import ServiceEntry, not_registered
 from waypost._server.catalog.tables.sessions import Session
-from waypost.errors import Invalid, Rejected, Superseded, UnknownInstance, UnknownSession
-from waypost.model import Cause, InstanceId, Record, SessionId
+from waypost.errors import Invalid, Rejected, UnknownInstance, UnknownSession
+from waypost.model import Cause, Record, SessionId
 from waypost.model._limits import CHECKS_PER_OWNER_MAX, INSTANCES_PER_SERVICE_MAX
-
-INCARNATION_MAX = 2**53 - 1
-"""The highest incarnation that a client may request.
-
-All JSON parsers represent integers up to this value exactly (RFC 8259, section 6).
-"""
-REQUESTED_MAX = 2**52
-"""The highest incarnation that a client may request, unless the instance already has it.
-
-The upper half of the range stays free, so that a client cannot exhaust the counter.
-"""
 
 
 def register(catalog: Catalog, command: Register) -> Outcome:
@@ -114,10 +94,8 @@ def _register(catalog: Catalog, command: Register) -> Outcome:
     incarnation = instance.incarnation
     if incarnation == 0:
         incarnation = catalog.next_serial()
-    elif not 0 < incarnation <= catalog.serial:  # The counter has not reached this number.
-        if not 0 < incarnation <= INCARNATION_MAX:
-            return _invalid_incarnation(incarnation)
-        _accept_requested(catalog, incarnation)
+    elif refused := accept_requested(catalog, incarnation):
+        return refused
     instance = replace(instance, service=service.name, incarnation=incarnation)
 
     health = command.health
@@ -166,60 +144,59 @@ def _register_again(
         if session is None:
             return unknown_session(session_id)
 
-    # Choose the incarnation, or check the requested one.
     incarnation = instance.incarnation
     if incarnation == 0:
-        incarnation = stored.incarnation
-        # A new session indicates a new process. So does a new address, because two processes have
-        # the same session id if both are permanent, or if both register over HTTP.
-        has_moved = instance.port != stored.port or instance.host != stored.host
-        if has_moved or not is_same_session:
-            incarnation = max(catalog.next_serial(), incarnation + 1)
+        # A process keeps its incarnation. The session alone does not identify the process, because
+        # two processes have the same session id if both are permanent or both register over HTTP.
+        is_same_address = instance.port == stored.port and instance.host == stored.host
+        if is_same_session and is_same_address:
+            incarnation = stored.incarnation
+        else:
+            incarnation = max(catalog.next_serial(), stored.incarnation + 1)
         instance = replace(instance, incarnation=incarnation)
     elif incarnation < stored.incarnation:
         return superseded(instance.id, incarnation, stored.incarnation)
-    elif incarnation > catalog.serial and incarnation > stored.incarnation:
-        if incarnation > INCARNATION_MAX:
-            return _invalid_incarnation(incarnation)
-        _accept_requested(catalog, incarnation)
+    elif incarnation > stored.incarnation:
+        refused = accept_requested(catalog, incarnation)
+        if refused:
+            return refused
 
     # If the new metadata equals the stored metadata, reuse the stored dict. The new dict may have a
     # different key order, which would change the encoded record.
     if len(stored.meta) > 1 and instance.meta == stored.meta:
         instance = replace(instance, meta=stored.meta)
-    is_unchanged = instance == stored
-    if is_unchanged:
+    is_same_instance = instance == stored
+    if is_same_instance:
         instance = stored
-
-    # Work out the health from the command, an earlier drain and the checks.
-    health = command.health
-    why = command.why
-    cause = command.cause
-    since_ms = catalog.now_ms
-    if before.health == "draining" and incarnation == stored.incarnation:
-        # Re-registering must not undo a drain that an operator requested.
-        health = "draining"
-        why = before.why
-        cause = before.cause
-
     if instance.node != stored.node:
         instance_moved(catalog, instance, stored.node)
+
+    # The command declares the health, except that a process cannot undo its drain by registering.
+    stays_drained = before.health == "draining" and incarnation == stored.incarnation
+    declared = before if stays_drained else command
+    health = declared.health
+    why = declared.why
     silence = None
     if catalog.checks.instances or catalog.checks.nodes:
-        health, why = catalog.checks.declare(
-            (stored.service, stored.id), instance.node, health, why
-        )
-        silence = catalog.checks.silence_of((stored.service, stored.id))
+        key = stored.service, stored.id
+        health, why = catalog.checks.declare(key, instance.node, health, why)
+        silence = catalog.checks.silence_of(key)
 
-    if health == before.health:
-        since_ms = before.since_ms
-        is_same_state = why == before.why and cause == before.cause and silence == before.silence
-        if is_unchanged and is_same_session and is_same_state:
-            return incarnation  # The record would not change.
+    is_repetition = (
+        is_same_instance
+        and is_same_session
+        and health == before.health
+        and why == before.why
+        and declared.cause == before.cause
+        and silence == before.silence
+    )
+    if is_repetition:
+        return incarnation  # The record would not change.
 
     if not is_same_session and before.session:  # The previous session has lost its instance.
         catalog.applied.superseded.append((overrides.as_provided(catalog, before), incarnation))
 
+    since_ms = before.since_ms if health == before.health else catalog.now_ms
     is_suspect = bool(silence)
     record = Record(
         instance,
@@ -230,7 +207,7 @@ def _register_again(
         session_id,
         catalog.revision,
         silence,
-        cause,
+        declared.cause,
         before.has_failed_check,
     )
 
@@ -245,20 +222,15 @@ def _register_again(
     return incarnation
 
 
-def _accept_requested(catalog: Catalog, incarnation: int) -> None:
-    """Advance the counter after a client requested an incarnation above it."""
-    if catalog.isolates_tenants:
-        # The client may have requested the next serial number, which must not be assigned again.
-        catalog.next_serial()
-    else:
-        catalog.serial = incarnation
-
-
 def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
-    """Register an instance together with its checks, which replace any earlier ones."""
-    registration = command.register
+    """Register an instance together with its checks, which replace any earlier ones.
+
+    This is a command of its own, so that an instance is never visible without its checks, and so
+    that plain registrations have no extra cost.
+    """
+    provided = command.register
     checks = catalog.checks
-    instance = registration.instance
+    instance = provided.instance
     key = instance.service, instance.id
     count = checks.count - len(checks.own(key)) + len(command.checks)
     if len(command.checks) > CHECKS_PER_OWNER_MAX or count > CHECKS_MAX:
@@ -269,18 +241,16 @@ def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
             f"{CHECKS_MAX}). Register fewer checks, or remove some first.",
         )
 
-    states = known_states(catalog, key, command.checks)
-    provided = registration
-    values = overrides.values_for(catalog, registration)
-    if values is not None:
-        registration = overridden(registration, values)
+    states = check_states.after_registration(catalog, key, command.checks)
+    values = overrides.values_for(catalog, provided)
+    declared = provided if values is None else overridden(provided, values)
 
     # Register with the check results already included, so that the record never shows a better
     # health. ``set_checked`` then stores the declared health. Silent checks do not count.
     of_node = checks.of_node(instance.node)
     results = (state for state in (*states, *of_node) if not state.is_silent)
-    health, why = worst(registration.health, registration.why, results)
-    incarnation = _register(catalog, replace(registration, health=health, why=why))
+    health, why = worst(declared.health, declared.why, results)
+    incarnation = _register(catalog, replace(declared, health=health, why=why))
     if isinstance(incarnation, Refused):
         return incarnation
 
@@ -288,11 +258,11 @@ def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
         overrides.note_registered(catalog, provided, values)
 
     record = catalog.services.record(key)
-    if record.health == "draining":
-        declared = CheckedInstance("draining", record.why, states)
+    if record.health == "draining":  # ``_register`` may have kept an earlier drain.
+        entry = CheckedInstance("draining", record.why, states)
     else:
-        declared = CheckedInstance(registration.health, registration.why, states)
-    set_checked(catalog, record, declared)
+        entry = CheckedInstance(declared.health, declared.why, states)
+    set_checked(catalog, record, entry)
     return incarnation
 
 
@@ -314,7 +284,7 @@ def set_health(catalog: Catalog, command: SetHealth) -> Outcome:
         health = shown.health
         why = shown.why
         cause = shown.cause
-    if catalog.checks.instances:
+    if catalog.checks.instances:  # The node stays the same, so its checks are already covered.
         health, why = catalog.checks.declare(key, instance.node, health, why)
 
     if health == before.health:
@@ -333,12 +303,14 @@ def deregister(catalog: Catalog, command: Deregister) -> Outcome:
     target = _find(catalog, command)
     key = command.service, command.id
     if isinstance(target, Refused):
+        # If the instance is gone because it has crashed, deregistering it acknowledges the crash.
         if not command.crash:
             crashes.dismiss(catalog, key)
         return target
     service, record = target
 
-    # Nomad may register a job's instance again, so report whose instance it has removed.
+    # The scheduler Nomad may remove an instance of a job and then register it again. Report the
+    # owner, so that the Consul API can still tell whose instance it was (see ``nomad_history``).
     author = catalog.identities.by_name.get(catalog.services.author.name)
     if author and author.grants.nomad:
         owner = catalog.owners.owner_of(key)
@@ -368,9 +340,14 @@ def reap_check(catalog: Catalog, command: ReapCheck) -> Outcome:
 def remove(
     catalog: Catalog, service: ServiceEntry, record: Record, why: str, cause: Cause = "removed"
 ) -> None:
-    """Remove an instance and its checks."""
+    """Remove an instance, and update the other tables that refer to it.
+
+    A ``cause`` other than "removed" means that the instance has crashed or was lost.
+    """
     last = replace(record, why=why, cause=cause, revision=catalog.revision)
     catalog.services.remove(service, last)
+
+    # Each condition only skips a step that would have nothing to do.
     if cause != "removed" or catalog.crashes:
         crashes.note_removal(catalog, last)
     if catalog.overrides.layers:
@@ -387,23 +364,6 @@ def unknown_session(session_id: SessionId) -> Refused:
         UnknownSession.code,
         f"The session {session_id!r} has ended or never existed. Open a new session and register "
         "again.",
-    )
-
-
-def superseded(instance_id: InstanceId, requested: int, current: int) -> Refused:
-    """Build the error for a command that refers to an outdated incarnation of an instance."""
-    return Refused(
-        Superseded.code,
-        f"Incarnation {requested} of the instance {instance_id!r} was superseded by incarnation "
-        f"{current}. Stop this process, or register without an incarnation to take over the id.",
-    )
-
-
-def _invalid_incarnation(incarnation: int) -> Refused:
-    return Refused(
-        Invalid.code,
-        f"The incarnation must be between 1 and {INCARNATION_MAX}, but it is {incarnation}. Omit "
-        "it to get a new incarnation.",
     )
 
 

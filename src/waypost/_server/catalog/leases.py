@@ -20,7 +20,7 @@ from waypost._protocol.native.commands import (
     Sweep,
 )
 from waypost._protocol.routing.unconfirmed import is_unconfirmed
-from waypost._server.catalog.checks import set_checked, set_silence
+from waypost._server.catalog.check_effects import set_checked, set_silence
 from waypost._server.catalog.instances import remove, unknown_session
 from waypost._server.catalog.lock_sessions import session_ended
 from waypost._server.catalog.state import Catalog
@@ -165,6 +165,6 @@ def _close(catalog: Catalog, session: Session, why: str, cause: Cause) -> int:
 
     catalog.sessions.remove(session)
     catalog.owners.release((SESSION, session.id))
-    catalog.applied.reattached.append(session.id)
+    catalog.applied.reattached.append(session.id)  # This list also has the ended sessions.
     session_ended(catalog, session.id)
     return len(records)

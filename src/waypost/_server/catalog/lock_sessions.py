@@ -98,7 +98,7 @@ def close_lock_session(catalog: Catalog, command: CloseLockSession) -> int:
     if session is not None:
         catalog.sessions.remove(session)
         catalog.owners.release((SESSION, session.id))
-        catalog.applied.reattached.append(session.id)
+        catalog.applied.reattached.append(session.id)  # This list also has the ended sessions.
     return _end(catalog, command.id)
 
 
@@ -108,7 +108,7 @@ def session_ended(catalog: Catalog, session_id: SessionId) -> None:
         _end(catalog, session_id.removeprefix(_SESSION))
 
 
-def end_without_checks(catalog: Catalog, node: NodeName) -> None:
+def close_locks_with_lost_checks(catalog: Catalog, node: NodeName) -> None:
     """Close the node's lock sessions that depend on a check that is now critical or missing."""
     table = catalog.lock_sessions
     for lock_session_id in list(table.dependent.get(node, ())):
@@ -169,9 +169,10 @@ def _end(catalog: Catalog, lock_session_id: str) -> int:
 
 
 def _is_lost(catalog: Catalog, node: NodeName, reference: str) -> bool:
-    """Return True if the given check is critical, does not exist, or belongs to a silent agent.
+    """Return True if the given check is critical or does not exist.
 
-    The check may belong to the node or to any instance on the node.
+    The check may belong to the node or to any instance on the node. A check that is critical only
+    because nothing has arrived, such as the TTL check of an absent agent, is lost too.
     """
     service, check_id = split_check(reference)
     state = catalog.check_on(node, check_id, lambda name: service in (None, name))

@@ -22,7 +22,7 @@ from waypost._protocol.native.commands import (
     Refused,
     RemoveMachine,
 )
-from waypost._server.catalog.checks import node_changed, set_node_checks
+from waypost._server.catalog.check_effects import node_changed, set_node_checks
 from waypost._server.catalog.instances import remove
 from waypost._server.catalog.lock_sessions import close_lock_session
 from waypost._server.catalog.state import Catalog
@@ -100,13 +100,16 @@ def remove_machine(catalog: Catalog, command: RemoveMachine) -> Outcome:
         if not record.session and command.host in ("", record.instance.host)
     ]
 
-    cause: Cause = "lost" if catalog.services.author.is_node else "removed"
+    # For an author, ``is_node`` means that a registry server wrote the command, and not a client.
+    is_automatic = catalog.services.author.is_node
+    cause: Cause = "lost" if is_automatic else "removed"
     for record in records[:REMOVED_AT_ONCE]:
         service = catalog.services.by_name[record.instance.service]
         remove(catalog, service, record, f"machine {name!r} is gone", cause)
 
     remaining = max(0, len(records) - REMOVED_AT_ONCE)
-    if not (remaining or command.host):
+    is_machine_cleared = not remaining and not command.host
+    if is_machine_cleared:
         drop_node(catalog, DropNode(name))
     elif records and name in catalog.nodes.entries:
         entry = catalog.nodes.entries[name]

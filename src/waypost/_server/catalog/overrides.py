@@ -1,12 +1,19 @@
 """Apply an operator's values to instances, and keep them across registrations.
 
-An *override* is the weight, metadata or drain that an operator has set for an instance. It is
-stored in a ``Layer``, together with the *provided* values, which are the registration that the
-instance's provider last sent. The instance's record holds the combination of both, so readers need
-not know about overrides. ``enabled=False`` in an override drains the instance.
+An *override* is the weight, metadata or drain that an operator has set for an instance. The record
+of an instance combines its inputs in three steps, so readers need not know about overrides:
+
+1. The *provided* values are the registration that the instance's provider last sent. A ``Layer``
+   stores them together with the override.
+2. The *declared* values are the provided ones with the override applied.
+3. The record has the declared values, except that failing health checks worsen its health.
+
+A *drain* gives an instance the health "draining", so that it gets no new calls. A provider can
+drain its own instance. A drain by an operator's override is also called *maintenance*.
 
 An override outlives its instance for a while, as in Nacos 2, so that it applies again after a
-restart. ``catalog.overrides.gone`` is the queue of such overrides, oldest first.
+restart. ``catalog.overrides.gone`` is the queue of such overrides. It maps each to the time at
+which it joined the queue, oldest first.
 
 An instance can also get an override indirectly. No quota covers those, so they are deleted together
 with the instance:
@@ -97,23 +104,19 @@ def _override(catalog: Catalog, command: Override) -> Outcome:
     if before is None:
         if layer is None:
             return not_registered(catalog.services, *key)
-        _store(catalog, key, values, provided=None)
+        _store_without_instance(catalog, key, values)
         return 0
 
     provided = _provided(catalog, before)
-    # The provided health can contain the operator's maintenance or drain, if the instance was
-    # registered again from a copy of its record. Ending either must therefore reset that health.
-    ends_maintenance = "enabled" in command.reset and is_maintenance(provided.cause)
-    ends_drain = command.values.enabled and overridden(provided, values).health == "draining"
-    if ends_maintenance or ends_drain:
+    if _ends_provided_drain(command, provided, values):
         provided = replace(provided, health="passing", why="", cause="")
-
-    shown = overridden(provided, values)
+    declared = overridden(provided, values)
     _store(catalog, key, values, provided)
 
-    instance = replace(shown.instance, incarnation=before.instance.incarnation)
-    health, why = catalog.checks.declare(key, instance.node, shown.health, shown.why)
-    record = replace(before, instance=instance, health=health, why=why, cause=shown.cause)
+    # Add the results of the health checks to the declared health, and update the record.
+    instance = replace(declared.instance, incarnation=before.instance.incarnation)
+    health, why = catalog.checks.declare(key, instance.node, declared.health, declared.why)
+    record = replace(before, instance=instance, health=health, why=why, cause=declared.cause)
     if record != before:
         since_ms = before.since_ms if health == before.health else catalog.now_ms
         record = replace(record, since_ms=since_ms, revision=catalog.revision)
@@ -121,25 +124,53 @@ def _override(catalog: Catalog, command: Override) -> Outcome:
     return 0
 
 
+def _ends_provided_drain(command: Override, provided: Register, values: OperatorValues) -> bool:
+    """Return True if a command, which results in ``values``, must also reset the provided health.
+
+    The provided health can contain an operator's drain, if the instance was registered again from a
+    copy of its record. Changing only the override would then leave the instance drained.
+    """
+    withdraws_maintenance = "enabled" in command.reset and is_maintenance(provided.cause)
+    if withdraws_maintenance:
+        return True
+
+    enables_instance = command.values.enabled is True
+    return enables_instance and overridden(provided, values).health == "draining"
+
+
+def _is_drain(values: OperatorValues) -> bool:
+    """Return True if an override drains its instance.
+
+    ``enabled`` is False for a drain, True if the operator has explicitly enabled the instance, and
+    None if the provider decides.
+    """
+    return values.enabled is False
+
+
 def _provided(catalog: Catalog, record: Record) -> Register:
     """Return the provider's values for a registered instance."""
     health, why = catalog.declared(record)
     layer = catalog.overrides.layers.get(key_of(record))
-    if layer is not None and layer.provided is not None:
-        # Registering again keeps the record draining, but stores the new health in the layer. In
-        # that case, only the record still shows the drain.
-        if health == "draining" and layer.values.enabled is not False:
-            return replace(layer.provided, health=health, why=why, cause=record.cause)
-        return layer.provided
-    return Register(record.instance, session="", health=health, why=why, cause=record.cause)
+    if layer is None or layer.provided is None:  # Without an override, they are the declared ones.
+        return Register(record.instance, session="", health=health, why=why, cause=record.cause)
+
+    # A drain that is not the operator's is the provider's, and the layer may have lost it. If a
+    # draining process registers again as "passing", the layer stores that but the record does not.
+    is_drained_by_provider = health == "draining" and not _is_drain(layer.values)
+    if is_drained_by_provider:
+        return replace(layer.provided, health=health, why=why, cause=record.cause)
+    return layer.provided
 
 
 def values_for(catalog: Catalog, command: Register) -> OperatorValues | None:
     """Return the operator's values that apply to a registration, if any."""
     instance = command.instance
     values = _stored_values(catalog, (instance.service, instance.id))
+
+    # The host matters only if some host is drained, or if the instance has inherited such a drain.
     is_inherited = values is not None and values.is_inherited
-    if not (catalog.overrides.hosts or is_inherited):
+    can_host_matter = catalog.overrides.hosts or is_inherited
+    if not can_host_matter:
         return values
 
     # The drains of hosts are looked up only when an instance is new or has changed its host.
@@ -156,7 +187,7 @@ def _on_arrival(
     table = catalog.overrides
     if values is not None:
         values = _without_inherited(values)
-        if values.enabled is False:  # The instance has a drain of its own.
+        if _is_drain(values):  # The instance has a drain of its own.
             return values
 
     drains = table.drains_of(instance.host, instance.service)
@@ -186,7 +217,9 @@ def note_registered(catalog: Catalog, command: Register, values: OperatorValues)
     key = command.instance.service, command.instance.id
     layer = catalog.overrides.layers.get(key) or Layer(values, provided=None)
     provided = command
-    if is_maintenance(command.cause):  # The command was built from the record, not by the provider.
+    # Only operators set maintenance, so a command with that cause was copied from the record. The
+    # Nacos API does so to detach an instance from its session. Keep the provider's own health.
+    if is_maintenance(command.cause):
         provided = layer.provided or Register(command.instance)
     _store(catalog, key, values, replace(provided, instance=command.instance, session=""))
     catalog.overrides.gone.pop(key, None)
@@ -213,7 +246,7 @@ def note_removed(catalog: Catalog, key: InstanceKey) -> None:
         catalog.overrides.layers[key] = replace(layer, provided=None, removed_ms=catalog.now_ms)
         catalog.overrides.gone[key] = catalog.now_ms
         if layer.values.is_inherited:
-            _store(catalog, key, _without_inherited(layer.values), provided=None)
+            _store_without_instance(catalog, key, _without_inherited(layer.values))
 
 
 def as_provided(catalog: Catalog, record: Record) -> Record:
@@ -230,17 +263,22 @@ def as_provided(catalog: Catalog, record: Record) -> Record:
 def expire(catalog: Catalog) -> None:
     """Free the overrides whose instances have been gone for too long."""
     gone = catalog.overrides.gone
-    # An open registry also frees the oldest overrides that exceed ``GONE_MAX``.
-    excess = 0 if catalog.isolates_tenants else len(gone) - GONE_MAX
+
+    # An open registry first frees the oldest overrides that exceed ``GONE_MAX``, at any age.
+    excess = 0
+    if not catalog.isolates_tenants and len(gone) > GONE_MAX:
+        excess = min(len(gone) - GONE_MAX, _EXPIRED_PER_ENTRY)
+        for key in list(islice(gone, excess)):
+            _delete(catalog, key)
+
     due = list[InstanceKey]()
-    for key, gone_ms in islice(gone.items(), _EXPIRED_PER_ENTRY):
-        is_excess = len(due) < excess
-        if not is_excess and catalog.now_ms < gone_ms + RETAINED_MS:
+    for key, queued_ms in islice(gone.items(), _EXPIRED_PER_ENTRY - excess):
+        if catalog.now_ms < queued_ms + RETAINED_MS:
             break
         due.append(key)
 
-    for place, key in enumerate(due):
-        if place < excess or expiry_ms(catalog, key) <= catalog.now_ms:
+    for key in due:
+        if expiry_ms(catalog, key) <= catalog.now_ms:
             _delete(catalog, key)
         else:
             # This override is a drain, which is retained for longer. Move it to the end of the
@@ -252,8 +290,11 @@ def expire(catalog: Catalog) -> None:
 def expiry_ms(catalog: Catalog, key: InstanceKey) -> int:
     """Return the cluster time at which the override of a removed instance expires."""
     layer = catalog.overrides.layers[key]
-    drain_end_ms = layer.removed_ms + DRAIN_RETAINED_MS if layer.values.is_lasting else 0
-    return max(catalog.overrides.gone[key] + RETAINED_MS, drain_end_ms)
+    queued_ms = catalog.overrides.gone[key]
+    if not layer.values.is_lasting:
+        return queued_ms + RETAINED_MS
+    # A lasting drain joins the queue repeatedly, so its retention counts from the removal.
+    return max(queued_ms + RETAINED_MS, layer.removed_ms + DRAIN_RETAINED_MS)
 
 
 def drop_unused(catalog: Catalog, resources: list[Resource]) -> None:
@@ -264,20 +305,21 @@ def drop_unused(catalog: Catalog, resources: list[Resource]) -> None:
             _delete(catalog, (service, instance_id))
 
 
-def _store(
-    catalog: Catalog, key: InstanceKey, values: OperatorValues, provided: Register | None
-) -> None:
-    """Store an override, or delete it if ``values`` is ``NO_VALUES``.
-
-    If ``provided`` is None, the existing layer keeps its provided values.
-    """
-    table = catalog.overrides
+def _store(catalog: Catalog, key: InstanceKey, values: OperatorValues, provided: Register) -> None:
+    """Store the override of a registered instance, or delete it if ``values`` is empty."""
     if values == NO_VALUES:
         _delete(catalog, key)
-    elif provided is None:
-        table.layers[key] = replace(table.layers[key], values=values)
     else:
-        table.layers[key] = Layer(values, provided, provided.instance.host)
+        catalog.overrides.layers[key] = Layer(values, provided, provided.instance.host)
+
+
+def _store_without_instance(catalog: Catalog, key: InstanceKey, values: OperatorValues) -> None:
+    """Change the override of a removed instance, or delete it if ``values`` is empty."""
+    layers = catalog.overrides.layers
+    if values == NO_VALUES:
+        _delete(catalog, key)
+    else:
+        layers[key] = replace(layers[key], values=values)
 
 
 def _delete(catalog: Catalog, key: InstanceKey) -> None:

@@ -7,7 +7,7 @@ that it is still running. These events confirm an instance:
 - A registration confirms any instance.
 - A renewal confirms an instance with a lease. Attaching a connection's session does not, because
   its process may have deregistered the instance since the backup.
-- A check result confirms an instance without a session (see ``checks.confirmed_by``).
+- A check result confirms an instance without a session (see ``confirmations``).
 
 An instance with neither a session nor a suitable check would stay unconfirmed, so it is marked only
 if it is already suspect. Running rollouts are paused, because they may have ended since the backup.
@@ -16,7 +16,8 @@ if it is already suspect. Running rollouts are paused, because they may have end
 from typing import Final
 
 from waypost._protocol.native.commands import MarkRestored, Outcome, SetRouting
-from waypost._server.catalog.checks import SIGNS_OF_LIFE, set_silence
+from waypost._server.catalog.check_effects import set_silence
+from waypost._server.catalog.confirmations import SIGNS_OF_LIFE
 from waypost._server.catalog.rollouts import in_state
 from waypost._server.catalog.routing import set_routing
 from waypost._server.catalog.state import Catalog

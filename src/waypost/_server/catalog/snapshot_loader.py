@@ -3,7 +3,6 @@
 from waypost._protocol.native.wire import WRITES_PER_CLIENT
 from waypost._protocol.versions import NEWEST
 from waypost._server.catalog import snapshot_frames as frames
-from waypost._server.catalog.deduplication import FIELDS
 from waypost._server.catalog.history import History
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.snapshot_frames import PLAIN_TABLES, Frame, damaged
@@ -11,6 +10,7 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance
 from waypost._server.catalog.tables.services import ServiceEntry, ServiceTable
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
+from waypost._server.catalog.write_windows import FIELDS
 from waypost.errors import CorruptData
 from waypost.model import (
     InstanceKey,
@@ -128,7 +128,7 @@ class SnapshotLoader:
         catalog.now_ms = head.now_ms
         catalog.wall_ms = head.wall_ms
         catalog.serial = head.serial
-        catalog.origins.mark = head.expiry_revision
+        catalog.origins.previous_expiry_revision = head.expiry_revision
         catalog.checks.revision = head.checks_revision
         catalog.nodes.revision = head.nodes_revision
 

@@ -26,8 +26,8 @@ import msgspec
 
 from waypost._protocol.health_checks import NodeEntry, NodeName
 from waypost._server.catalog import snapshot_frames as frames
+from waypost._server.catalog.bulk_outcomes import PackedOutcomes
 from waypost._server.catalog.capture import Capture
-from waypost._server.catalog.deduplication import PackedOutcomes, Window
 from waypost._server.catalog.history import History
 from waypost._server.catalog.snapshot_frames import (
     LARGE_ROWS_PER_FRAME,
@@ -42,6 +42,7 @@ from waypost._server.catalog.tables.keys import Pair
 from waypost._server.catalog.tables.routing import RuleHistory
 from waypost._server.catalog.tables.services import ServiceEntry
 from waypost._server.catalog.tables.sessions import Session
+from waypost._server.catalog.write_windows import Window
 from waypost.model import (
     InstanceKey,
     ServiceName,
@@ -110,7 +111,7 @@ def capture_frames(
         table_rows=table_rows,
         checks_revision=checks.revision,
         nodes_revision=nodes.revision,
-        expiry_revision=origins.mark,  # The revision at which old writes last expired.
+        expiry_revision=origins.previous_expiry_revision,
     )
 
     return chain(

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from waypost._protocol.routing.preference import REJECTED, tier_of
 from waypost._protocol.routing.unconfirmed import is_unconfirmed
-from waypost._server.catalog.checks import set_checked
+from waypost._server.catalog.check_effects import set_checked
 from waypost._server.catalog.history import Author
 from waypost._server.catalog.state import Catalog
 from waypost.model import ServiceName, is_pickable

@@ -377,7 +377,11 @@ def test_format_matches_its_description() -> None:
     assert (loaded.checks.revision, loaded.nodes.revision) == (8, 7)
     assert loaded.checks.revisions == {"orders": 8}
     assert (loaded.revision, loaded.now_ms, loaded.serial) == (9, 1_000, 9)
-    assert (loaded.version, loaded.wall_ms, loaded.origins.mark) == (1, 2_000, 2)
+    assert (loaded.version, loaded.wall_ms, loaded.origins.previous_expiry_revision) == (
+        1,
+        2_000,
+        2,
+    )
     assert loaded.service("orders") == {"i-1": HELD}
     assert loaded.service_revision("orders") == 4
     assert list(loaded.keys.under("")) == [Pair("k", b"v", 7, 1, "h-1", 4, 6)]

@@ -40,7 +40,7 @@ from waypost._server.api.rest.check_bodies import CheckBody, CheckReport, Checks
 from waypost._server.api.rest.field_types import SERVICE_SCHEMA
 from waypost._server.api.rest.metrics import CONTENT_TYPE
 from waypost._server.api.rest.openapi import Access, Operation, Parameter
-from waypost._server.catalog.instances import INCARNATION_MAX
+from waypost._server.catalog.incarnations import INCARNATION_MAX
 from waypost._server.features.diagnostics.dependencies import Graph, SampledCalls
 from waypost._server.features.diagnostics.operations import ClusterReport, ConsensusReport
 from waypost._server.features.diagnostics.ranking import ORDERS

@@ -104,7 +104,7 @@ class CheckTable:
         """Return the checks that were reported or redefined by the log entry at ``revision``.
 
         Each check maps to True if it was redefined, and to False if a result was reported for it.
-        The command handlers add to the returned dict, and the check runner reads it afterward.
+        The check runner reads the dict after the entry has been applied.
 
         Only one log entry is tracked, so a call with another revision discards the stored dict and
         starts an empty one. The data is not part of the replicated state.
@@ -113,6 +113,14 @@ class CheckTable:
             self._reported = {}
             self._reported_revision = revision
         return self._reported
+
+    def note_redefined(self, revision: Revision, key: CheckKey) -> None:
+        """Record that the log entry at ``revision`` has registered an existing check again."""
+        self.reported_at(revision)[key] = True
+
+    def note_result(self, revision: Revision, key: CheckKey) -> None:
+        """Record that the log entry at ``revision`` has reported a result of a check."""
+        self.reported_at(revision)[key] = False
 
     def revision_of(self, service: ServiceName) -> Revision:
         """Return the revision of the latest change to a service's checks or nodes, or 0 if none."""

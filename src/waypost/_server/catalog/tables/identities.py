@@ -215,7 +215,7 @@ class IdentityTable:
         # A full list may have dropped older logouts, so every older session counts as ended.
         return len(ended) == LOGOUTS_MAX and session < ended[0]
 
-    def change_of(self, acts_for: ActFor) -> Refused | None:
+    def refusal_if_changed(self, acts_for: ActFor) -> Refused | None:
         """Return a refusal if the writer's identity was changed or revoked after authorization."""
         name = acts_for.name
         identity = self.by_name.get(name)
