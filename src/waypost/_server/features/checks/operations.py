@@ -21,7 +21,6 @@ from waypost._protocol.health_checks import (
     ALIVE,
     DIALLED_KINDS,
     Check,
-    CheckState,
     CheckStatus,
     NodeEntry,
     NodeName,
@@ -130,22 +129,14 @@ class CheckOperations:
         await self._node.freshness.require_majority()
 
         state = self._node.catalog.checks.find((service, instance_id), node, check_id)
-        if state is not None and self._is_mere_renewal(state, command):
-            is_renewed = await self._runner.renew_ttl(state)
-            if is_renewed:
+        is_unchanged = state is not None and (state.status, state.output) == (status, output)
+        if state is not None and is_unchanged and state.check.kind == "ttl":
+            # The report only renews the TTL, which needs no write. The exception is a result that
+            # confirms that instances still exist, after they were restored from a backup.
+            instances_to_confirm = confirmed_by(self._node.catalog, state)
+            if not instances_to_confirm and await self._runner.renew_ttl(state):
                 return self._node.revision
         return await self._write(command)
-
-    def _is_mere_renewal(self, state: CheckState, report: ReportCheck) -> bool:
-        """Return True if a report only renews a TTL, so that it needs no log entry."""
-        is_unchanged = (state.status, state.output) == (report.status, report.output)
-        if state.check.kind != "ttl" or not is_unchanged:
-            return False
-
-        # After a restore from a backup, even an unchanged result must be written if it confirms
-        # that restored instances still exist.
-        instances_to_confirm = confirmed_by(self._node.catalog, state)
-        return not instances_to_confirm
 
     async def put_node(self, entry: NodeEntry) -> Revision:
         """Add a node to the catalog, or replace the node's existing catalog entry."""
