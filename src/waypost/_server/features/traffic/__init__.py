@@ -10,5 +10,5 @@
 ``worst_routes`` selects an overview from ``failing_routes``.
 
 Every source counts in a ``Tally`` (``_protocol/reports/tally.py``). The store keeps the consumers'
-side and the providers apart, and ``sums`` merges them by subtraction, so that a call counts once.
+side and the providers apart, and ``merging`` subtracts their ``sums``, so that a call counts once.
 """

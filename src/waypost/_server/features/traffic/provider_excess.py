@@ -11,9 +11,10 @@ do not report. ``count_excess`` feeds the node's metrics, in which each call mus
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
+from waypost._server.features.traffic.merging import excess
 from waypost._server.features.traffic.series import Series
 from waypost._server.features.traffic.slots import WINDOW_SLOTS, ServiceSlot, total_by_version
-from waypost._server.features.traffic.sums import Sums, excess, total_of
+from waypost._server.features.traffic.sums import Sums, total_of
 
 
 class Unreported(NamedTuple):

@@ -12,7 +12,8 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple, TypeVar
 
 from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
-from waypost._server.features.traffic.sums import Sums, merge, total_of
+from waypost._server.features.traffic.merging import merge
+from waypost._server.features.traffic.sums import Sums, total_of
 from waypost._server.tenants import SharedLimit
 from waypost.model import InstanceId, ServiceName
 

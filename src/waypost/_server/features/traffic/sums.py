@@ -1,10 +1,9 @@
-"""Sums of reported attempts, which can be split between time slots and scaled.
+"""Sums of reported call attempts, which can be split between time slots and scaled.
 
-A call may be reported twice: on the consumers' side, and by the provider that serves it. Reports
-carry no request ids, so ``merge`` subtracts. It returns the consumers' side, plus the requests,
-errors and latencies that the providers have in excess of it.
+An attempt is *overdue* once it has waited ``OVERDUE_S`` for a response. It counts as a request only
+when it ends. Latencies are kept in a histogram, whose buckets grow exponentially.
 
-Throughout, ``called`` holds the sums of the consumers' side, and ``served`` those of the providers.
+A call may be reported by both its consumer and its provider. ``merging`` counts such a call once.
 """
 
 from array import array
@@ -34,7 +33,7 @@ failures. Otherwise, it is counted without its status.
 _FAILURES: Final = FAILURES | {NO_INSTANCE}
 """The statuses that count as errors. All others are client errors."""
 _ALWAYS_LISTED: Final = (CANCELED, CONNECT, NO_INSTANCE)
-"""The statuses that get an entry even in a full sum, because ``excess`` and the views read them."""
+"""The statuses that get an entry even in a full sum, because other figures depend on them."""
 _BITS: Final[dict[TrafficSource, int]] = {
     source: 1 << at for at, source in enumerate(get_args(TrafficSource))
 }
@@ -57,7 +56,7 @@ class Sums:
         self.overdue = 0.0
         self.redirects = 0.0
         self.provider_requests = 0.0
-        """The number of requests that providers have reported. It originates in ``excess``."""
+        """The number of requests that providers have reported. ``merging`` sets it."""
         self.unaccounted = 0.0
         """The number of those requests that no consumer has reported."""
         self.latency = _EMPTY["d" if is_counter else "f"][:]
@@ -112,13 +111,23 @@ class Sums:
             elif is_failure:
                 statuses[UNKNOWN] = statuses.get(UNKNOWN, 0) + count * factor
 
-    def scaled(self, factor: float, latency_factor: float) -> "Sums":
-        """Return a copy in which the counts and the histogram are multiplied by the factors."""
+    def scaled(self, factor: float) -> "Sums":
+        """Return a copy in which the counts and the histogram are multiplied by a factor."""
         copy = Sums()
         copy.add_counters(self, factor)
-        copy.overdue = self.overdue * latency_factor
-        copy.latency = array("f", [count * latency_factor for count in self.latency])
+        copy.latency = array("f", [count * factor for count in self.latency])
         return copy
+
+    def latency_only(self, share: float) -> "Sums":
+        """Return sums with the same sources and a share of the histogram, but without counts."""
+        copy = Sums()
+        copy.source_bits = self.source_bits
+        copy.latency = array("f", [count * share for count in self.latency])
+        return copy
+
+    def has_source(self, source: TrafficSource) -> bool:
+        """Return True if a kind of program has reported some of the attempts."""
+        return bool(self.source_bits & _BITS[source])
 
     @property
     def sources(self) -> list[TrafficSource]:
@@ -145,7 +154,7 @@ class Sums:
     def by_status(self) -> dict[str, float]:
         """Return the errors and then the client errors by status, the most frequent first."""
         statuses = self.statuses.copy()
-        labeled = sum(_statuses_of_kind(statuses, are_failures=True).values())
+        labeled = sum(statuses_of_kind(statuses, are_failures=True).values())
         unlabeled = self.errors - labeled
         if unlabeled > 1e-6:  # Anything less is a rounding error.
             statuses[UNKNOWN] = statuses.get(UNKNOWN, 0) + unlabeled
@@ -154,7 +163,10 @@ class Sums:
         return {status: statuses[status] for status in ordered}
 
     def quantile_bucket(self, quantile: float) -> float | None:
-        """Return a quantile of the latency as a fractional bucket, or None if there is no data."""
+        """Return a quantile of the latency as a fractional bucket, or None if there is no data.
+
+        A bucket's number stands for its upper bound, so 6.5 is the middle of bucket 7.
+        """
         below = list(accumulate(self.latency))  # The attempts up to and including each bucket.
         total = below[-1]
         if not total:
@@ -212,97 +224,7 @@ def total_of(parts: Iterable[Sums]) -> Sums:
     return total
 
 
-def merge(called: Sums | None, served: Sums | None) -> Sums:
-    """Return the attempts that the consumers' side or the providers have reported, each once."""
-    if served is None:
-        return called or Sums()
-    if called is None:
-        return excess(Sums(), served)
-
-    part = excess(called, served)
-    total = total_of((called, part))
-    if called.source_bits & _BITS["grpc"]:
-        mistaken = _mistaken_errors(called, served, part)
-        if mistaken > 0:
-            total.errors -= mistaken
-            total.statuses[UNKNOWN] -= mistaken
-    return total
-
-
-def _mistaken_errors(called: Sums, served: Sums, part: Sums) -> float:
-    """Estimate how many errors in gRPC's load reports are really client errors. It may be negative.
-
-    A load report has no statuses, so it counts NOT_FOUND as an unknown error, while the provider
-    counts a client error. ``part`` is the providers' excess. Three numbers limit the estimate.
-    """
-    # The consumers have reported each such call as an unknown error.
-    unknown_errors = called.statuses.get(UNKNOWN, 0)
-    # Only the providers have it as a client error, and it came from a consumer that reports.
-    accounted_client_errors = part.client_errors * (1 - (part.unaccounted_share or 0))
-    # The providers do not have it as an error.
-    unconfirmed_errors = called.errors - served.errors
-    return min(unknown_errors, accounted_client_errors, unconfirmed_errors)
-
-
-def excess(called: Sums, served: Sums) -> Sums:
-    """Return the part of the providers' sums that the consumers' side does not have."""
-    # Start with only the latencies that the consumers lack. The counts are set one by one below.
-    untimed_share = _missing_share(sum(called.latency), sum(served.latency))
-    part = served.scaled(factor=0, latency_factor=untimed_share)
-
-    # Attempts that could not connect never reached a provider, so they account for no request.
-    unreached = called.statuses.get(CONNECT, 0)
-    unaccounted_share = _missing_share(called.requests - unreached, served.requests)
-    part.provider_requests = served.requests
-    part.unaccounted = served.requests * unaccounted_share
-    part.requests = part.unaccounted
-
-    # A provider counts a request that its consumer abandoned as canceled. If that consumer reports,
-    # its own account of the call is used, so the cancellation is not an additional error.
-    accounted_cancellations = served.statuses.get(CANCELED, 0) * (1 - unaccounted_share)
-    provider_errors = served.errors - accounted_cancellations
-    consumer_errors = called.errors - unreached
-    part.errors = max(0, provider_errors - consumer_errors)
-
-    part.overdue = max(0, served.overdue - called.overdue)
-    part.client_errors = max(0, served.client_errors - called.client_errors)
-    part.redirects = max(0, served.redirects - called.redirects)
-    _label_errors(part, _status_surplus(called, served, unaccounted_share))
-    return part
-
-
-def _status_surplus(called: Sums, served: Sums, unaccounted_share: float) -> dict[str, float]:
-    """Return the providers' count of each status minus the consumers' count.
-
-    As in ``excess``, only the cancellations by consumers that do not report are included.
-    """
-    surplus = dict[str, float]()
-    for status, count in served.statuses.items():
-        included = count * unaccounted_share if status == CANCELED else count
-        surplus[status] = included - called.statuses.get(status, 0)
-    return surplus
-
-
-def _label_errors(part: Sums, surplus: dict[str, float]) -> None:
-    """Replace the statuses of the providers' excess with those in ``surplus``.
-
-    The sides may label one error differently, such as "500" and "exception". The surplus can then
-    be larger than the number of errors in the excess, so it is scaled down to that number.
-    """
-    part.statuses = {}
-    failures = _statuses_of_kind(surplus, are_failures=True)
-    client_errors = _statuses_of_kind(surplus, are_failures=False)
-    for total, statuses in (part.errors, failures), (part.client_errors, client_errors):
-        if total and statuses:
-            part.add_statuses(statuses, min(1, total / sum(statuses.values())))
-
-
-def _missing_share(called: float, served: float) -> float:
-    """Return the share of the providers' count that the consumers' count does not cover."""
-    return max(0, 1 - called / served) if served else 0
-
-
-def _statuses_of_kind(statuses: dict[str, float], *, are_failures: bool) -> dict[str, float]:
+def statuses_of_kind(statuses: dict[str, float], *, are_failures: bool) -> dict[str, float]:
     """Return the positive counts of either the failures or the client errors."""
     return {
         status: count

@@ -9,9 +9,9 @@ Loops use ``cooperatively``, which lets other tasks run during a long iteration.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -26,11 +26,12 @@ from waypost._protocol.native.diagnostics import (
     VersionTraffic,
 )
 from waypost._protocol.reports.traffic import BUCKETS_PER_DOUBLING, upper_bound_s
+from waypost._server.features.traffic.merging import merge
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.series import SLOT_S, SLOTS, Series
 from waypost._server.features.traffic.slots import WINDOW_SLOTS, Window
 from waypost._server.features.traffic.store import NO_VERSION
-from waypost._server.features.traffic.sums import Sums, merge, total_of
+from waypost._server.features.traffic.sums import Sums, total_of
 from waypost._server.registry.metrics import Metric, Samples, metric
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.model import ServiceName
@@ -42,6 +43,20 @@ _EXPORTED_BUCKETS: Final = range(6, 60, BUCKETS_PER_DOUBLING)
 _NO_INSTANCE_LABEL: Final = "(no instance)"
 """The version of the calls that found no instance. An error rate must include them."""
 _K = TypeVar("_K", str, tuple[str, str])
+
+
+class _InstanceSums(NamedTuple):
+    """The sums by instance that one side, the consumers or the providers, has in a window.
+
+    A report can span several slots. The store divides it among those slots for the sums by version,
+    but adds all of it to the first slot for the sums by instance. A window's sums by instance thus
+    cover a slightly different period, which ``scale`` corrects.
+    """
+
+    by_instance: dict[tuple[str, str], Sums]
+    """The sums by instance id and version. The id is "" for an unknown instance."""
+    scale: float
+    """The factor that makes these sums add up to the sums by version."""
 
 
 async def traffic_list(traffic: Traffic, shows: Callable[[str], bool]) -> TrafficList:
@@ -73,35 +88,47 @@ async def service_traffic(
     summary = store.summary(name)
     window = store.window(name) or Window(slots=[], seconds=1.0)
 
-    total_series = service.total if service else Series(owner="", slot=end)
-    total = total_series.read(end - SLOTS, end)
-    stored_versions = list(service.versions.items()) if service else []
-    series = dict[str, TrafficSeries]()
-    async for version, stored in cooperatively(stored_versions):
-        series[version] = stored.read(end - SLOTS, end)
+    stored_total = service.total if service else Series(owner="", slot=end)
+    history = stored_total.read(end - SLOTS, end)
+    version_histories = await _histories(service.versions if service else {}, end)
 
-    by_version = window.versions()
-    versions = await _figures(window, by_version.items())
-    instances = await _instance_traffic(window, by_version)
+    sums_by_version = window.versions()
+    version_figures = await _figures(window, sums_by_version.items())
+    instances = await _instance_traffic(window, sums_by_version)
     providers = _provider_figures(window, summary)
+    versions = _active_versions(version_histories, version_figures)
 
-    active_versions = [
-        VersionTraffic(version, versions.get(version), points)
-        for version, points in series.items()
-        if any(points.rate) or version in versions
-    ]
     return ServiceTraffic(
         is_partial=summary.is_partial if summary else _has_dropped(traffic),
         current=summary,
         since_ms=traffic.since_ms,
         start_ms=traffic.unix_ms(end - SLOTS),
         step_ms=SLOT_S * 1000,
-        series=total,
-        versions=active_versions,
+        series=history,
+        versions=versions,
         instances=instances,
         consumers=None if shown_as is None else await consumer_traffic(window, shown_as),
         providers=providers,
     )
+
+
+async def _histories(stored: Mapping[str, Series], end: int) -> dict[str, TrafficSeries]:
+    """Return the traffic of each version in the retained slots before the slot ``end``."""
+    histories = dict[str, TrafficSeries]()
+    async for version, series in cooperatively(list(stored.items())):
+        histories[version] = series.read(end - SLOTS, end)
+    return histories
+
+
+def _active_versions(
+    histories: dict[str, TrafficSeries], current: dict[str, TrafficFigures]
+) -> list[VersionTraffic]:
+    """Return a row for each version that has past or current traffic."""
+    return [
+        VersionTraffic(version, current.get(version), history)
+        for version, history in histories.items()
+        if any(history.rate) or version in current
+    ]
 
 
 def _provider_figures(window: Window, summary: TrafficSummary | None) -> TrafficFigures | None:
@@ -115,11 +142,10 @@ def _provider_figures(window: Window, summary: TrafficSummary | None) -> Traffic
 async def _instance_traffic(window: Window, by_version: dict[str, Sums]) -> list[InstanceTraffic]:
     """Return each registered instance's figures, from its callers' and its own reports."""
     slots = window.slots
-    # Both totals are keyed by instance id and version. The id is "" for an unknown instance.
     called = await _totals(part for slot in slots for part in slot.called_by_instance.items())
     served = await _totals(part for slot in slots for part in slot.served_by_instance.items())
-    called_scale = _scale(called, (slot.called for slot in slots))
-    served_scale = _scale(served, (slot.served for slot in slots))
+    consumers = _InstanceSums(called, scale=_scale(called, (slot.called for slot in slots)))
+    providers = _InstanceSums(served, scale=_scale(served, (slot.served for slot in slots)))
 
     rows: list[InstanceTraffic] = []
     async for key in cooperatively(await sorted_cooperatively(called | served)):
@@ -127,21 +153,9 @@ async def _instance_traffic(window: Window, by_version: dict[str, Sums]) -> list
         if not instance_id:
             continue
 
-        # The figures use one scale, so convert the provider's sums to the consumers' scale.
-        provider_sums = served.get(key)
-        if key in called:
-            scale = called_scale
-            factor = served_scale / called_scale
-            rescaled = provider_sums.scaled(factor, factor) if provider_sums else None
-            sums = merge(called[key], rescaled)
-        else:
-            scale = served_scale
-            sums = merge(None, provider_sums)
-        # Dividing the period scales the rate, but leaves the counts as they were reported.
-        figures = sums.figures(window.seconds / scale)
-
+        figures = _instance_figures(key, consumers, providers, window.seconds)
         has_calls_without_id = ("", version) in called
-        if provider_sums and has_calls_without_id and version in by_version:
+        if key in served and has_calls_without_id and version in by_version:
             # Some consumers cannot say which instance they call. Their calls would look unaccounted
             # for on every instance, so show the share of the whole version instead.
             figures = replace(figures, unaccounted=by_version[version].unaccounted_share)
@@ -149,14 +163,27 @@ async def _instance_traffic(window: Window, by_version: dict[str, Sums]) -> list
     return rows
 
 
+def _instance_figures(
+    key: tuple[str, str], consumers: _InstanceSums, providers: _InstanceSums, seconds: float
+) -> TrafficFigures:
+    """Return the figures of one instance in a window of ``seconds``.
+
+    The scale is applied by dividing the period, which corrects the rate but not the counts.
+    """
+    called = consumers.by_instance.get(key)
+    served = providers.by_instance.get(key)
+    if called is None:
+        return merge(None, served).figures(seconds / providers.scale)
+
+    if served is not None:  # The two sides can be merged only if they have the same scale.
+        served = served.scaled(providers.scale / consumers.scale)
+    return merge(called, served).figures(seconds / consumers.scale)
+
+
 def _scale(
     by_instance: dict[tuple[str, str], Sums], slots_by_version: Iterable[dict[str, Sums]]
 ) -> float:
-    """Return the factor by which the sums by instance must be scaled to match those by version.
-
-    A report can span several slots. The store divides it among those slots for the sums by version,
-    but adds all of it to the first slot for the sums by instance. A window's totals thus differ.
-    """
+    """Return the ratio of one side's requests by version to its requests by instance."""
     instance_requests = sum(sums.requests for sums in by_instance.values())
     version_requests = sum(
         sums.requests

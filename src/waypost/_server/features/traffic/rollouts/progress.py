@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
 from waypost._protocol.routing.rules import RoutingRule
+from waypost._server.features.traffic.merging import merge
 from waypost._server.features.traffic.rollouts import holds
 from waypost._server.features.traffic.rollouts.canary_share import CanaryShare
 from waypost._server.features.traffic.rollouts.fleet import Fleet
@@ -20,7 +21,7 @@ from waypost._server.features.traffic.rollouts.restart_comparison import Restart
 from waypost._server.features.traffic.rollouts.samples import Sampler
 from waypost._server.features.traffic.rollouts.timers import Timers
 from waypost._server.features.traffic.rollouts.witnesses import PROVIDERS, Witnesses
-from waypost._server.features.traffic.sums import Sums, merge
+from waypost._server.features.traffic.sums import Sums
 from waypost._server.tenants import tenant_of
 from waypost.model import Record
 
