@@ -131,7 +131,7 @@ class Cluster:
 
     async def request(self, *request: Any) -> ClusterState:
         """Send a ``ClusterRequest`` with these arguments to the first running node."""
-        return await next(iter(self.up.values())).registry.cluster(ClusterRequest(*request))
+        return await next(iter(self.up.values())).registry.admin.cluster(ClusterRequest(*request))
 
     async def wait_for_status(
         self, condition: Callable[[ClusterState], bool], description: str

@@ -148,7 +148,10 @@ class ExtensionListener(Listener):
         raise NotImplementedError
 
     def reserve(self, http_port: int) -> bool:  # noqa: ARG002
-        """Reserve the ports derived from a free HTTP port. Return False if one is taken."""
+        """Reserve the ports derived from a free HTTP port. Return False if one is taken.
+
+        For example, Nacos clients expect their gRPC port at the HTTP port plus 1000.
+        """
         return True
 
     def release(self) -> None:

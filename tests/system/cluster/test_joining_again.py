@@ -101,7 +101,7 @@ async def test_node_joins_after_an_engine_switch_and_a_recovery(
     async with Cluster(tmp_path, spares="d") as cluster:
         await cluster.launch()
         await cluster.register("a", "before")
-        await cluster.up["a"].registry.cluster(ClusterRequest("switch", engine="paxos"))
+        await cluster.up["a"].registry.admin.cluster(ClusterRequest("switch", engine="paxos"))
         await cluster.stop()
         force(plan([cluster.directory / "a"]))
         await cluster.launch("a")
@@ -114,7 +114,7 @@ async def test_nodes_join_a_restored_registry(tmp_path: Path) -> None:
     async with Cluster(tmp_path, spares="d") as cluster:
         await cluster.launch("b", initial_cluster={})
         await cluster.register("b", "before")
-        _, chunks = await cluster.up["b"].registry.backup("linearizable")
+        _, chunks = await cluster.up["b"].registry.admin.backup("linearizable")
         backup = tmp_path / "backup"
         backup.write_bytes(b"".join(chunks))
         await cluster.stop()

@@ -134,7 +134,7 @@ async def test_renewal_takes_over_the_lease_of_a_lost_node(cluster: Cluster) -> 
 async def test_removing_an_unknown_member_is_rejected(cluster: Cluster) -> None:
     _, follower = await leader_and_follower(cluster)
     with pytest.raises(Invalid, match=r"'z' is not a member\. The members are 'a', 'b', 'c'"):
-        await follower.registry.cluster(ClusterRequest("remove", "z"))
+        await follower.registry.admin.cluster(ClusterRequest("remove", "z"))
 
 
 async def test_status_responds_during_a_membership_change(cluster: Cluster) -> None:
@@ -143,7 +143,7 @@ async def test_status_responds_during_a_membership_change(cluster: Cluster) -> N
     assert isinstance(links, peer_nodes.Cluster)
 
     async with links.membership._one_at_a_time:
-        state = await leader.registry.cluster(ClusterRequest("status"))
+        state = await leader.registry.admin.cluster(ClusterRequest("status"))
 
     assert [member.name for member in state.members] == ["a", "b", "c"]
 
@@ -156,7 +156,7 @@ async def test_only_the_responding_node_has_a_last_contact_of_zero(
     assert isinstance(links, peer_nodes.Cluster)
     monkeypatch.setattr(links.peers, "last_contact_ns", lambda _: leader.node.clock())
 
-    state = await leader.registry.cluster(ClusterRequest("status"))
+    state = await leader.registry.admin.cluster(ClusterRequest("status"))
 
     assert [m.name for m in state.members if m.last_contact_ms == 0] == [state.node]
 
@@ -164,7 +164,7 @@ async def test_only_the_responding_node_has_a_last_contact_of_zero(
 async def test_transfer_elects_the_named_member(cluster: Cluster) -> None:
     _, follower = await leader_and_follower(cluster)
     name = follower.node.name
-    state = await follower.registry.cluster(ClusterRequest("transfer", name))
+    state = await follower.registry.admin.cluster(ClusterRequest("transfer", name))
     await wait_until(
         lambda: follower.registry.status().role == "leader", "the follower is the leader"
     )
@@ -177,7 +177,7 @@ async def test_transfer_to_a_stopped_member_fails(cluster: Cluster) -> None:
     name = gone.node.name
     await cluster.kill(name)
     with pytest.raises(Unavailable, match=f"not transferred to {name}"):
-        await leader.registry.cluster(ClusterRequest("transfer", name))
+        await leader.registry.admin.cluster(ClusterRequest("transfer", name))
     await register(leader, "after")
 
 

@@ -93,7 +93,7 @@ async def test_console_at_every_node_has_the_details_of_all_nodes(cluster: Clust
 @on(REPLICATED)
 async def test_cluster_status_at_every_node_lists_all_members(cluster: Cluster) -> None:
     for server in cluster.up.values():
-        state = await server.registry.cluster(ClusterRequest("status"))
+        state = await server.registry.admin.cluster(ClusterRequest("status"))
 
         assert {member.name: member.address for member in state.members} == cluster.addresses
         assert all(member.votes for member in state.members)

@@ -35,7 +35,7 @@ async def test_configuration_survives_a_crash_and_a_restore(
         assert await actions(server, wanted) == ["keep", "keep"]
 
     server, file = faulty.up[faulty.names[-1]], tmp_path / "backup"
-    file.write_bytes(b"".join((await server.registry.backup("linearizable"))[1]))
+    file.write_bytes(b"".join((await server.registry.admin.backup("linearizable"))[1]))
     await asyncio.to_thread(restore, file, tmp_path / "data", name="r")
     node = NodeConfig(name="r", data_dir=str(tmp_path / "data"))
     restored = Server(ServerConfig(node=node, native_port=0, http_port=None))

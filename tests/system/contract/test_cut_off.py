@@ -153,7 +153,7 @@ async def test_node_without_quorum_reports_it_on_every_api(faulty: Cluster, serv
     assert int(read["x-consul-lastcontact"]) > 2_000
     assert read["x-consul-effective-consistency"] == "stale"
     assert read["x-consul-knownleader"] == "false"
-    state = await faulty.up[name].registry.cluster(ClusterRequest("status"))
+    state = await faulty.up[name].registry.admin.cluster(ClusterRequest("status"))
     assert state.unready_reason.startswith(message)
     with pytest.raises(CutOff, match="try another node"):
         await node.freshness.require_majority()

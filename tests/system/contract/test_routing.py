@@ -87,7 +87,7 @@ async def test_rule_survives_backup_and_restore(
 ) -> None:
     server, file = cluster.up[cluster.names[0]], tmp_path / "backup"
     revision = await server.features.routing.set_split(service, SHARES)
-    _, chunks = await server.registry.backup("linearizable")
+    _, chunks = await server.registry.admin.backup("linearizable")
     file.write_bytes(b"".join(chunks))
     await asyncio.to_thread(restore, file, tmp_path / "data", name="r")
 

@@ -119,7 +119,7 @@ async def test_status_shows_a_one_way_link_as_unreachable(
         await wait_until_linked(a, b)
         monkeypatch.setattr(Peers, "is_up", lambda *_: False)
 
-        _, view = (await a.registry.cluster(admin_wire.ClusterRequest("status"))).members
+        _, view = (await a.registry.admin.cluster(admin_wire.ClusterRequest("status"))).members
 
         assert (view.role, view.last_contact_ms) == ("away", admin_wire.UNREACHABLE)
 
@@ -177,7 +177,9 @@ async def test_diskless_node_needs_the_secret_of_stopped_members(
     )
     where = {"endpoints": settings.endpoints[0], "prefix": settings.prefix, "anyway": "yes"}
     async with running(config) as a:
-        await a.registry.cluster(admin_wire.ClusterRequest("switch", engine="etcd", settings=where))
+        await a.registry.admin.cluster(
+            admin_wire.ClusterRequest("switch", engine="etcd", settings=where)
+        )
         await allow(a, "orders")
 
     with pytest.raises(Invalid, match="different cluster secret than the members"):
@@ -198,7 +200,9 @@ async def test_comparison_of_audit_logs_skips_a_diskless_node(
     where = {"endpoints": settings.endpoints[0], "prefix": settings.prefix, "anyway": "yes"}
     command = ("audit", "--compare", "--secret-file", str(secret), "--server")
     async with running(config) as a:
-        await a.registry.cluster(admin_wire.ClusterRequest("switch", engine="etcd", settings=where))
+        await a.registry.admin.cluster(
+            admin_wire.ClusterRequest("switch", engine="etcd", settings=where)
+        )
         async with diskless(settings, "b", secret_file=str(secret)) as b:
             await wait_until_linked(a, b)
 
@@ -296,4 +300,4 @@ async def test_operations_that_need_a_disk_are_rejected(
         with pytest.raises(Invalid, match="no node can join through it"):
             await administer(a, "invite", sha256=bytes(32))
         with pytest.raises(Rejected, match="start or stop it"):
-            await a.registry.cluster(admin_wire.ClusterRequest("remove", "a"))
+            await a.registry.admin.cluster(admin_wire.ClusterRequest("remove", "a"))

@@ -167,7 +167,7 @@ async def test_member_with_a_disk_refuses_a_restore_and_recovers_the_lost_write(
 ) -> None:
     config = NodeConfig(name="a", data_dir=str(tmp_path / "a"))
     async with running(config) as a:
-        await a.registry.cluster(
+        await a.registry.admin.cluster(
             ClusterRequest("switch", engine="etcd", settings={"endpoints": server.endpoint})
         )
         await a.add(1)

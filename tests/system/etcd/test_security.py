@@ -97,7 +97,7 @@ async def test_secured_registry_does_not_move_to_an_open_etcd(
 
             async def switch(**settings: str) -> str:
                 request = ClusterRequest("switch", engine="etcd", settings=settings)
-                return (await a.registry.cluster(request)).engine
+                return (await a.registry.admin.cluster(request)).engine
 
             with pytest.raises(Invalid, match="does not use TLS"):
                 await switch(endpoints=etcd.endpoint.replace("https", "http"))

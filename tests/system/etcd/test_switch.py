@@ -47,7 +47,7 @@ async def switch(server: LocalServer, engine: str, settings: EtcdSettings) -> No
 
     async def attempt() -> bool:
         with suppress(Unavailable):  # The leader may change on a busy machine.
-            return (await server.registry.cluster(request)).engine == engine
+            return (await server.registry.admin.cluster(request)).engine == engine
         return False
 
     await wait_until(attempt, f"the engine is {engine}")
@@ -149,7 +149,7 @@ async def test_diskless_node_is_a_member_until_the_cluster_leaves_etcd(
         with pytest.raises(Invalid, match="No node named 'd' is following"):
             await cluster.request("add", "d")
         with pytest.raises(Rejected, match="cannot change the members or the engine"):
-            await d.registry.cluster(ClusterRequest("switch", engine="raft"))
+            await d.registry.admin.cluster(ClusterRequest("switch", engine="raft"))
 
         await switch(a, "raft", settings)
 

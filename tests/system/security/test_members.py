@@ -511,7 +511,7 @@ async def test_restore_keeps_tokens_valid_only_with_the_secret(
             cluster.up["a"], await allow(cluster.up["a"], "orders")
         )
         unused, text = await invite(cluster), secret_path(tmp_path / "a").read_text()
-        _, chunks = await cluster.up["a"].registry.backup("linearizable")
+        _, chunks = await cluster.up["a"].registry.admin.backup("linearizable")
         (tmp_path / "backup").write_bytes(b"".join(chunks))
 
         async def restored(**options: object) -> list[str]:

@@ -15,7 +15,8 @@ from tests.support.waiting import wait_until
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import Deregister, Register
 from waypost._server.catalog import history
-from waypost._server.registry.auth.limits import UNFINISHED_BYTES_MAX, Ledger, Limits, Usage
+from waypost._server.registry.auth.ledger import Ledger
+from waypost._server.registry.auth.limits import UNFINISHED_BYTES_MAX, Limits, Usage
 from waypost._server.registry.writes.admission import COMMANDS_WAITING_MAX
 from waypost._server.transport.handshake_queue import HandshakeQueue
 from waypost.errors import Overloaded
@@ -176,8 +177,8 @@ def test_write_rate_is_the_limit_for_every_write_size() -> None:
         usage = Usage("pay", Limits(writes=100), Ledger(lambda now_ns=now_ns: now_ns[0]))
         for now_ns[0] in range(0, 10**10, 5 * 10**6):
             with contextlib.suppress(Overloaded):
-                usage.begin_write(size, 1)
-                usage.end_write(size, 1)
+                usage.writes.begin(size, 1)
+                usage.writes.end(size, 1)
                 taken += size
         assert 1_000 <= taken <= 1_100
 
@@ -185,15 +186,15 @@ def test_write_rate_is_the_limit_for_every_write_size() -> None:
 def test_default_rate_admits_a_fast_sequential_client() -> None:
     usage = Usage("pay", Limits(), Ledger(lambda: 0))
     for _ in range(1_000):  # 100,000 registrations with leases in the same second
-        usage.begin_write(200, 20_000)
-        usage.end_write(200, 20_000)
+        usage.writes.begin(200, 20_000)
+        usage.writes.end(200, 20_000)
 
 
 def test_flood_leaves_room_in_the_queue_for_others() -> None:
     usage, pending = Usage("pay", Limits(), Ledger(lambda: 0)), 0
     with contextlib.suppress(Overloaded):
         while True:
-            usage.begin_write(COMMANDS_PER_WRITE_MAX, 1)
+            usage.writes.begin(COMMANDS_PER_WRITE_MAX, 1)
             pending += COMMANDS_PER_WRITE_MAX
 
     assert pending <= COMMANDS_WAITING_MAX // 8

@@ -13,9 +13,10 @@ from tests.support.waiting import wait_until
 from tests.unit.server.catalog.feed import Feed
 from waypost._server.api.dns.forwarder import AT_ONCE_MAX, Forwarder
 from waypost._server.features.access import refused_logins
-from waypost._server.registry.auth import limits, seen_clients
+from waypost._server.registry.auth import departures, limits, seen_clients
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
-from waypost._server.registry.auth.limits import UNFINISHED, Ledger, Limits, Usage
+from waypost._server.registry.auth.ledger import Ledger
+from waypost._server.registry.auth.limits import UNFINISHED, Limits, Usage
 from waypost._server.registry.auth.unread import UNREAD_BYTES_MAX
 from waypost._server.registry.writes.admission import Admission
 from waypost._server.transport.fd_limits import Files
@@ -43,18 +44,18 @@ def usages(accounts: Iterable[str], ledger: Ledger | None = None) -> list[Usage]
 
 
 def write(usage: Usage) -> None:
-    usage.begin_write(1_000, 1)
-    usage.end_write(1_000, 1)
+    usage.writes.begin(1_000, 1)
+    usage.writes.end(1_000, 1)
 
 
 @pytest.mark.parametrize(
     ("take", "total"),
     [
         (lambda usage: usage.take("watches", 64), 64),
-        (lambda usage: usage.take("event streams", 64, is_shared=True), 32),
+        (lambda usage: usage.take("event streams", 64, is_node_wide=True), 32),
         (lambda usage: usage.take_lock(1 << 18), 63),
-        (lambda usage: usage.begin_write(128, 1), 64),
-        (lambda usage: usage.begin_write(1, 1 << 17), 64),
+        (lambda usage: usage.writes.begin(128, 1), 64),
+        (lambda usage: usage.writes.begin(1, 1 << 17), 64),
         (write, 100),
     ],
     ids=["per tenant", "shared", "locked keys", "pending writes", "pending bytes", "write rate"],
@@ -90,10 +91,10 @@ def test_subject_gets_a_new_share_of_the_write_rate_every_second() -> None:
 
 def test_pending_writes_of_many_tenants_do_not_overload_the_node() -> None:
     *floods, idle = usages(f"tenant-{number}" for number in range(20))
-    pending = sum(100 * fill(each, lambda usage: usage.begin_write(100, 1))[0] for each in floods)
+    pending = sum(100 * fill(each, lambda usage: usage.writes.begin(100, 1))[0] for each in floods)
 
     Admission().admit("list", pending, 0)
-    idle.begin_write(1, 1)
+    idle.writes.begin(1, 1)
 
 
 def test_subjects_share_the_limit_of_unread_responses() -> None:
@@ -124,7 +125,7 @@ def enter(tracker: ConnectionTracker, number: int) -> ClientInfo:
     "take",
     [
         ClientInfo.count_as_unauthenticated,
-        lambda client: client.hold(UNFINISHED, limits.UNFINISHED_BYTES_MAX // 16),
+        lambda client: client.set_bytes(UNFINISHED, limits.UNFINISHED_BYTES_MAX // 16),
     ],
     ids=["connections", "unfinished requests"],
 )
@@ -149,10 +150,10 @@ def test_newcomer_displaces_the_largest_address(take: Callable[[ClientInfo], Non
 def test_each_address_of_an_open_registry_has_the_whole_limit() -> None:
     tracker = tracker_of(is_enforced=False)
     for number in range(3):
-        enter(tracker, number).hold(UNFINISHED, limits.UNFINISHED_BYTES_MAX)
+        enter(tracker, number).set_bytes(UNFINISHED, limits.UNFINISHED_BYTES_MAX)
 
     with pytest.raises(Overloaded, match=r"The address 127\.0\.1\.0 has reached its limit"):
-        enter(tracker, 0).hold(UNFINISHED, 1)
+        enter(tracker, 0).set_bytes(UNFINISHED, 1)
 
 
 async def test_tenant_leaves_file_descriptors_and_http_connections(server: LocalServer) -> None:
@@ -166,7 +167,7 @@ async def test_tenant_leaves_file_descriptors_and_http_connections(server: Local
         count = 0
         with contextlib.suppress(Overloaded):
             while True:
-                tracker.enter(protocol, "127.0.0.1").identify(token)
+                tracker.enter(protocol, "127.0.0.1").authenticate_and_count(token)
                 count += 1
         return count
 
@@ -225,14 +226,14 @@ def test_clients_of_one_tenant_hide_none_of_another(monkeypatch: pytest.MonkeyPa
 
 
 def test_departures_of_one_tenant_hide_none_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(seen_clients, "_DEPARTED_MAX", 4)
-    clients = seen_clients.SeenClients(Mock(), [], lambda: 1)
+    monkeypatch.setattr(departures, "_DEPARTED_MAX", 4)
+    clients = departures.Departures(Mock())
     for name in ("early", *SUBJECTS, "late"):
         client = Mock(client_id=name)
         client.principal.identity.name, client.principal.needs.resolved = name, ["orders"]
-        clients.note_departure(client)
+        clients.add(client)
 
-    remembered = {each for tenant in clients.departed.values() for each in tenant}
+    remembered = {each for tenant in clients.by_tenant.values() for each in tenant}
     assert remembered == {"early", *SUBJECTS[-2:], "late"}
 
 

@@ -94,7 +94,7 @@ class ConsulProxy:
 
     def account_of(self, token: str, address: str) -> str:
         """Return a client's account, so that the server can divide its CPU time among accounts."""
-        sender = account_at(self.connection_tracker.network_of(address))
+        sender = account_at(self.connection_tracker.accounts.network_of(address))
         # Only the token and the sender of a request determine its account.
         return self._session.accounts.of(Request("GET", b"", token or NO_TOKEN, sender=sender))
 
@@ -170,7 +170,7 @@ class ConsulProxy:
             target=without_parameters(raw_path + b"?" + http.query_string, (b"token",)),
             token=self._clients.token_of(http, path),
             headers=encode_headers(forwarded),
-            sender=account_at(self.connection_tracker.network_of(http.client.address)),
+            sender=account_at(self.connection_tracker.accounts.network_of(http.client.address)),
         )
 
     async def _count_connection(self, http: HttpRequest, request: Request) -> None:

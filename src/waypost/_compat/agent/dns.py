@@ -136,7 +136,7 @@ class DnsProxy:
             data = _without_recursion(data)
             question = structs.replace(question, flags=question.flags & ~RD)
 
-        account = account_at(self._connection_tracker.network_of(host))
+        account = account_at(self._connection_tracker.accounts.network_of(host))
         query = Query(data, question, over_tcp, account)
         place = QueuePlace(self._internal, account)
         if len(data) > QUERY_BYTES_MAX or not place.take():

@@ -116,7 +116,7 @@ class XdsProxy:
         token = self._policy.token_of_stream(metadata_of(context), address, is_exposed)
 
         # The accounts and the cache expect an HTTP request, but read only its token and its sender.
-        sender = account_at(self._tracker.network_of(address))
+        sender = account_at(self._tracker.accounts.network_of(address))
         credentials = Request(method="", target=b"", token=token, sender=sender)
 
         if self._session.connections.tunnels is not None:

@@ -59,10 +59,10 @@ class ClientStream:
 
     async def _receive(self) -> bytes | None:
         """Receive a request, and charge the client for its memory until the next call."""
-        self.client_info.hold(UNFINISHED, 0)
+        self.client_info.set_bytes(UNFINISHED, 0)
         received = cast("object", await self.context.read())
         if not isinstance(received, bytes):
             return None  # gRPC returns a sentinel object at the end of the stream.
 
-        self.client_info.hold(UNFINISHED, len(received))
+        self.client_info.set_bytes(UNFINISHED, len(received))
         return received

@@ -188,7 +188,7 @@ class ConnectedClient(GrpcConnection):
             raise Invalid(
                 f"A connection may buffer at most {UNDELIVERED_BYTES_MAX} bytes of requests."
             )
-        self.client_info.hold_more(UNFINISHED, size - self._undelivered_bytes)
+        self.client_info.add_bytes(UNFINISHED, size - self._undelivered_bytes)
         self._undelivered_bytes = size
 
     def tick(self, now_ns: int) -> None:

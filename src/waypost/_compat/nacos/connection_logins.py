@@ -126,7 +126,7 @@ class ConnectionLogins:
         if len(self._identity_entries) > 1 or not is_logged_in:
             self._is_shared = True
         # Bytes that are held for no principal count toward the client's address.
-        self._own_entry.hold_for(None if self._is_shared else principal)
+        self._own_entry.count_only_bytes_toward(None if self._is_shared else principal)
 
     def _add_identity(self, principal: Principal) -> None:
         """Count the connection toward another identity, or raise ``Overloaded``."""

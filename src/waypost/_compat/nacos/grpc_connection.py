@@ -134,7 +134,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
             # A large request stops counting toward the client's memory limit when it is answered.
             size = self._large_call_sizes.pop(call, 0)
             if size:
-                self.client_info.hold_more(UNFINISHED, -size)
+                self.client_info.add_bytes(UNFINISHED, -size)
 
         try:
             http2.send_response(call, _HEADERS)
@@ -336,7 +336,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
         else:
             self._receiving_calls.remove(call)
             if len(message) > _SMALL_BYTES:
-                self.client_info.hold_more(UNFINISHED, len(message))
+                self.client_info.add_bytes(UNFINISHED, len(message))
                 self._large_call_sizes[call] = len(message)
             self.call_received(call, message)
 

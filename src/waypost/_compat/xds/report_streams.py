@@ -154,7 +154,7 @@ class ReportStream:
 
         # The message counts toward the tenant's memory limit until it has been read. An error ends
         # the stream, which releases the bytes too.
-        self._client_info.hold_more(UNFINISHED, size)
+        self._client_info.add_bytes(UNFINISHED, size)
         account = self._client_info.account
         await self._pay_for_receiving(account, size)
         await pause()
@@ -162,7 +162,7 @@ class ReportStream:
         await self._count_calls(account, data)
 
         self._read_s = self._clock()
-        self._client_info.hold_more(UNFINISHED, -size)  # Release the bytes.
+        self._client_info.add_bytes(UNFINISHED, -size)  # Release the bytes.
 
     async def _pay_for_receiving(self, account: str, size: int) -> None:
         """Charge the account for receiving a message, and wait if it has used its share.

@@ -269,7 +269,7 @@ class XdsServer:
 
             token_hashes = self._certificates.token_hashes_of(certificate) if certificate else []
             try:
-                principal = client_info.identify(sent_token(metadata), token_hashes)
+                principal = client_info.authenticate_and_count(sent_token(metadata), token_hashes)
             except WaypostError as error:
                 client_info.note_refusal(error)
                 raise

@@ -97,7 +97,7 @@ class StreamHandler:
         """Unregister the stream, and stop counting its subscriptions toward the client's limit."""
         self._all_streams.end(self)
         if self._held_bytes:
-            self._client.info.hold_more(WATCHED, -self._held_bytes)
+            self._client.info.add_bytes(WATCHED, -self._held_bytes)
 
     async def serve(self, is_cut_off: Callable[[], bool]) -> None:
         """Exchange messages, and then record whether the client has left or was cut off.
@@ -166,7 +166,7 @@ class StreamHandler:
             kind = delta.kind
             rejection = stream.receive(delta)
 
-        self._client.info.hold_more(WATCHED, stream.size - self._held_bytes)
+        self._client.info.add_bytes(WATCHED, stream.size - self._held_bytes)
         self._held_bytes = stream.size
         self._client_name = self._client_name or client_name
         self._view.client = self._client_name

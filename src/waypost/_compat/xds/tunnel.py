@@ -172,11 +172,11 @@ class TunneledCall:
     async def _read_message(self, size: int) -> bytes:
         if size > XDS_REQUEST_BYTES_MAX:
             raise Overloaded(f"The message exceeds {XDS_REQUEST_BYTES_MAX} bytes. Send less.")
-        self.client_info.hold_more(UNFINISHED, size)
+        self.client_info.add_bytes(UNFINISHED, size)
         try:
             return await self._tunnel.read_body(size)
         finally:
-            self.client_info.hold_more(UNFINISHED, -size)
+            self.client_info.add_bytes(UNFINISHED, -size)
 
     async def write(self, message: bytes) -> None:
         await self._tunnel.write(MESSAGE, message)

@@ -138,7 +138,7 @@ class ScheduledBackups:
 
     async def _save(self) -> None:
         part = self._folder / f".{self._prefix}part"
-        _, chunks = await self._registry.backup("linearizable")
+        _, chunks = await self._registry.admin.backup("linearizable")
         await asyncio.to_thread(self._folder.mkdir, 0o700, parents=True, exist_ok=True)
 
         try:

@@ -533,8 +533,8 @@ class MemberEngine:
         This lets the node append its next batch, resets the timer, and starts a snapshot if one is
         due.
         """
-        if self.trace.following is not None:
-            self.trace.progressed(self.trace.following, self._member.status)
+        if self.trace.traced_write is not None:
+            self.trace.progressed(self.trace.traced_write, self._member.status)
         self._sink.settled()
         self._alarm.set(self._member.deadline)
         self._maybe_snapshot()

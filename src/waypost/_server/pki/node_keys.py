@@ -46,7 +46,7 @@ _STAGED: Final = "staged-"
 _RETIRED: Final = "retired-"
 _NODE: Final = "node.pem"
 """The file that holds the node's private key."""
-_OPTIONAL: Final = "reopened"
+_REOPENED: Final = "reopened"
 """The name of an empty file that exists while ``NodeKeys.is_optional`` is True."""
 _ANY_FINGERPRINT: Final = "?" * 32
 """The glob pattern of a fingerprint. It does not match the longer name of a temporary file."""
@@ -82,7 +82,7 @@ class NodeKeys:
 
         self.given: ClusterSecret | None = None
         """The secret from ``--secret-file``, if the cluster is not using that secret yet."""
-        self.is_optional = self._folder.exists(_OPTIONAL)
+        self.is_optional = self._folder.exists(_REOPENED)
         """True if the cluster accepts nodes that do not have the secret.
 
         The setting is stored on disk, so that its last known value is available at startup.
@@ -200,9 +200,9 @@ class NodeKeys:
 
         def store() -> None:
             if is_optional:
-                self._folder.write(_OPTIONAL, "")
+                self._folder.write(_REOPENED, "")
             else:
-                self._folder.remove(_OPTIONAL)
+                self._folder.remove(_REOPENED)
 
         await asyncio.wrap_future(self._folder.in_thread(store))
         self.is_optional = is_optional
@@ -312,11 +312,14 @@ def lost_key(path: Path, what: str) -> CorruptData:
 
 def lost_secret(path: Path, what: str) -> CorruptData:
     """Build the error for a stored cluster secret that is missing or damaged."""
-    fix = "and pass the secret with --secret-file" if path.name == _PRESENT else "if no copy exists"
-    return CorruptData(
-        f"The secret file {path} {what}. Copy the file from another member or a backup, or delete "
-        f"it {fix}."
-    )
+    if path.name == _PRESENT:
+        fix = (
+            "Copy the file from another member or a backup, or delete it and pass the secret with "
+            "--secret-file."
+        )
+    else:
+        fix = "Copy the file from another member or a backup, or delete it if no copy exists."
+    return CorruptData(f"The secret file {path} {what}. {fix}")
 
 
 def _load_secret(path: Path) -> ClusterSecret:

@@ -188,6 +188,7 @@ class ServerCertificate:
         """Return the TLS context for a new connection.
 
         ``protocol`` is the ALPN name (RFC 7301). ``prepare`` can adjust a newly built context.
+        The adjusted context is cached, so there must be only one such function for each protocol.
         """
         current = self.current()
         key = protocol, prepare is not None

@@ -67,7 +67,7 @@ class ConsensusTrace:
         self._name = name
         self.events: deque[ConsensusEvent] = deque(maxlen=_HISTORY_MAX)
         self.writes: deque[ConsensusEvent] = deque(maxlen=_HISTORY_MAX)
-        self.following: ConsensusEvent | None = None
+        self.traced_write: ConsensusEvent | None = None
         """The write that is currently being traced."""
         self.elections = 0
         """The number of times that the leader or its round has changed."""
@@ -91,7 +91,7 @@ class ConsensusTrace:
 
     def moved(self, status: MemberStatus) -> None:
         """Record a change of this node's role or leader."""
-        self.following = None
+        self.traced_write = None
         if status.leader:
             leadership = status.leader, status.ballot.round
             if self._leadership is not None and self._leadership != leadership:
@@ -124,10 +124,10 @@ class ConsensusTrace:
         """Start tracing an entry that the leader has proposed, if a new sample is due."""
         now_ms = monotonic() * 1000
         if not self.writes or now_ms - self.writes[-1].time_ms > SAMPLE_S * 1000:
-            self.following = ConsensusEvent(
+            self.traced_write = ConsensusEvent(
                 now_ms, self._name, "write", status.ballot.round, index=index
             )
-            self.writes.append(self.following)
+            self.writes.append(self.traced_write)
 
     def progressed(self, write: ConsensusEvent, status: MemberStatus) -> None:
         """Record which members have stored a traced write, and whether it is committed."""
@@ -144,7 +144,7 @@ class ConsensusTrace:
 
         is_on_all_disks = len(write.on_disk_ms) == len(members)
         if write.committed_ms is not None and (is_on_all_disks or after_ms > _TRACE_MS_MAX):
-            self.following = None
+            self.traced_write = None
 
     def _add_event(
         self, status: MemberStatus, kind: EventKind, nid: int = 0, in_round: int = 0

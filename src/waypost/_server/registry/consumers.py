@@ -22,7 +22,8 @@ from waypost.model._limits import SERVICE_CHARS_MAX
 CALLED_S: Final = 45.0
 """How long a lookup or a call that has found no instance is remembered.
 
-Most clients poll at least every 30 seconds, and a short burst ends before an alert would fire.
+The time is longer than the 30 seconds within which most clients poll again. It is also short enough
+that a brief burst of lookups is forgotten before an alert would fire.
 """
 LOOKUPS_MAX: Final = 1_000
 """The number of unknown names to remember. A flood of other names does not displace them."""
@@ -48,8 +49,14 @@ class Dependency(msgspec.Struct, frozen=True):
     traffic: TrafficFigures | None = None
     """The consumer's current traffic to the service, or None if it reports none."""
     mtls: MtlsVerdict = ""
-    """``verified`` if the consumer has the grant, and the instances refuse plaintext or have seen
-    none. Without the grant or a current certificate, an enforced service has ``refused`` it."""
+    """The verdict on the consumer's certificate for mutual TLS.
+
+    - "verified": The consumer has the grant, and the instances refuse plaintext or have seen none.
+    - "no grant": The consumer is not allowed to call the service.
+    - "revoked": The consumer's certificate is no longer current.
+    - "refused": One of the last two applies, and the service enforces mutual TLS.
+    - "": There is no verdict, or the consumer may also be calling in plaintext.
+    """
 
 
 class SampledCall(msgspec.Struct, frozen=True):

@@ -46,10 +46,16 @@ def short_name(name: str, namespace: str) -> str:
     if not namespace:
         return name
 
+    # Drop the client's own namespace, unless the rest would then name another service. For example,
+    # the rest of "prod/orders.service.test.ns" is the dotted spelling of "test/orders".
     prefix, _, rest = name.partition("/")
-    if prefix.lower() == namespace and full_name(rest, namespace) == f"{prefix.lower()}/{rest}":
+    is_in_own_namespace = prefix.lower() == namespace
+    if is_in_own_namespace and full_name(rest, namespace) == f"{namespace}/{rest}":
         return rest
-    return name if full_name(name, namespace) == name else f"/{name}"
+
+    # A leading slash keeps ``full_name`` from adding the namespace to a name that has none.
+    is_unambiguous = full_name(name, namespace) == name
+    return name if is_unambiguous else f"/{name}"
 
 
 def is_listed(service: ServiceName, namespace: str) -> bool:
@@ -108,7 +114,10 @@ class DnsScope(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
 def scope_of_node(identities: IdentityTable) -> DnsScope | None:
     """Return the scope of the clients on a node's own DNS ports, or None if they see everything."""
     dns = identities.by_name.get(DNS, IMPLIED[DNS]).grants
-    return _scope(dns, dns, dns.namespace, is_enforced=identities.is_enforced)
+    # A node has no identity of its own, so it answers with the grants of the DNS identity.
+    return _scope(
+        dns, server=dns, client_namespace=dns.namespace, is_enforced=identities.is_enforced
+    )
 
 
 def scope_of_agent(
@@ -118,38 +127,51 @@ def scope_of_agent(
     dns = identities.by_name.get(DNS, IMPLIED[DNS]).grants
     agent = identity_grants(principal)
     namespace = validate_namespace(namespace) if namespace else agent.namespace
-    return _scope(dns, agent, namespace, is_enforced=identities.is_enforced)
+    return _scope(dns, server=agent, client_namespace=namespace, is_enforced=identities.is_enforced)
 
 
 @lru_cache(256)  # An agent's scope is needed for each of its queries.
-def _scope(dns: Grants, server: Grants, namespace: str, *, is_enforced: bool) -> DnsScope | None:
+def _scope(
+    dns: Grants, *, server: Grants, client_namespace: str, is_enforced: bool
+) -> DnsScope | None:
     """Build the scope of the DNS clients of a node or an agent, or None if they see everything.
 
-    ``dns`` has the grants of the DNS identity, and ``server`` has those of the node or agent that
-    answers the queries. The clients may resolve the services that match these patterns:
-
-    - The patterns of ``dns``. Those for its own namespace are moved to the server's namespace, so
-      "prod/web-*" becomes "test/web-*" if ``dns`` is in "prod" and the server is in "test".
-    - The server's patterns for namespaces other than its own.
-    - All of ``namespace``, unless authentication is enforced.
+    Args:
+        dns: The grants of the DNS identity.
+        server: The grants of the node or agent that answers the queries.
+        client_namespace: The default namespace of the clients, or "".
+        is_enforced: Whether authentication is enforced.
     """
-    if not (is_enforced or namespace):
+    if not (is_enforced or client_namespace):
         return None
 
-    # An agent can choose any ``namespace``. In enforced mode, that choice must not grant access, so
-    # the namespace of the agent's identity is used instead.
-    server_namespace = server.namespace if is_enforced else namespace
+    # An agent can choose any namespace for its clients. In enforced mode, that choice must not
+    # grant access, so the grants apply in the namespace of the agent's identity instead.
+    target_namespace = server.namespace if is_enforced else client_namespace
+    patterns = _moved_patterns(dns, target_namespace)
+
+    # Within the server's own namespace, only the grants of the DNS identity decide what is visible.
+    # For other namespaces, the clients also get the server's grants.
+    patterns += [pattern for pattern in server.lookups if namespace_of(pattern) != server.namespace]
+
+    if not is_enforced:  # The clients see their whole namespace.
+        patterns.append(f"{client_namespace}/*")
+
+    grants = Grants(resolve=tuple(patterns), namespace=client_namespace)
+    return DnsScope(client_namespace, Identity(DNS, grants, generation=0))
+
+
+def _moved_patterns(grants: Grants, target_namespace: str) -> list[str]:
+    """Return an identity's lookup patterns, with those for its own namespace moved to another.
+
+    For an identity in "prod" and the target "test", "prod/web-*" becomes "test/web-*", whereas
+    "shared/db" stays the same.
+    """
     patterns: list[str] = []
-    for pattern in dns.lookups:
-        if namespace_of(pattern) == dns.namespace:
-            short = pattern.removeprefix(f"{dns.namespace}/")
-            patterns.append(f"{server_namespace}/{short}")
+    for pattern in grants.lookups:
+        if namespace_of(pattern) == grants.namespace:
+            short = pattern.removeprefix(f"{grants.namespace}/")
+            patterns.append(f"{target_namespace}/{short}")
         else:
             patterns.append(pattern)
-
-    patterns += [pattern for pattern in server.lookups if namespace_of(pattern) != server.namespace]
-    if not is_enforced:
-        patterns.append(f"{server_namespace}/*")
-
-    grants = Grants(resolve=tuple(patterns), namespace=namespace)
-    return DnsScope(namespace, Identity(DNS, grants, generation=0))
+    return patterns

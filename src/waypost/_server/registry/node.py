@@ -96,7 +96,9 @@ class Node:
         self.offer = self.writes.offer
         """Queue a write (see ``WriteQueue.offer``)."""
         self.pending_results = PendingResults()
+        """Counts the results of health checks that the node is writing for its tenants."""
         self.awaited = AwaitedWrites()
+        """Resolves the futures of the pending writes when they complete, fail or time out."""
         self.restore = Restore(self.writes, clock)
         """The state of the registry's last restore from a backup."""
         self.freshness = Freshness(name, clock)

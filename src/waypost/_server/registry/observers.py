@@ -44,6 +44,7 @@ class Observers:
     def __init__(self, catalog: Catalog, problems: Problems, now_ns: int) -> None:
         self._catalog = catalog
         self._guard = problems.guard
+        """Call a function and return True, or report its exception and return False."""
         self.responses = ResponseCache(catalog)
         self.roles = RoleIndex(catalog)
         self.watches = Watches(catalog, scheduler().run, problems.crashed)

@@ -729,7 +729,7 @@ async def test_loopback_addresses_have_one_share(
 
         assert await register_from("127.0.0.3", 10) == 429
         assert agent.agent._journal._sizes.room(account_at("192.0.2.1")) > 0
-        usage_of = agent.agent._tracker.usage_of
+        usage_of = agent.agent._tracker.accounts.usage_of_client
         assert (
             usage_of(None, "127.0.0.3") is usage_of(None, "::1") is not usage_of(None, "192.0.2.1")
         )

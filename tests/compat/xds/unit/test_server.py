@@ -234,7 +234,7 @@ def test_stream_over_the_limit_is_rejected(
 def test_resource_names_are_limited_in_bytes(
     registry: Registry, names: list[str], status: str
 ) -> None:
-    registry.server.registry.connection_tracker.limits = Limits(bytes=10_000)
+    registry.server.registry.connection_tracker.accounts.limits = Limits(bytes=10_000)
     limited = Stream(registry)
     limited.request(EDS, *names)
 

@@ -27,7 +27,7 @@ BOUNDED = {
     "Problems._recent",
     "RepeatedRequests._by_headers",
     "RepeatedRequests._by_request",
-    "SeenClients.departed",
+    "Departures.by_tenant",
     "ServiceProblems.judgments",  # It has a row for each of ``Catalog.crashes``.
     "SoloCore._log",
     "TrafficSummary.sparkline",

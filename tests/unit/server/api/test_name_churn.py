@@ -19,7 +19,7 @@ async def test_usage_counters_of_revoked_identities_are_freed() -> None:
             revoked = Mock(has_token=True)
             revoked.identity.name, revoked.identity.grants.admin = f"job-{number}", False
             revoked.refresh.side_effect = Unauthenticated("The token was revoked.")
-            tracker.usage_of(revoked, "127.0.0.1")
+            tracker.accounts.usage_of_client(revoked, "127.0.0.1")
             tracker.warnings.exposed(revoked, "127.0.0.1")
 
-        assert (len(tracker._by_identity), len(tracker.warnings._exposed)) == (1, 1)
+        assert (len(tracker.accounts._by_identity), len(tracker.warnings._exposed)) == (1, 1)

@@ -81,7 +81,7 @@ async def test_registry_keeps_its_version_until_upgraded(
         assert status.cluster_version == NEWEST
         assert "waypost cluster upgrade" in status.problems[0].message
 
-        await server.registry.cluster(ClusterRequest("upgrade"))
+        await server.registry.admin.cluster(ClusterRequest("upgrade"))
 
     assert inspect_directory(Path(config.data_dir)).directory.damage == []
     async with running_server(config) as server:
@@ -100,7 +100,7 @@ async def test_new_command_is_rejected_until_the_version_is_raised(
             await server.registry.write([EVENT])
         await server.register("orders", "o-1")
 
-        await server.registry.cluster(ClusterRequest("upgrade"))
+        await server.registry.admin.cluster(ClusterRequest("upgrade"))
         await server.registry.write([EVENT])
 
 

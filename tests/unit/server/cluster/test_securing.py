@@ -166,7 +166,7 @@ async def test_restored_registry_stays_secured_and_keeps_given_secret(
 ) -> None:
     async with Cluster(tmp_path) as cluster:
         await cluster.launch("a", initial_cluster={}, must_be_secured=True)
-        _, chunks = await cluster.up["a"].registry.backup("linearizable")
+        _, chunks = await cluster.up["a"].registry.admin.backup("linearizable")
         (tmp_path / "backup").write_bytes(b"".join(chunks))
         secret = (tmp_path / "a" / "keys" / "cluster-secret").read_text()
 

@@ -64,8 +64,8 @@ async def test_change_is_retried_only_after_a_certain_refusal(
         monkeypatch.setattr(engine, "change", fail_first)
         request = ClusterRequest("switch", engine="paxos")
         with pytest.raises(TimedOut, match="outcome is unknown"):
-            await cluster.up["a"].registry.cluster(request)
-        assert (await cluster.up["a"].registry.cluster(request)).engine == "paxos"
+            await cluster.up["a"].registry.admin.cluster(request)
+        assert (await cluster.up["a"].registry.admin.cluster(request)).engine == "paxos"
 
 
 async def test_change_after_an_election_waits_for_a_slow_member(tmp_path: Path) -> None:
@@ -75,7 +75,7 @@ async def test_change_after_an_election_waits_for_a_slow_member(tmp_path: Path) 
         old = (await cluster.request("status")).leader
         new, slow = (name for name in "abc" if name != old)
         with stalled_disk(cluster, slow):
-            await cluster.up[old].registry.cluster(ClusterRequest("transfer", new))
+            await cluster.up[old].registry.admin.cluster(ClusterRequest("transfer", new))
 
-        state = await cluster.up[new].registry.cluster(ClusterRequest("remove", old))
+        state = await cluster.up[new].registry.admin.cluster(ClusterRequest("remove", old))
         assert {each.name for each in state.members if each.votes} == {new, slow}

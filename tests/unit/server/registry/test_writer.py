@@ -132,7 +132,7 @@ async def test_write_in_the_name_of_a_job_counts_toward_its_sender(server: Local
     assert nomad is not None
     assert nomad.usage is not None
     server.registry.connection_tracker._ledger.clock = lambda: 0
-    nomad.usage.begin_write(100, 0)
+    nomad.usage.writes.begin(100, 0)
     senders = job, nomad.acting_as(lambda _: job.identity)
 
     kinds = await kinds_of([register(server, who, "job", n) for n, who in enumerate(senders)])
@@ -184,5 +184,5 @@ async def test_ended_request_leaves_room_for_the_next_subject_on_its_connection(
 
     for account in ("a@guest", "b@guest"):
         connection.count_toward_account(account)
-        assert connection.usage is tracker.usage_of_account(account)
+        assert connection.usage is tracker.accounts.usage_of_account(account)
         connection.forget()

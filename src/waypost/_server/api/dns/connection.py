@@ -60,7 +60,7 @@ class DnsConnection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         self.peer = transport.get_extra_info("peername")
         self._client_info = self._connection_tracker.enter_by("dns", transport)
-        self._network = self._connection_tracker.network_of(self._client_info.address)
+        self._network = self._connection_tracker.accounts.network_of(self._client_info.address)
 
         if len(self._all) >= CONNECTIONS_MAX:
             self._remove_idlest().abort()
@@ -135,7 +135,7 @@ class DnsConnection(asyncio.Protocol):
         del data[:at]
         try:
             # Count the unanswered input toward the client's memory limit.
-            self._client_info.hold(UNFINISHED, len(data))
+            self._client_info.set_bytes(UNFINISHED, len(data))
         except Overloaded:
             self.abort()
 

@@ -86,7 +86,7 @@ class DnsServer:
             time.monotonic,
             forwards=forwarder is not None,
             lookup_log=LookupLog(
-                registry.connection_tracker.clients.dns_lookups, self._note_unknown
+                registry.connection_tracker.clients.dns.lookups, self._note_unknown
             ),
         )
 

@@ -170,7 +170,7 @@ class HttpConnection(asyncio.Protocol):
 
         self._peer = client_info.address, client_info.is_exposed
         client_info.try_refuse_request = self._refuse_input
-        self._network = self._dispatcher.connection_tracker.network_of(client_info.address)
+        self._network = self._dispatcher.connection_tracker.accounts.network_of(client_info.address)
 
         # For an agent's connection, ``HttpServer.accept_tunnel`` has already made room.
         if self._agent is None and not self._connections.make_room(self._network):

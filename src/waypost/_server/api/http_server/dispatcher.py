@@ -63,7 +63,7 @@ class ApiDispatcher:
 
     def account_of(self, token: str, address: str) -> str:
         """Return the name under which a request that is not yet authenticated is scheduled."""
-        return self.connection_tracker.account_of(token, address)
+        return self.connection_tracker.accounts.scheduler_account(token, address)
 
     def at_once(self, request: Request) -> AtOnce:
         """Try to respond to a read from a cache. Return None if the request needs ``serve``.

@@ -75,7 +75,7 @@ class InputMemory:
         if size == self.held_bytes:
             return
         try:
-            self._client.info.hold(UNFINISHED, size)
+            self._client.info.set_bytes(UNFINISHED, size)
         except Overloaded as error:
             self._on_overload(error.message)
         else:
@@ -83,7 +83,7 @@ class InputMemory:
 
     def release(self) -> None:
         """Count nothing toward the client's limit until the next ``recount``."""
-        self._client.info.hold(UNFINISHED, 0)
+        self._client.info.set_bytes(UNFINISHED, 0)
         self.held_bytes = 0
 
     def close(self) -> None:

@@ -70,7 +70,7 @@ def cluster(requester: Requester, frame_id: int, body: bytes) -> None:
             requester.connection.client_info.note(f"cluster-{request.operation}", subject)
 
     registry = requester.features.registry
-    requester.respond_later(frame_id, wire.MEMBERS, lambda: registry.cluster(request))
+    requester.respond_later(frame_id, wire.MEMBERS, lambda: registry.admin.cluster(request))
 
 
 def admit_invited_node(requester: Requester, frame_id: int, body: bytes) -> None:

@@ -60,7 +60,9 @@ class Backup:
     async def _start(self, *, is_linearizable: bool) -> None:
         self.end()
         self._registry.backups.admit()
-        _, chunks = await self._registry.backup("linearizable" if is_linearizable else "default")
+        _, chunks = await self._registry.admin.backup(
+            "linearizable" if is_linearizable else "default"
+        )
 
         self.end()  # Discard any other backup that was started during the await.
         self._chunks = chunks

@@ -147,7 +147,7 @@ class NativeConnection(FramedConnection):
         """Count an incomplete frame toward the client's memory limit, and hang up if it is full."""
         self._unfinished_bytes = self._reader.unfinished_bytes
         try:
-            self.client_info.hold(UNFINISHED, self._unfinished_bytes)
+            self.client_info.set_bytes(UNFINISHED, self._unfinished_bytes)
         except Overloaded as error:
             self._reader = FrameReader(0)  # This frees the buffered input.
             self.hang_up(error)
@@ -276,7 +276,7 @@ class NativeConnection(FramedConnection):
     def _authorize_agent(self, tunnel: agent_wire.AgentTunnel) -> ForwardingAgent:
         """Return the agent that asks for a tunnel. Raise an error if it may not open one."""
         validate_node(NodeEntry(tunnel.name, tunnel.address))
-        principal = self.client_info.identify(tunnel.token)
+        principal = self.client_info.authenticate_and_count(tunnel.token)
 
         namespace = validate_namespace(tunnel.namespace) if tunnel.namespace else ""
         default = AgentDefault(namespace or identity_namespace(principal), tunnel.default_hash)

@@ -31,7 +31,7 @@ def validate_hello(node: Node, hello: wire.Hello) -> None:
 def identify(requester: Requester, token: str) -> Principal | None:
     """Return the principal of a token, or None for a client that may stay anonymous."""
     try:
-        return requester.connection.client_info.identify(token)
+        return requester.connection.client_info.authenticate_and_count(token)
     except TokenExpired:
         raise
     except (Denied, Unauthenticated) as error:

@@ -154,7 +154,7 @@ class Requester:
         client_info = holder or self.connection.client_info
         is_exempt = is_urgent and len(self.tasks) < _URGENT_TASKS_MAX
         held_bytes = 0 if is_exempt else _TASK_BYTES + size
-        client_info.hold_more(WATCHED, held_bytes)  # Tasks share a memory limit with watches.
+        client_info.add_bytes(WATCHED, held_bytes)  # Tasks share a memory limit with watches.
 
         async def run() -> None:
             PRINCIPAL.set(self.principal)
@@ -166,7 +166,7 @@ class Requester:
             except WaypostError as error:
                 self.connection.fault(frame_id, error)
             finally:
-                client_info.hold_more(WATCHED, -held_bytes)
+                client_info.add_bytes(WATCHED, -held_bytes)
 
             if after_response is not None:
                 after_response()

@@ -381,7 +381,7 @@ async def snapshot(call: Call) -> BackupStream:
     backups = call.registry.backups
     backups.admit()
     consistency: Consistency = call.query.choice("consistency", CONSISTENCIES, "default")
-    revision, chunks = await call.registry.backup(consistency)
+    revision, chunks = await call.registry.admin.backup(consistency)
     return BackupStream(backups, revision, chunks)
 
 

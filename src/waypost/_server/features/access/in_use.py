@@ -63,6 +63,7 @@ class InUseCheck:
         self._registry = registry
         self._node = registry.node
         self._clients = registry.connection_tracker.clients
+        self._departures = registry.connection_tracker.departures
         self._restarted_ns = self._node.clock() if self._node.keys.were_stored else 0
         """The time at which this node restarted, or 0 if it has no secret from an earlier run."""
         self._channel = peers.channel("find clients in use", self._respond)
@@ -160,7 +161,7 @@ class InUseCheck:
     async def _departed(self, effects: LossEffects) -> dict[str, str]:
         """Describe the affected clients that have recently left this node, by client id."""
         left = list[tuple[str, SeenClient]]()
-        for clients_of_tenant in self._clients.departed.values():
+        for clients_of_tenant in self._departures.by_tenant.values():
             left += clients_of_tenant.items()
 
         departed = dict[str, str]()

@@ -76,8 +76,8 @@ class MachineChecks:
         if principal is not None and principal.usage is not None:
             # Count the commands toward the identity's write rate only. The write ends here at once,
             # because ``_write_results`` counts pending results toward a limit of their own.
-            principal.usage.begin_write(len(commands), size=0)
-            principal.usage.end_write(len(commands), size=0)
+            principal.usage.writes.begin(len(commands), size=0)
+            principal.usage.writes.end(len(commands), size=0)
         await self._write_results(commands)
 
     async def _write_results(self, commands: list[Command]) -> None:

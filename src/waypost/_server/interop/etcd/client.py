@@ -13,7 +13,6 @@ event loop per process.
 
 import asyncio
 import contextlib
-import math
 from collections.abc import AsyncIterator, Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
@@ -261,8 +260,8 @@ class _Authenticator:
         """The latest login, which all callers without a token wait for."""
         self._recent_logins = 0
         """The number of logins since the last one whose token lasted for ``_TOKEN_LASTS_S``."""
-        self._logged_in_s = math.inf
-        """The loop time at which the latest login succeeded, or infinity if it has not."""
+        self._logged_in_s: float | None = None
+        """The loop time at which the latest login succeeded, or None if it has not."""
 
     def cancel_login(self) -> None:
         if self._login is not None:
@@ -288,10 +287,11 @@ class _Authenticator:
         """Obtain a new token, after a backoff that grows with ``_recent_logins``."""
         loop = asyncio.get_running_loop()
         settings = self._settings
-        has_token_lasted = loop.time() - self._logged_in_s > _TOKEN_LASTS_S
+        logged_in_s = self._logged_in_s
+        has_token_lasted = logged_in_s is not None and loop.time() - logged_in_s > _TOKEN_LASTS_S
         if has_token_lasted:
             self._recent_logins = 0
-        self._logged_in_s = math.inf
+        self._logged_in_s = None
         await asyncio.sleep(LOGIN.wait_ms(self._recent_logins, random()) / 1000)
 
         index = self._channels.current

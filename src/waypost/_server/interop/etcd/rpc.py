@@ -109,6 +109,8 @@ class WatchResponse(msgspec.Struct, frozen=True):
 
 
 # Requests
+#
+# ``number`` omits a field whose value is 0. ``chosen`` always writes it, as a ``oneof`` requires.
 
 
 def version_is(key: bytes, version: int) -> bytes:

@@ -126,10 +126,9 @@ class LineFiles:
         try:
             flags = os.O_WRONLY | os.O_TRUNC | os.O_CREAT
             with os.fdopen(os.open(merged, flags, 0o600), "wb") as file:
-                last_line = copy_fairly((older, newer), file, FILE_BYTES_MAX)
-                has_gaps = bool(last_line)  # ``copy_fairly`` returns b"" if there are no gaps.
-                if has_gaps and self._gaps_line is not None:
-                    file.write(self._gaps_line(last_line))
+                gaps_until = copy_fairly((older, newer), file, FILE_BYTES_MAX)
+                if gaps_until is not None and self._gaps_line is not None:
+                    file.write(self._gaps_line(gaps_until))
                 file.flush()
                 sync_file(file.fileno())
             merged.replace(newer)

@@ -70,9 +70,11 @@ def command_record(command: Command | Operation, outcome: Outcome) -> Record:
         # A successful registration is the most common write, and this path is about ten times
         # faster than the generic code below.
         instance = command.instance
-        # For an instance on a node, both paths must produce the same record. The generic code
-        # would add the instance's name, and would omit an empty host or port.
-        if not instance.node or (instance.host and instance.port and not instance.name):
+        # The generic code would add the instance's name, and omit an empty host or port. An
+        # instance on a node takes the fast path only if that makes no difference. An instance
+        # without a node is always logged with its host and port, and without a name.
+        is_same_as_generic = instance.host and instance.port and not instance.name
+        if is_same_as_generic or not instance.node:
             return _Registration(
                 "register",
                 instance.service,

@@ -20,20 +20,22 @@ _Share = tuple[bytes, bool]
 """An identity's name, and whether the share is the one for refused and repeated writes."""
 
 
-def copy_fairly(paths: Collection[Path], target: BinaryIO, bytes_max: int) -> bytes:
+def copy_fairly(paths: Collection[Path], target: BinaryIO, bytes_max: int) -> bytes | None:
     """Copy at most ``bytes_max`` bytes of lines from ``paths`` to ``target``, in order.
 
     Returns:
         The last line of the input if the copy has gaps, which means that a line was dropped after
-        an earlier one was kept. Otherwise, b"".
+        an earlier one was kept. The caller needs that line to record up to where lines may be
+        missing. The result is None if the copy has no gaps.
     """
     shares, sizes = _classify(_lines(paths))
     allowed = _allowances(sizes, bytes_max)
 
     # Drop the oldest lines of each share until its remaining size is within its allowance.
     has_gaps = False
-    line = b""
+    last_line = None
     for share, line in zip(shares, _lines(paths), strict=True):
+        last_line = line
         identity, _ = share
         # A line without an identity marks the gaps of an earlier copy, or is damaged.
         if identity and sizes[share] <= allowed[share]:
@@ -43,7 +45,7 @@ def copy_fairly(paths: Collection[Path], target: BinaryIO, bytes_max: int) -> by
             if not has_gaps:  # ``tell`` is a system call, and a flood has many lines to drop.
                 has_gaps = target.tell() > 0
 
-    return line if has_gaps else b""
+    return last_line if has_gaps else None
 
 
 def _lines(paths: Iterable[Path]) -> Iterator[bytes]:

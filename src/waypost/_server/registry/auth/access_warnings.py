@@ -101,6 +101,7 @@ class AccessWarnings:
         def is_outdated(_principal: Principal | None, _reason: str, fingerprint: str) -> bool:
             return keys.is_retired(fingerprint)
 
+        # ``describe`` returns a clause such as "pay at 10.0.0.7 connects to node-a over http".
         for client in self._clients.select(is_outdated):
             yield (
                 f"The client {self._clients.describe(client)} with an old fingerprint. Give it "

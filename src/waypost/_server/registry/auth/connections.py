@@ -1,32 +1,29 @@
-"""Track a node's client connections, and authenticate them.
+"""Track a node's client connections, and the identity and the limits that apply to each.
 
 All APIs use this module, so the following rules are implemented in one place:
 
-- Once the registry is secured, a token sent in plaintext from another machine is rejected.
-- Once authentication is enforced, other machines must use TLS.
+- A client's credentials are checked, as is its use of TLS (see ``authentication``).
 - A connection counts toward its identity's limits, or toward its network's limits until it
-  authenticates. ``holdings`` does the counting.
+  authenticates. ``account_table`` finds the right counters, and ``holdings`` does the counting.
 - A proxy may share an HTTP, xDS or Nacos connection among tenants, so there only a request or a
   stream has an identity.
 - The memory that a connection holds counts in the same way, even if authentication is off.
 
-The security mode is "open" until the registry is secured, then "mixed" while tokens are optional,
-and "enforced" once they are required. An *account* is the name of the identity or network that a
-connection counts toward (see ``tenants``), and a ``Usage`` holds the counters of one account.
+An *account* is the name of the identity or network that a connection counts toward, and a ``Usage``
+holds the counters of one account. Authentication is *enforced* once tokens are required.
 """
 
 import asyncio
 from collections.abc import Callable, Sequence
-from functools import lru_cache
 from typing import Final, cast
-from weakref import WeakValueDictionary
 
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.credentials import ANYONE
-from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._server.pki.node_contexts import fingerprint_of
 from waypost._server.registry.auth.access_warnings import AccessWarnings
+from waypost._server.registry.auth.account_table import AccountTable
+from waypost._server.registry.auth.authentication import check_plaintext, find_principal
+from waypost._server.registry.auth.departures import Departures
 from waypost._server.registry.auth.holdings import Holder, Holdings
 from waypost._server.registry.auth.limits import Limits, Usage
 from waypost._server.registry.auth.principals import (
@@ -36,17 +33,12 @@ from waypost._server.registry.auth.principals import (
     principal_of,
 )
 from waypost._server.registry.auth.seen_clients import HTTP, NO_TLS, NO_TOKEN, SeenClients
-from waypost._server.registry.auth.token_expiry import has_passed
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES
 from waypost._server.registry.node import Node
-from waypost._server.tenants import account_at
-from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import Files
-from waypost.errors import Denied, Unauthenticated, WaypostError
+from waypost.errors import Unauthenticated, WaypostError
 
 NATIVE: Final = "native"
-_recent_sha256_of: Final = lru_cache(64)(sha256_of)
-"""Hashes the tokens of deferred requests. A busy node defers many requests of few identities."""
 
 
 class ClientInfo(Holder):
@@ -56,13 +48,24 @@ class ClientInfo(Holder):
 
     1. ``ConnectionTracker.enter`` creates it when a connection opens.
     2. ``count_as_unauthenticated`` applies the limits of the client's network.
-    3. ``identify`` checks the credentials, sets ``principal`` and applies the principal's limits.
-    4. ``forget`` drops the principal, if each request brings its own credentials. The next request
+    3. ``authenticate`` checks the credentials, and sets ``principal``.
+    4. ``count_toward`` applies the limits of that principal instead.
+    5. ``forget`` drops the principal, if each request brings its own credentials. The next request
        continues with step 3.
-    5. ``leave`` releases all resources after the connection has closed.
+    6. ``leave`` releases all resources after the connection has closed.
 
-    The base class counts the resources: the connection's *units* (its file descriptor and its place
-    in the connection limits), the bytes that it holds, and its unread responses.
+    The base class counts the connection's *units* (its file descriptor and its place in the
+    connection limits), and the bytes that it holds. These methods choose the accounts:
+
+    ============================ ============================== ========================
+    Method                       Units count toward             Held bytes count toward
+    ============================ ============================== ========================
+    ``count_as_unauthenticated`` the network                    (unchanged)
+    ``count_by_token``           a token's identity, or network (unchanged)
+    ``count_toward``             a principal                    that principal
+    ``count_toward_account``     an account, given by name      that account
+    ``count_only_bytes_toward``  nobody                         a principal, or network
+    ============================ ============================== ========================
     """
 
     __slots__ = (
@@ -105,7 +108,9 @@ class ClientInfo(Holder):
         It is empty if the client would be accepted.
         """
 
-    def identify(self, token: str, token_hashes: Sequence[bytes] = ()) -> Principal | None:
+    # Authentication
+
+    def authenticate(self, token: str, token_hashes: Sequence[bytes] = ()) -> Principal | None:
         """Authenticate the client by its token, or by the token hashes of its certificate or login.
 
         Returns:
@@ -114,65 +119,49 @@ class ClientInfo(Holder):
         Raises:
             Unauthenticated: The token is unknown or has expired, or a required token is missing.
             Denied: The client must use TLS.
-            Overloaded: The identity or network has too many connections.
         """
-        principal = self._find_principal(token, token_hashes)
+        return self._set_principal(self._check_credentials(token, token_hashes))
+
+    def authenticate_and_count(
+        self, token: str, token_hashes: Sequence[bytes] = ()
+    ) -> Principal | None:
+        """Combine ``authenticate`` and ``count_toward``. At a limit, the principal is not set."""
+        principal = self._check_credentials(token, token_hashes)
         self.count_toward(principal)
         return self._set_principal(principal)
 
-    def authenticate(self, token: str, token_hashes: Sequence[bytes] = ()) -> Principal | None:
-        """Authenticate the client like ``identify``, but leave ``count_toward`` to the caller."""
-        return self._set_principal(self._find_principal(token, token_hashes))
+    def _check_credentials(self, token: str, token_hashes: Sequence[bytes]) -> Principal | None:
+        """Return a principal that is set up for this client, or None if the client is anonymous."""
+        tracker = self._tracker
+        node = tracker.node
+        is_local = not self.is_relayed and is_loopback(self.address)
 
-    def count_toward(self, principal: Principal | None) -> None:
-        """Count the connection and its bytes toward a principal, or raise ``Overloaded``."""
+        try:
+            principal = find_principal(node, token, token_hashes, is_local=is_local)
+        except Unauthenticated:
+            # A missing TLS connection is reported in preference to a bad token.
+            self.require_tls(None)
+            if self.protocol == NATIVE or node.catalog.identities.is_enforced:
+                raise
+            # Treat the client as anonymous. Third-party clients are often still configured with a
+            # token for the registry that they used before Waypost.
+            return None
+
+        self.require_tls(principal)
         if principal is not None:
-            self._count_units_and_bytes_toward(principal.usage)
+            principal.protocol = self.protocol
+            principal.address = principal.address or self.address
+            principal.usage = tracker.accounts.usage_of_client(principal, self.address)
+            if self.protocol == HTTP:
+                principal.needs = tracker.clients.http_needs_of(principal.identity.name)
+        return principal
 
-    def count_toward_account(self, account: str) -> None:
-        """Count the connection toward an identity that a node has confirmed to an agent."""
-        self._count_units_and_bytes_toward(self._tracker.usage_of_account(account))
-
-    def _count_units_and_bytes_toward(self, usage: Usage | None) -> None:
-        """Count the connection and its bytes toward ``usage``, or toward nobody if it is None."""
-        self._count_units_toward(usage)
-        self.is_counted = True
-        if self._held_bytes:
-            self._count_bytes_toward(usage)
-
-    def hold_for(self, principal: Principal | None) -> None:
-        """Count only the connection's bytes and time toward a principal, or toward its network.
-
-        The connection's units are released, so it no longer counts toward a connection limit.
-
-        Raises:
-            Overloaded: The principal or network has no room for the bytes.
-        """
-        self.principal = principal
-        self._count_units_toward(None)
-        # Stop counting the unread responses toward the previous account.
-        if self._unread_usage is not self.usage:
-            self.note_unread(0)
-        self._count_bytes_toward(self.usage)
-
-    def forget(self) -> None:
-        """Drop the principal at the end of a request, because the next one may have another.
-
-        The connection stays counted toward the old principal for now (see ``Holdings.lapsed``).
-        """
-        principal = self.principal
-        if principal is not None and principal.last_request.at_ns:
-            # A nonzero time means that ``SeenClients`` still lists this client, so only the time
-            # is updated. Calling ``remember`` for each request would add 4% to a lookup.
-            principal.last_request.at_ns = self._tracker.clients.clock()
-        elif self.insecure_reason or (principal is not None and self.protocol == HTTP):
-            self._tracker.clients.remember(self)
-        if self._units_usage is not None:
-            self._tracker.lapsed.add(self)
-
-        self.principal = None
-        self.is_counted = False
-        self.insecure_reason = ""
+    def require_tls(self, principal: Principal | None) -> None:
+        """Raise ``Denied`` if the connection uses plaintext where TLS is required."""
+        if self.is_exposed:
+            tracker = self._tracker
+            way_to_tls = tracker.ways_to_tls.get(self.protocol)
+            check_plaintext(tracker.node, principal, self.address, way_to_tls, tracker.warnings)
 
     def _set_principal(self, principal: Principal | None) -> Principal | None:
         """Make a principal the client's own, record the login, and return the principal."""
@@ -189,88 +178,37 @@ class ClientInfo(Holder):
         else:
             self.insecure_reason = NO_TLS if self.is_exposed else ""
 
-        # These clients may disconnect between their requests, but must stay in ``SeenClients``.
-        if self.protocol == HTTP or (self.insecure_reason and self.protocol != NATIVE):
+        # ``SeenClients`` must list a polling client even while it is disconnected. That includes
+        # insecure clients of third-party protocols, because the node warns about them.
+        is_polling = self.protocol == HTTP or (self.insecure_reason and self.protocol != NATIVE)
+        if is_polling:
             self._tracker.clients.remember(self)
         return principal
 
-    def _find_principal(self, token: str, token_hashes: Sequence[bytes]) -> Principal | None:
-        """Return the principal for the credentials, or None for an anonymous client.
+    def forget(self) -> None:
+        """Drop the principal at the end of a request, because the next one may have another.
 
-        ``token`` takes precedence over ``token_hashes``. Among the hashes, a valid one is
-        preferred, and then an expired one, which gives a better error than an unknown one.
+        The connection becomes *lapsed*: its units still count toward the old principal, until the
+        next request arrives or another client needs them.
         """
-        node = self._tracker.node
-        table = node.catalog.identities
-        known = [sha256 for sha256 in token_hashes if sha256 in table.by_token_hash]
-        known += [sha256 for sha256 in token_hashes if sha256 in table.by_expired_hash]
-        is_local = not self.is_relayed and is_loopback(self.address)
+        principal = self.principal
+        # A request can take minutes, so record its end too if the client is a polling one.
+        if principal is not None and principal.last_request.at_ns:
+            # A nonzero time means that ``SeenClients`` still lists this client, so only the time
+            # is updated. Calling ``remember`` for each request would add 4% to a lookup.
+            principal.last_request.at_ns = self._tracker.clients.clock()
+        elif self.insecure_reason or (principal is not None and self.protocol == HTTP):
+            # The client is anonymous, or ``SeenClients`` does not list it at the moment.
+            self._tracker.clients.remember(self)
 
-        try:
-            if token_hashes and not token:
-                token_hash = known[0] if known else token_hashes[0]
-                principal: Principal | None = Principal(node.writes, token_hash)
-            else:
-                principal = principal_of(node, token, is_local=is_local)
-            # An identity with a rule name belongs to a workload that logged in by a trust rule.
-            if principal is not None and rule_name_of(principal.identity.name):
-                self._require_unexpired(principal)
-        except Unauthenticated:
-            # A missing TLS connection is reported in preference to a bad token.
-            self.require_tls(None)
-            if self.protocol == NATIVE or node.catalog.identities.is_enforced:
-                raise
-            # Treat the client as anonymous. Third-party clients are often still configured with a
-            # token for the registry that they used before Waypost.
-            return None
+        if self._units_usage is not None:
+            self._tracker.lapsed.add(self)
 
-        self.require_tls(principal)
-        if principal is not None:
-            principal.protocol = self.protocol
-            principal.address = principal.address or self.address
-            principal.usage = self._tracker.usage_of(principal, self.address)
-            if self.protocol == HTTP:
-                principal.needs = self._tracker.clients.http_needs_of(principal.identity.name)
-        return principal
+        self.principal = None
+        self.is_counted = False
+        self.insecure_reason = ""
 
-    def _require_unexpired(self, principal: Principal) -> None:
-        """Reject a workload's expired token, unless no quorum exists to issue a new one.
-
-        The catalog keeps such a token for a moment after an outage, but only for open connections.
-        """
-        node = self._tracker.node
-        if has_passed(node, principal.until_ms) and not node.is_cut_off:
-            raise IdentityExpired(principal.identity.name)
-
-    def require_tls(self, principal: Principal | None) -> None:
-        """Raise ``Denied`` if the connection uses plaintext where TLS is required."""
-        node = self._tracker.node
-        if not self.is_exposed:
-            return
-        mode = node.catalog.mode
-        if mode == "open":
-            return
-
-        remedy = self._tracker.ways_to_tls.get(self.protocol)
-        if remedy is None and not node.keys.fingerprint:
-            return  # Allow plaintext, because a node without a certificate cannot offer TLS.
-
-        if principal is not None and principal.has_token:
-            self._tracker.warnings.exposed(principal, self.address)
-        elif mode == "mixed":
-            return  # A client without a token may use plaintext until authentication is enforced.
-
-        if not remedy:
-            remedy = (
-                "Use the full connection string printed by 'waypost allow', including the "
-                "part after '#'."
-            )
-        # Don't redirect to TLS. The client would follow the redirect but keep sending its token in
-        # plaintext first.
-        raise Denied(
-            "This registry requires a token and accepts tokens from other machines only over "
-            f"TLS. {remedy}"
-        )
+    # Limits
 
     def count_as_unauthenticated(self) -> None:
         """Count an unauthenticated connection toward the connection limit of its source network.
@@ -279,7 +217,7 @@ class ClientInfo(Holder):
             Overloaded: The network has too many connections.
         """
         if self._tracker.is_enforced or self._tracker.is_agent:
-            self._count_units_toward(self._tracker.usage_of(None, self.address))
+            self._count_units_toward(self._tracker.accounts.usage_of_client(None, self.address))
 
     def count_by_token(self, token: str) -> None:
         """Count the connection toward a valid token's identity, or else toward its network.
@@ -294,11 +232,43 @@ class ClientInfo(Holder):
         except Unauthenticated:
             principal = None
 
-        usage = None if principal is None else self._tracker.usage_of(principal, self.address)
-        if usage is None:
+        accounts = self._tracker.accounts
+        usage = None if principal is None else accounts.usage_of_client(principal, self.address)
+        if usage is None:  # The token is missing or invalid, or an admin's, who has no counters.
             self.count_as_unauthenticated()
         else:
             self._count_units_toward(usage)
+
+    def count_toward(self, principal: Principal | None) -> None:
+        """Count the connection and its bytes toward a principal, or raise ``Overloaded``."""
+        if principal is not None:
+            self._count_units_and_bytes_toward(principal.usage)
+
+    def count_toward_account(self, account: str) -> None:
+        """Count the connection toward an identity that a node has confirmed to an agent."""
+        self._count_units_and_bytes_toward(self._tracker.accounts.usage_of_account(account))
+
+    def _count_units_and_bytes_toward(self, usage: Usage | None) -> None:
+        """Count the connection and its bytes toward ``usage``, which is None for an admin."""
+        self._count_units_toward(usage)
+        self.is_counted = True
+        if self._held_bytes:
+            self._count_bytes_toward(usage)
+
+    def count_only_bytes_toward(self, principal: Principal | None) -> None:
+        """Set ``principal``, and count the connection's bytes toward it, or toward the network.
+
+        The connection's units are released, so it no longer counts toward a connection limit.
+
+        Raises:
+            Overloaded: The principal or network has no room for the bytes.
+        """
+        self.principal = principal
+        self._count_units_toward(None)
+        # Stop counting the unread responses toward the previous account.
+        if self._unread_usage is not self.usage:
+            self.note_unread(0)
+        self._count_bytes_toward(self.usage)
 
     @property
     def usage(self) -> Usage | None:
@@ -308,14 +278,16 @@ class ClientInfo(Holder):
         # The units of a lapsed connection still count toward the principal of its previous request.
         if self._units_usage is not None and self not in self._tracker.lapsed:
             return self._units_usage
-        return self._tracker.usage_of(None, self.address)
+        return self._tracker.accounts.usage_of_client(None, self.address)
 
     @property
     def account(self) -> str:
         """The account that this client's work counts toward in the node's fair scheduler."""
         if self.principal is None:
-            return self._tracker.account_of("", self.address)
+            return self._tracker.accounts.scheduler_account("", self.address)
         return identity_account(self.principal)
+
+    # Events
 
     def note(self, what: str, about: str = "", *, by: str = "") -> None:
         """Record an event of this client in the access log. ``AuditTrail.saw`` has the details."""
@@ -335,7 +307,7 @@ class ClientInfo(Holder):
     def leave(self) -> None:
         """Stop tracking this connection. Call this method after the connection has closed."""
         if self.client_id:
-            self._tracker.clients.note_departure(self)
+            self._tracker.departures.add(self)
         super().leave()
         self._tracker.present.discard(self)
 
@@ -357,15 +329,13 @@ class ConnectionTracker(Holdings):
         """The open connections."""
         if node is not None:
             self.clients = SeenClients(node, self.present, clock)
+            self.departures = Departures(node)
             self.warnings = AccessWarnings(node, self.clients)
         self.ways_to_tls: dict[str, str] = {}
         """Instructions for switching a client to TLS, for each protocol that has a TLS port."""
         self.on_expired_token: list[Callable[[str], None]] = []
         """Callbacks that receive the identity of each expired token that is refused."""
-        self._by_identity: dict[str, Usage] = {}
-        """The counters of identities, which are kept between their connections."""
-        self._in_use: WeakValueDictionary[str, Usage] = WeakValueDictionary()
-        """The counters from ``usage_of_account``, which vanish with their last reference."""
+        self.accounts = AccountTable(limits, self._ledger, node)
 
     @property
     def node(self) -> Node:
@@ -401,66 +371,6 @@ class ConnectionTracker(Holdings):
             cast("asyncio.WriteTransport", transport).set_write_buffer_limits(WRITE_BUFFER_BYTES)
 
         return client_info
-
-    def network_of(self, address: str) -> str:
-        """Return the key that groups the clients at an address.
-
-        An agent treats all loopback addresses as one, because a local program can use any of them.
-        """
-        return "127.0.0.1" if self._node is None and is_loopback(address) else network_of(address)
-
-    def usage_of(self, principal: Principal | None, address: str) -> Usage | None:
-        """Return the usage counters of a principal, or of the client's network if it has no token.
-
-        Return None for an admin, because admins have no limits.
-        """
-        if principal is None or not principal.has_token:
-            # Where a node needs no token, each network is a tenant of its own. In enforced mode
-            # and on an agent, all clients without a token share the limits of one tenant.
-            is_tenant = self._node is not None and not self.is_enforced
-            return self.usage_of_account(account_at(self.network_of(address), is_tenant=is_tenant))
-
-        if principal.identity.grants.admin:
-            return None
-
-        account = principal.identity.name
-        if account not in self._by_identity:
-            self._forget_revoked()
-            self._by_identity[account] = self._new_usage(account)
-        return self._by_identity[account]
-
-    def account_of(self, token: str, address: str) -> str:
-        """Return the scheduler's account for a request that is not yet authenticated.
-
-        The account is "" unless authentication is enforced.
-        """
-        if self._node is None:
-            return ""
-        identities = self._node.catalog.identities
-        if not identities.is_enforced:
-            return ""
-
-        name = identities.by_token_hash.get(_recent_sha256_of(token)) if token else None
-        return name or account_at(self.network_of(address))
-
-    def usage_of_account(self, account: str) -> Usage:
-        """Return the counters of an account, which exist only while they are in use."""
-        usage = self._in_use.get(account)
-        if usage is None:
-            usage = self._new_usage(account)
-            self._in_use[account] = usage
-        return usage
-
-    def _forget_revoked(self) -> None:
-        """Drop the counters of revoked identities, once they outnumber the existing ones."""
-        names = self.node.catalog.identities.by_name
-        if len(self._by_identity) > 2 * len(names):
-            self._by_identity = {
-                name: usage for name, usage in self._by_identity.items() if name in names
-            }
-
-    def _new_usage(self, account: str) -> Usage:
-        return Usage(account, self.limits, self._ledger)
 
 
 def host_of(end: tuple[str, int] | str | None) -> str:

@@ -10,9 +10,16 @@ A connection holds three things, which are counted separately:
 - *Bytes*: its unfinished requests (the resource ``UNFINISHED``) and its watches (``WATCHED``).
 - *Unread responses*: the data that waits in its write buffer (see ``unread``).
 
-The clients without a token share one tenant, and every client belongs to it until it has
-authenticated. If that tenant were full, nobody could connect. To make room for a newcomer, the node
-therefore *displaces* (closes) a connection of the address that holds the most.
+Between two requests, a connection has no identity, but its units still count toward the account of
+the last request. Such a connection is *lapsed*. The next request usually has the same account, and
+moving the units twice for each request would be slow.
+
+If an account reaches a limit, the node tries to make room in two ways before it refuses:
+
+1. It releases the units of all lapsed connections.
+2. It *displaces* (closes) a connection of the address that holds the most. The clients without a
+   token share one tenant, to which every client belongs until it has authenticated. If that tenant
+   stayed full, nobody could connect.
 """
 
 import asyncio
@@ -21,7 +28,8 @@ from collections.abc import Callable, Hashable
 from typing import Final, cast
 
 from waypost._server.indexes import discard_from
-from waypost._server.registry.auth.limits import FILES, UNFINISHED, WATCHED, Ledger, Limits, Usage
+from waypost._server.registry.auth.ledger import Ledger
+from waypost._server.registry.auth.limits import FILES, UNFINISHED, WATCHED, Limits, Usage
 from waypost._server.registry.auth.unread import UnreadResponses
 from waypost._server.tenants import account_at, is_address, tenant_of
 from waypost._server.transport.fd_limits import Files
@@ -36,9 +44,15 @@ _TOKENLESS_TENANT: Final = tenant_of(account_at(""))
 class Holder(ABC):
     """The resources that one connection holds.
 
-    ``_count_units_toward`` and ``_count_bytes_toward`` move resources to another account, as when
-    the client authenticates. ``hold`` and ``note_unread`` update the sizes while the connection
-    works, and ``leave`` releases everything when it has closed.
+    New bytes and unread responses are counted toward ``usage``, which belongs to the client's
+    current account. That account can change, as when the client authenticates. Each of the three
+    holdings therefore remembers the ``Usage`` that counts it, and stays there until it is moved:
+
+    - Units are moved by ``_count_units_toward``.
+    - Bytes are moved by ``_count_bytes_toward``. ``set_bytes`` and ``add_bytes`` update their size.
+    - Unread responses are never moved. ``note_unread`` updates their size, and 0 releases them.
+
+    ``leave`` releases everything when the connection has closed.
     """
 
     __slots__ = (
@@ -93,8 +107,9 @@ class Holder(ABC):
             if is_release or not self._has_left:  # After ``leave``, no new units are taken.
                 self._move_units(usage)
 
-        # This must follow the move. If the move reaches a limit, ``_reserve`` releases the units of
-        # all lapsed connections, which should include the old units of this one.
+        # The connection must stay lapsed until the move is done. If the move reaches a limit, the
+        # old units of this connection are then released with those of the other lapsed ones. That
+        # calls this method again with None, so ``_move_units`` finds no previous units to return.
         self._holdings.lapsed.discard(self)
 
     def _move_units(self, usage: Usage | None) -> None:
@@ -106,30 +121,31 @@ class Holder(ABC):
         if usage is not None:
             for position, (resource, limit) in enumerate(limits):
                 try:
-                    self._reserve(usage, resource, limit, 1)
+                    self._adjust(usage, resource, limit, 1)
                 except Overloaded:
                     for taken, _ in limits[:position]:
-                        self._give_back(usage, taken, 1)
+                        self._release_all(usage, taken, 1)
                     raise
 
         if self._units_usage is not None:
             for resource, _ in limits:
-                self._give_back(self._units_usage, resource, 1)
+                self._release_all(self._units_usage, resource, 1)
         self._units_usage = usage
 
     def stop_counting(self) -> None:
         """Release the connection's units, but not its bytes."""
         self._count_units_toward(None)
 
-    def _reserve(self, usage: Usage, resource: str, limit: int, count: int) -> None:
+    def _adjust(self, usage: Usage, resource: str, limit: int, count: int) -> None:
         """Reserve ``count`` units or bytes, or release some if ``count`` is negative.
 
-        At a limit, this first releases the connections whose requests have ended. It then displaces
-        connections without a token. If that does not make room either, it raises ``Overloaded``.
+        Raises:
+            Overloaded: A limit is reached, and neither releasing the lapsed connections nor
+                displacing others has made room.
         """
         while True:
             try:
-                usage.take(resource, limit, count, is_shared=resource not in _PER_TENANT)
+                usage.take(resource, limit, count, is_node_wide=resource not in _PER_TENANT)
                 break
             except Overloaded:
                 holdings = self._holdings
@@ -141,8 +157,11 @@ class Holder(ABC):
         if is_address(usage.account):
             self._holdings.displaceable.setdefault((usage.account, resource), {})[self] = None
 
-    def _give_back(self, usage: Usage, resource: str, count: int) -> None:
-        """Release all that this connection holds of a resource."""
+    def _release_all(self, usage: Usage, resource: str, count: int) -> None:
+        """Release a resource completely. ``count`` must be all that the connection holds of it.
+
+        Unlike ``_adjust``, this also removes the connection from ``Holdings.displaceable``.
+        """
         usage.give_back(resource, count)
         discard_from(self._holdings.displaceable, (usage.account, resource), self)
 
@@ -155,11 +174,11 @@ class Holder(ABC):
             if usage is None:
                 del self._held_bytes[resource]
             else:
-                self._reserve(usage, resource, usage.bytes_max(resource), size)
+                self._adjust(usage, resource, usage.bytes_max(resource), size)
                 self._held_bytes[resource] = usage, size
-            self._give_back(old_usage, resource, size)
+            self._release_all(old_usage, resource, size)
 
-    def hold(self, resource: str, size: int) -> None:
+    def set_bytes(self, resource: str, size: int) -> None:
         """Set the number of bytes that this connection holds for ``UNFINISHED`` or ``WATCHED``.
 
         Raises:
@@ -167,9 +186,9 @@ class Holder(ABC):
         """
         if size or resource in self._held_bytes:
             _, held_size = self._held_bytes.get(resource, (None, 0))
-            self.hold_more(resource, size - held_size)
+            self.add_bytes(resource, size - held_size)
 
-    def hold_more(self, resource: str, size: int) -> None:
+    def add_bytes(self, resource: str, size: int) -> None:
         """Hold ``size`` more bytes of a resource, or fewer if ``size`` is negative.
 
         Raises:
@@ -181,32 +200,35 @@ class Holder(ABC):
         else:
             usage = self.usage if size > 0 else None
             old_size = 0
-        if usage is None or not size or self._has_left:
+        if usage is None:  # The client has no limits, or there is nothing to release.
+            return
+        if not size or self._has_left:  # A closed connection may still have running handlers.
             return
 
         if old_size + size > 0:
-            self._reserve(usage, resource, usage.bytes_max(resource), size)
+            self._adjust(usage, resource, usage.bytes_max(resource), size)
             self._held_bytes[resource] = usage, old_size + size
         else:
-            self._give_back(usage, resource, old_size)
+            self._release_all(usage, resource, old_size)
             del self._held_bytes[resource]
 
     def hold_watch(self, usage: Usage | None, size: int) -> None:
         """Count a watch of ``size`` bytes, or raise ``Overloaded``.
 
-        ``usage`` belongs to the principal that opens the watch, if there is one.
+        The bytes are counted like the connection's other bytes. The watch itself counts toward the
+        limit on watches of ``usage``, which belongs to the identity that opens it, if there is one.
         """
-        self.hold_more(WATCHED, size)
+        self.add_bytes(WATCHED, size)
         try:
             if usage is not None:
                 usage.take("watches", usage.limits.watches)
         except Overloaded:
-            self.hold_more(WATCHED, -size)
+            self.add_bytes(WATCHED, -size)
             raise
 
     def release_watch(self, usage: Usage | None, size: int) -> None:
         """Undo ``hold_watch``."""
-        self.hold_more(WATCHED, -size)
+        self.add_bytes(WATCHED, -size)
         if usage is not None:
             usage.give_back("watches")
 
@@ -240,14 +262,14 @@ class Holder(ABC):
         if self.transport is None:
             return False
 
-        if self.try_refuse_request is not None:
-            is_refused = self.try_refuse_request()
-            if not is_refused:
-                return False
-
-        self.is_dropped = True
-        if not self.is_http:  # ``try_refuse_request`` has closed an HTTP connection.
+        if self.try_refuse_request is None:
+            self.is_dropped = True
             cast("asyncio.WriteTransport", self.transport).abort()
+        elif self.try_refuse_request():  # This closes an HTTP connection if it succeeds.
+            self.is_dropped = True
+        else:
+            return False
+
         self.leave()
         return True
 
@@ -267,7 +289,7 @@ class Holder(ABC):
 
         while self._held_bytes:
             resource, (usage, size) = self._held_bytes.popitem()
-            self._give_back(usage, resource, size)
+            self._release_all(usage, resource, size)
         self._has_left = True
 
 
@@ -288,10 +310,9 @@ class Holdings:
         Each inner dict is an ordered set, with the oldest connection first.
         """
         self.lapsed: set[Holder] = set()
-        """The connections that are still counted for a request that has ended.
+        """The connections whose units are still counted for a request that has ended.
 
-        The next request usually has the same principal, and moving the units for each request would
-        be slow. These connections therefore keep their units until a limit would refuse someone.
+        ``ClientInfo.forget`` adds them. Their next request or ``release_lapsed`` removes them.
         """
         self._ledger = Ledger(clock)
 
@@ -345,7 +366,10 @@ class Holdings:
         return largest if holds_far_more else None
 
     def _close_oldest(self, account: str, resource: str, *, before: Holder) -> bool:
-        """Close an account's oldest connection that can give way. Return True if there was one."""
+        """Close an account's oldest connection that can give way. Return True if there was one.
+
+        If ``before`` is one of the account's connections, only older ones may be closed.
+        """
         for holder in self.displaceable.get((account, resource), ()):
             if holder is before:  # The connections are listed oldest first, so the rest are newer.
                 return False

@@ -44,6 +44,8 @@ LOCK: Final = -6, "hold the lock session"
 
 NEEDS_MAX: Final = 256
 """The number of services, and of other needs, that are recorded for a client. It limits memory."""
+_EARLIER_MAX: Final = 2 * NEEDS_MAX
+"""The number of older needs that are kept. Services and other needs share one table there."""
 _NAME_CHARS_MAX: Final = 1_024
 """The longest name that is recorded. A read can name a service or key that cannot exist."""
 
@@ -107,14 +109,14 @@ class Needs:
         return [*self._latest(), *self._earlier, *sorted(watched)]
 
     def expire(self, now_ns: int, since_ns: int) -> None:
-        """Forget the needs that were last recorded before ``since_ns``."""
+        """Give the new needs the time ``now_ns``, and forget those from before ``since_ns``."""
         remaining = dict.fromkeys(self._latest(), now_ns)
         for need, at_ns in self._earlier.items():
             action, _ = need
             # Listings do not expire. The APIs serve an unchanged list from a cache, without a new
             # permission check, so the need may not be recorded again.
             is_list = action in (LIST, READ_KEYS)
-            if (is_list or at_ns > since_ns) and len(remaining) < 2 * NEEDS_MAX:
+            if (is_list or at_ns > since_ns) and len(remaining) < _EARLIER_MAX:
                 remaining.setdefault(need, at_ns)
 
         self.resolved = {}

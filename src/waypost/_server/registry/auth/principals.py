@@ -290,22 +290,21 @@ class Principal:
 
         if usage is not None:
             try:
-                usage.begin_write(len(commands), len(encoded))
+                usage.writes.begin(len(commands), len(encoded))
             except Overloaded as error:
                 owner.failed(request_id, error)
                 return
 
         write = _PrincipalWrite(self, commands, len(encoded), owner, client, protocol, retries)
-        origin = None
+        deduplication_key = None
         if client:
-            # Writes are deduplicated by their origin. A retry needs a different origin, or it would
-            # be treated as a duplicate and receive the same rejection as the first attempt.
-            # Each retry therefore adds one "!".
-            origin = Origin(f"{acts_for.name}/{client}{'!' * retries}", request_id)
+            # A retry needs a different key, or it would be treated as a duplicate and receive the
+            # same rejection as the first attempt. Each retry therefore adds one "!".
+            deduplication_key = Origin(f"{acts_for.name}/{client}{'!' * retries}", request_id)
 
         # The queue need not decode the write again if the commands already have the right types.
         decoded = attributed if is_decoded else None
-        self._writes.offer(encoded, write, request_id, origin, protocol, decoded)
+        self._writes.offer(encoded, write, request_id, deduplication_key, protocol, decoded)
 
     def offer_again(
         self,
@@ -390,7 +389,7 @@ class _PrincipalWrite(msgspec.Struct):
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """Pass the outcomes on to the submitter, or retry if the identity has changed."""
         if self.principal.usage is not None:
-            self.principal.usage.end_write(len(self.commands), self.size)
+            self.principal.usage.writes.end(len(self.commands), self.size)
 
         first = outcomes[0]
         if type(first) is not Refused or first.code != IDENTITY_CHANGED:
@@ -405,7 +404,7 @@ class _PrincipalWrite(msgspec.Struct):
     def failed(self, request_id: int, error: WaypostError) -> None:
         """Stop counting the write as pending, and pass the error on to its submitter."""
         if self.principal.usage is not None:
-            self.principal.usage.end_write(len(self.commands), self.size)
+            self.principal.usage.writes.end(len(self.commands), self.size)
         self.owner.failed(request_id, error)
 
 
@@ -490,20 +489,20 @@ PROTOCOL: Final[ContextVar[str]] = ContextVar("protocol", default="")
 """The protocol on which the current request arrived. The change history records this value."""
 
 
-def origin_of(client: str, principal: Principal | None) -> str:
+def origin_of(address: str, principal: Principal | None) -> str:
     """Return the origin of a client's registrations.
 
     The node connects to registered addresses, as for health checks, and the origin limits which
     addresses those may be.
 
-    The origin is normally ``client``, the client's address. It is ``ANYWHERE`` for an admin, and
+    The origin is normally ``address``, the client's address. It is ``ANYWHERE`` for an admin, and
     for an identity that may operate all services without a namespace.
     """
     if principal is None:
-        return client
+        return address
     # Addresses belong to no namespace, so the grant '*' is enough to register any of them.
     grants = principal.identity.grants
-    return ANYWHERE if grants.admin or covers_namespace(grants.operate, "") else client
+    return ANYWHERE if grants.admin or covers_namespace(grants.operate, "") else address
 
 
 def require(*commands: Command) -> None:

@@ -1,7 +1,8 @@
-"""List the clients that use a node: those that are connected, and those that have polled recently.
+"""List the clients that use a node, for warnings and for the check of changes to permissions.
 
-A client with a connection of its own counts until the connection closes, so a finished command does
-not count. An HTTP or DNS client never reports that it has stopped, so it counts for ``RECENT_S``.
+A client with a connection of its own is listed until the connection closes, so a finished command
+is not listed. A *polling* client, such as an HTTP client, may be disconnected between its requests
+and never reports that it has stopped. It is listed for ``RECENT_S`` after its last request.
 
 A client's *needs* are the permissions that it has used (see ``needs``). Its *insecure reason* is
 ``NO_TOKEN`` or ``NO_TLS`` if enforced authentication would reject it, and is otherwise empty.
@@ -14,12 +15,11 @@ from weakref import WeakValueDictionary
 
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.credentials import ANYONE, DNS, LOCAL
-from waypost._protocol.access.identities import IMPLIED
-from waypost._server.registry.auth.needs import RESOLVE, Needs
+from waypost._server.registry.auth.dns_needs import DnsNeeds
+from waypost._server.registry.auth.needs import Needs
 from waypost._server.registry.auth.principals import LastRequest, Principal, identity_name
 from waypost._server.registry.node import Node
-from waypost._server.tenants import SharedLimit, tenant_of
-from waypost.model import ServiceName, namespace_of, qualified
+from waypost._server.tenants import SharedLimit
 
 HTTP: Final = "http"
 NO_TOKEN: Final = "without a token"
@@ -41,8 +41,6 @@ _RECENT_MAX: Final = 8_192
 
 Alerts depend on them, so each tenant has a share.
 """
-_DEPARTED_MAX: Final = 1_024
-"""The maximum number of closed connections whose lookups are kept. It limits memory."""
 _SHOWN_MAX: Final = 20
 """The maximum number of clients in a message, which keeps the message readable."""
 
@@ -75,12 +73,10 @@ class SeenClient(NamedTuple):
 
 
 class SeenClients:
-    """The clients of one node, which come from four sources.
+    """The clients of one node.
 
-    - ``_present`` has the open connections.
-    - ``_recent`` has the polling clients, which may be disconnected between their requests.
-    - ``departed`` has the native clients that have disconnected most recently.
-    - ``dns_lookups`` has the latest DNS queries, which together count as one client.
+    ``select`` lists the connected and the polling clients. DNS queries have no credentials, so
+    ``of_dns`` presents them all as one client.
     """
 
     def __init__(
@@ -91,19 +87,20 @@ class SeenClients:
         self._present = present
         self.clock = clock
         self._recent: dict[_Key, tuple[LastRequest, Principal | None]] = {}
-        """The polling clients, each with the time and the principal of its last request."""
+        """The polling clients, each with the time and the principal of its last request.
+
+        The principal refers to the same ``LastRequest``, so that ``ClientInfo.forget`` can update
+        the time without a lookup.
+        """
         self._shares = SharedLimit(_RECENT_MAX)
         """Divides the entries of ``_recent`` among the tenants."""
-        self.departed: dict[str, dict[str, SeenClient]] = {}
-        """The native clients that have disconnected most recently, by tenant and client id.
-
-        They may be connected to another node now.
-        """
         self._http_needs: WeakValueDictionary[str, Needs] = WeakValueDictionary()
-        self._dns = Needs()
-        """The needs of all DNS clients together."""
-        self.dns_lookups: dict[tuple[ServiceName, ...], str] = {}
-        """The services of the latest DNS queries, each with the namespace of its client."""
+        """The needs of each identity's HTTP requests.
+
+        An entry lasts while a principal refers to it, such as the principal of an open request or
+        one in ``_recent``.
+        """
+        self.dns = DnsNeeds(node)
         self._expired_ns = clock()
         """The time at which ``_expire`` last removed old entries."""
         node.on_tick.append(self._expire)
@@ -145,28 +142,20 @@ class SeenClients:
         for older in principal.identity.credentials:  # The oldest token comes first.
             if older.sha256 == token_hash:
                 break
+            # The tokens that were obtained for single machines (their holders) are valid side by
+            # side, so a newer token does not replace them.
             if not older.holder:
                 self._drop((name, address, protocol, reason, older.sha256))
 
-    def note_departure(self, client: ClientDescription) -> None:
-        """Keep a native client's lookups, because its next connection starts without a record."""
-        principal = client.principal
-        if principal is None:
-            return
-
-        names = [name for name in principal.needs.resolved if self._node.catalog.service(name)]
-        if not names:
-            return
-
-        if sum(map(len, self.departed.values())) >= _DEPARTED_MAX:
-            self._forget_departure()
-
-        needs = Needs()
-        needs.resolved = dict.fromkeys(names)
-        of_tenant = self.departed.setdefault(tenant_of(principal.identity.name), {})
-        of_tenant[client.client_id] = SeenClient(
-            principal.identity.name, b"", client.address, client.protocol, needs=needs
-        )
+    def _drop(self, key: _Key) -> None:
+        """Remove a polling client, if it is listed."""
+        known = self._recent.pop(key, None)
+        if known is not None:
+            last, _ = known
+            # Principals still refer to this object. The 0 tells them that the entry is gone.
+            last.at_ns = 0
+            identity, *_ = key
+            self._shares.add(identity, -1)
 
     def connected_ids(self, identities: Container[str]) -> list[str]:
         """Return the ids of the connected native clients that have one of the identities."""
@@ -178,7 +167,10 @@ class SeenClients:
         return ids
 
     def select(self, is_wanted: Callable[[Principal | None, str, str], object]) -> list[SeenClient]:
-        """Return the clients whose principal, insecure reason and fingerprint pass a filter."""
+        """Return the connected and the polling clients that pass a filter.
+
+        ``is_wanted`` receives a client's principal, insecure reason and fingerprint.
+        """
         since_ns = self.clock() - RECENT_S * 1_000_000_000
         selected: list[SeenClient] = []
         for client in self._present:
@@ -199,9 +191,9 @@ class SeenClients:
 
     def of_dns(self) -> Iterator[SeenClient]:
         """Yield one client for all recent DNS queries, if there were any."""
-        self._collect_dns()
-        if self._dns.all():
-            yield SeenClient(DNS, b"", "any address", DNS, needs=self._dns)
+        self.dns.collect()
+        if self.dns.needs.all():
+            yield SeenClient(DNS, b"", "any address", DNS, needs=self.dns.needs)
 
     def is_unsecured(self, client: SeenClient) -> bool:
         """Return True if a client lacks the token or the TLS that enforced mode requires of it."""
@@ -211,42 +203,14 @@ class SeenClients:
         return bool(client.insecure_reason)
 
     def describe(self, client: SeenClient) -> str:
+        """Return a clause such as "pay at 10.0.0.7 connects to node-a over http without TLS"."""
         return (
             f"{client.identity} at {client.address} connects to {self._node.name} over "
             f"{client.protocol} {client.insecure_reason}"
         ).rstrip()
 
-    def _forget_departure(self) -> None:
-        """Remove the oldest entry of the largest tenant, so that no tenant can hide the others."""
-        largest = max(self.departed.values(), key=len)
-        oldest = largest.pop(next(iter(largest)))
-        if not largest:
-            del self.departed[tenant_of(oldest.identity)]
-
-    def _drop(self, key: _Key) -> None:
-        known = self._recent.pop(key, None)
-        if known is not None:
-            last, _ = known
-            # Principals still refer to this object. The 0 tells them that the entry is gone.
-            last.at_ns = 0
-            identity, *_ = key
-            self._shares.add(identity, -1)
-
-    def _collect_dns(self) -> None:
-        """Move the queries from ``dns_lookups`` into the needs of the ``dns`` identity."""
-        dns_identity = self._node.catalog.identities.by_name.get(DNS, IMPLIED[DNS])
-        dns_namespace = dns_identity.grants.namespace
-        for services, namespace in self.dns_lookups.items():
-            # An agent applies the grants of ``dns`` in its own namespace. If ``dns`` has the
-            # namespace "prod", a client in "test" thus needs "prod/orders" to see "test/orders".
-            for name in services:
-                is_in_client_namespace = namespace_of(name) == namespace
-                short = name.removeprefix(f"{namespace}/")
-                needed = qualified(short, dns_namespace) if is_in_client_namespace else name
-                self._dns.add(RESOLVE, needed)
-        self.dns_lookups.clear()
-
     def _expire(self) -> None:
+        """Forget the polling clients and the needs that have not been seen recently."""
         now_ns = self.clock()
         if now_ns - self._expired_ns < _EXPIRE_EVERY_NS:
             return
@@ -257,8 +221,8 @@ class SeenClients:
         for key in expired:
             self._drop(key)
 
-        self._collect_dns()
-        self._dns.expire(now_ns, since_ns)
+        self.dns.collect()
+        self.dns.needs.expire(now_ns, since_ns)
 
         if self._http_needs:
             self._expire_http_needs(now_ns)

@@ -5,7 +5,8 @@ catalog starts a new incarnation when an existing id is registered by a differen
 different address. This module adjusts such a registration before it is written to the log:
 
 - It drops the existing health checks, which would still probe the old process.
-- It drops a request for an implausibly high incarnation, which would raise the shared counter.
+- It drops a request for an implausibly high incarnation, which could exhaust the counter from which
+  the catalog numbers new incarnations.
 """
 
 from msgspec.structs import replace
@@ -55,7 +56,8 @@ def prepare_takeover(
         return command
 
     is_same_process = has_address_of(row, instance)
-    if is_same_process and catalog.checks.instances and is_generated(instance.id):
+    checked_instances = catalog.checks.instances  # Without any, the row need not be unpacked.
+    if is_same_process and checked_instances and is_generated(instance.id):
         # A provider with a generated id does not expect the checks of an earlier process at the
         # same address, so the session must be the same too.
         is_same_process = unpack(row).session == register.session

@@ -8,64 +8,33 @@ coroutines of ``NodeRegistry``.
 
 An instance is either permanent or kept alive by a session. The session of a native client lasts as
 long as its connection. An instance that is registered here with a TTL gets a session of its own,
-called a *lease*, which ``renew`` extends. The ``Attach`` command assigns a session to a node, which
-then *owns* the session and expires it if it is not renewed.
+called a *lease* (see ``leases``).
 
 Other terms:
 
 - The *principal* is the authenticated identity of the current request, or None if there is none.
 - An *incarnation* is a number that distinguishes the successive registrations of one instance id.
-- The *origin* of a session limits the addresses to which the node may connect to test the provider.
 """
 
 import asyncio
-import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from functools import partial
 
-import msgspec
-
-from waypost._consensus.core.contract import KIND_BATCH, NO_BALLOT, SnapshotMeta
-from waypost._consensus.storage.snapshots import backup
 from waypost._net.host_port import split_host_port
-from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.health_checks import Check
 from waypost._protocol.native import wire
-from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState
-from waypost._protocol.native.commands import (
-    Attach,
-    Command,
-    Deregister,
-    Detach,
-    Register,
-    RegisterChecked,
-    SetHealth,
-)
+from waypost._protocol.native.commands import Command, Deregister, Detach, SetHealth
 from waypost._protocol.native.provider_wire import Drained, Outcomes
-from waypost._protocol.native.wire import Consistency, Holding, NodeStatus
-from waypost._server.catalog.leases import has_silent_session
+from waypost._protocol.native.wire import Holding, NodeStatus
 from waypost._server.catalog.request_permissions import may_request
-from waypost._server.catalog.rows import has_address_of
 from waypost._server.catalog.service_access import may_inspect
-from waypost._server.catalog.tables.sessions import LEASE_PREFIX
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
-from waypost._server.registry.auth.principals import (
-    PRINCIPAL,
-    Principal,
-    effective_identity,
-    origin_of,
-    require,
-    require_request,
-)
+from waypost._server.registry.auth.principals import PRINCIPAL, Principal, effective_identity
 from waypost._server.registry.cluster_version import ClusterVersion
 from waypost._server.registry.metrics import MetricSources
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.incarnations import (
-    prepare_takeover,
-    validate_incarnation,
-    without_old_checks,
-)
+from waypost._server.registry.operations.admin import AdminOperations
+from waypost._server.registry.operations.leases import Leases, lease_of
 from waypost._server.registry.operations.writer import Done, Writer, check_write, write_for
 from waypost._server.registry.rollback import RollbackDetector
 from waypost._server.registry.sites.all_sites import Sites
@@ -76,42 +45,17 @@ from waypost._server.registry.views.unfiltered import LocalView
 from waypost._server.registry.writes.admission import Backups
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.transport.fd_limits import Files
-from waypost.errors import (
-    Denied,
-    Rejected,
-    Unavailable,
-    UnknownInstance,
-    UnknownService,
-    UnknownSession,
-)
-from waypost.model import (
-    Attachment,
-    Cause,
-    Health,
-    Instance,
-    Revision,
-    is_resolvable,
-    validate_instance,
-    validate_why,
-)
-from waypost.model._limits import ITEMS_MAX, NUMBER_MAX
-
-
-class Registered(msgspec.Struct, frozen=True, gc=False):
-    """The result of a registration."""
-
-    revision: Revision
-    incarnation: int
-    instance: Instance
-    """The instance that was submitted, with its service name in canonical form."""
-    is_new: bool
-    """Whether this node knew no instance with the same id before."""
-    has_new_address: bool
-    """Whether the instance is new, or its address differs from the one that was registered."""
+from waypost.model import Cause, Health, Revision, is_resolvable
+from waypost.model._limits import ITEMS_MAX
 
 
 class NodeRegistry:
-    """The basic operations that one node exposes to its APIs and features."""
+    """The basic operations that one node exposes to its APIs and features.
+
+    Most operations change one instance. Any other commands are committed with ``write``, which has
+    three variants: ``submit`` returns a future, ``write_setting`` survives the loss of the leader,
+    and ``write_as_node`` ignores the principal's permissions.
+    """
 
     def __init__(
         self,
@@ -137,6 +81,14 @@ class NodeRegistry:
         self.unfiltered: ReadView = LocalView(node, sites, self.rollback)
         """A view without permission checks. Use it only to build caches that all principals share.
         """
+
+        leases = Leases(node, self._writer, self.unfiltered)
+        self.register = leases.register
+        """Register an instance that is permanent or has a lease (see ``Leases.register``)."""
+        self.renew = leases.renew
+        """Renew the lease of an instance (see ``Leases.renew``)."""
+        self.admin = AdminOperations(node, self.cluster_version, self.write)
+        """Takes backups, and lists or changes the members of the cluster."""
 
         self.files = Files()
         self.connection_tracker = ConnectionTracker(
@@ -164,179 +116,12 @@ class NodeRegistry:
         """
         return self.view(PRINCIPAL.get())
 
-    # Writes
-
-    async def register(
-        self,
-        instance: Instance,
-        *,
-        ttl_ms: int,
-        suspect_ms: int = 0,
-        health: Health = "passing",
-        why: str = "",
-        cause: Cause = "",
-        checks: tuple[Check, ...] | None = None,
-        sender: str = "",
-    ) -> Registered:
-        """Register an instance that is kept alive by ``renew`` calls instead of a connection.
-
-        Args:
-            instance: The instance to register.
-            ttl_ms: The lease duration. With 0, the instance stays until it is deregistered.
-            suspect_ms: If nonzero and less than ``ttl_ms``, the time without a renewal after which
-                the instance becomes suspect.
-            health: The initial health state.
-            why: The reason for the health state.
-            cause: The state of another API that ``health`` represents.
-            checks: The checks that replace the instance's current checks, or None to keep them.
-            sender: The client's address, if known, which lets the node test a silent port.
-
-        Returns:
-            The result of the registration.
-
-        Raises:
-            Invalid: A field of the instance, a check or ``why`` is malformed or too large.
-        """
-        node = self.node
-        principal = PRINCIPAL.get()
-        instance = validate_instance(instance)
-        if why:
-            validate_why(why)
-
-        # A permanent instance has no session.
-        session = _lease_of(instance.service, instance.id) if ttl_ms else ""
-        command: Register | RegisterChecked = Register(instance, session, health, why, cause)
-        if checks is not None:
-            command = RegisterChecked(Register(instance, session, health, why, cause), checks)
-            validate_fields(command)
-        if principal is not None:
-            principal.require((command,))
-
-        # If the id is already registered, the request may come from a new process that takes over.
-        service = node.catalog.services.by_name.get(instance.service)
-        row = None if service is None else service.rows.get(instance.id)
-        has_new_address = row is None or not has_address_of(row, instance)
-        if instance.incarnation:
-            validate_incarnation(node.catalog, instance.service, instance.id, instance.incarnation)
-            command = prepare_takeover(node.catalog, command)
-        elif row is not None and has_new_address:
-            command = without_old_checks(node.catalog, command)
-
-        # Renew the lease if this node already owns it with the same durations. Otherwise, attach it
-        # in the same write as the registration.
-        owned = node.owned(session) if session else None
-        grace_ms = min(suspect_ms, ttl_ms) if suspect_ms else ttl_ms
-        origin = origin_of(sender, principal)
-        has_same_lease = (
-            owned is not None
-            and owned.ttl_ns == ttl_ms * 1_000_000
-            and owned.grace_ns == grace_ms * 1_000_000
-        )
-        needs_attach = bool(session) and not has_same_lease
-
-        commands: list[Command] = [command]
-        if owned is not None and has_same_lease:
-            if has_new_address:
-                owned.origin = origin
-            node.sessions.renew(owned, node.clock(), origin)
-        elif needs_attach:
-            assert 0 < grace_ms <= ttl_ms <= NUMBER_MAX, "Each API limits the lease."
-            # The permission to register with a session includes the permission to attach it.
-            commands.insert(0, Attach(session, node.name, ttl_ms, grace_ms))
-
-        done = await self._writer.submit(principal, commands)
-        # An Attach creates the session even if the registration is rejected, so track its lease.
-        if needs_attach:
-            attach_outcome = done.outcomes[0]
-            attachment = Attachment(unwrap(attach_outcome))
-            node.own_session(session, attachment, ttl_ms, grace_ms, connection=None, origin=origin)
-
-        register_outcome = done.outcomes[-1]
-        try:
-            incarnation = unwrap(register_outcome)  # This raises the error of a rejected command.
-            is_new = row is None
-            return Registered(done.revision, incarnation, instance, is_new, has_new_address)
-        except UnknownSession:  # Another node has just expired the session.
-            self.node.sessions.untrack(session)
-
-        # The node no longer tracks the expired session, so this attempt attaches a new one.
-        return await self.register(
-            instance,
-            ttl_ms=ttl_ms,
-            suspect_ms=suspect_ms,
-            health=health,
-            why=why,
-            cause=cause,
-            checks=checks,
-            sender=sender,
-        )
-
-    async def renew(
-        self, service: str, instance_id: str, incarnation: int = 0, sender: str = ""
-    ) -> Revision:
-        """Renew the lease of an instance that was registered with ``register``."""
-        lease = _lease_of(service, instance_id)
-        # A renewal needs the same grant as attaching the lease, so this command is only checked,
-        # never written. The grant also allows seeing the service, so no filtered view is needed.
-        require(Attach(lease, self.node.name, ttl_ms=0, grace_ms=0))
-        if self.node.is_cut_off:
-            await self.node.freshness.require_majority()
-
-        try:
-            record = self.unfiltered.record(service, instance_id)
-        except (UnknownService, UnknownInstance):
-            # The instance may have just been registered through another node. Catch up with the
-            # log, and then repeat the lookup.
-            await self.node.barrier()
-            record = self.unfiltered.record(service, instance_id)
-
-        if incarnation:
-            validate_incarnation(self.node.catalog, service, instance_id, incarnation)
-        if record.session == "":
-            return self.node.revision  # A permanent instance has no lease.
-        if record.session != lease:
-            raise Rejected(
-                f"{service}/{instance_id} is kept alive by its provider's connection and cannot "
-                "be renewed. To renew an instance over HTTP, register it over HTTP."
-            )
-
-        owned = self.node.owned(record.session)
-        is_suspect = has_silent_session(record)
-        origin = origin_of(sender, PRINCIPAL.get())
-        if owned is not None and not is_suspect:
-            self.node.sessions.renew(owned, self.node.clock(), origin)
-        else:
-            await self._renew_elsewhere(record.session, origin, is_suspect=is_suspect)
-            # This lookup raises if the instance was evicted before the renewal took effect.
-            self.unfiltered.record(service, instance_id)
-        return self.node.revision
-
-    async def _renew_elsewhere(self, lease: str, origin: str, *, is_suspect: bool) -> None:
-        """Forward a renewal to the node that owns the session, or take the session over on failure.
-
-        A suspect session is always reattached to this node, because reattaching clears the suspect
-        state.
-        """
-        node = self.node
-        session = node.catalog.sessions.find(lease)
-        if session is None:
-            raise UnknownSession("The session's lease has expired. Register the instance again.")
-
-        if session.node != node.name and not is_suspect:
-            with contextlib.suppress(Unavailable, UnknownSession):
-                await node.peers.forward_renewal(session.node, lease)
-                return
-
-        done = await self.write([Attach(lease, node.name, session.ttl_ms, session.grace_ms)])
-        attachment = Attachment(unwrap(done.outcomes[0]))
-        node.own_session(
-            lease, attachment, session.ttl_ms, session.grace_ms, connection=None, origin=origin
-        )
+    # Instances
 
     async def deregister(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:
         """Remove an instance. An incarnation of 0 matches any incarnation."""
         commands: list[Command] = [Deregister(service, instance_id, incarnation)]
-        lease = _lease_of(service, instance_id)
+        lease = lease_of(service, instance_id)
         # All incarnations of an instance share one session. If the request names a specific
         # incarnation, keep the session, because a newer incarnation may still be using it.
         ends_session = not incarnation and self.node.catalog.sessions.find(lease) is not None
@@ -424,6 +209,8 @@ class NodeRegistry:
                 return True
         return False
 
+    # Arbitrary commands
+
     async def write(self, commands: list[Command]) -> Outcomes:
         """Commit commands in one log entry. A rejected command does not affect the others.
 
@@ -450,12 +237,12 @@ class NodeRegistry:
         """Commit commands with the node's own authority, whatever the current principal may do."""
         return await write_for(self.node, None, commands)
 
-    # Sessions and the cluster
+    # Sessions
 
     def is_connected(self, service: str, instance_id: str) -> bool:
         """Return True if an instance is kept alive by a connection rather than by renewals."""
         record = self.visible().catalog.find(service, instance_id)
-        return record is not None and record.session not in ("", _lease_of(service, instance_id))
+        return record is not None and record.session not in ("", lease_of(service, instance_id))
 
     def holdings(self, session_id: str) -> list[Holding]:
         """Return the instances that a session keeps alive."""
@@ -467,36 +254,6 @@ class NodeRegistry:
         return [
             Holding(instance.service, instance.id, instance.incarnation) for instance in instances
         ]
-
-    async def backup(self, consistency: Consistency) -> tuple[Revision, Iterator[bytes]]:
-        """Take a snapshot, and return its revision and the chunks of the snapshot file."""
-        require_request(wire.BACKUP, "take a snapshot")
-        # In mixed mode, a client without a token has no principal and passes the check above.
-        if PRINCIPAL.get() is None and self.node.catalog.mode == "mixed":
-            raise Denied("Taking a snapshot requires an admin token.")
-        if consistency == "linearizable":
-            await self.node.barrier()
-
-        revision, chunks = self.node.dump()
-        snap = SnapshotMeta(index=revision, ballot=NO_BALLOT, kind=KIND_BATCH, chain=0)
-        return revision, backup(snap, chunks, cluster=int(self.node.cluster, 16))
-
-    async def cluster(self, request: ClusterRequest) -> ClusterState:
-        """List or change the members of the cluster, or raise the cluster version."""
-        require_request(wire.CLUSTER, "view or change cluster members")
-        node = self.node
-        peers = self.node.peers
-        if request.operation != "status" and not effective_identity(PRINCIPAL.get()).grants.admin:
-            raise Denied("Only an admin may change the cluster. Use an admin token.")
-
-        if request.operation != "upgrade":
-            return await peers.handle(request)
-
-        await node.barrier()
-        await self.cluster_version.upgrade(self.write)
-        if peers.are_possible:
-            return await peers.handle(ClusterRequest("status"))
-        return _state_without_members(node)
 
     # The node itself
 
@@ -523,24 +280,3 @@ class NodeRegistry:
             return 0
         _, port = split_host_port(address)
         return port
-
-
-def _state_without_members(node: Node) -> ClusterState:
-    """Return the cluster state of an in-memory node, which cannot have peers."""
-    status = node.engine.status
-    return ClusterState(
-        node=node.name,
-        cluster=node.cluster,
-        engine=status.engine,
-        epoch=status.epoch,
-        released=status.released,
-        leader=status.leader,
-        last=node.revision,
-        commit=node.revision,
-        members=[],
-    )
-
-
-def _lease_of(service: str, instance_id: str) -> str:
-    """Return the id of the session that ``register`` creates for an instance with a TTL."""
-    return f"{LEASE_PREFIX}{service}/{instance_id}"

@@ -168,7 +168,7 @@ class _Combined:
         if is_large:
             self._split()
             return
-        if usage is not None and not usage.is_far_from_limits(
+        if usage is not None and not usage.writes.is_far_from_limits(
             self._command_count, self._byte_count
         ):
             self._split()
@@ -183,7 +183,7 @@ class _Combined:
             return
 
         if usage is not None:
-            usage.begin_write(self._command_count, self._byte_count)
+            usage.writes.begin(self._command_count, self._byte_count)
         origin = None  # The write is never sent again, so it needs no id for deduplication.
         node.offer(part, self, request_id, origin, self._protocol, decoded)
 
@@ -212,7 +212,7 @@ class _Combined:
 
     def _end_pending_write(self) -> None:
         if self._usage is not None:
-            self._usage.end_write(self._command_count, self._byte_count)
+            self._usage.writes.end(self._command_count, self._byte_count)
 
     def _split(self) -> None:
         """Submit each member as a write of its own."""

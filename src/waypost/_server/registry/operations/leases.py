@@ -1,0 +1,239 @@
+"""Register and renew the instances that no connection keeps alive.
+
+Such an instance is permanent, or has a TTL and a session of its own, which is called a *lease*. The
+``Attach`` command assigns a session to a node. That node then *owns* the session, and expires it if
+it is not renewed. Before that, the instance becomes *suspect* if the session's grace period is
+shorter than its TTL.
+
+Other terms:
+
+- The *principal* is the authenticated identity of the current request, or None if there is none.
+- An *incarnation* is a number that distinguishes the successive registrations of one instance id.
+- The *origin* of a session is its client's address. It limits the addresses to which the node may
+  connect, to test whether a provider that has stopped renewing is still running.
+"""
+
+import msgspec
+
+from waypost._protocol.field_limits import validate_fields
+from waypost._protocol.health_checks import Check
+from waypost._protocol.native.commands import Attach, Command, Register, RegisterChecked
+from waypost._server.catalog.leases import has_silent_session
+from waypost._server.catalog.rows import has_address_of
+from waypost._server.catalog.tables.sessions import LEASE_PREFIX
+from waypost._server.registry.auth.principals import PRINCIPAL, origin_of, require
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.incarnations import (
+    prepare_takeover,
+    validate_incarnation,
+    without_old_checks,
+)
+from waypost._server.registry.operations.writer import Writer, check_write
+from waypost._server.registry.views.interface import ReadView
+from waypost._server.registry.writes.errors import unwrap
+from waypost.errors import Rejected, Unavailable, UnknownInstance, UnknownService, UnknownSession
+from waypost.model import (
+    Attachment,
+    Cause,
+    Health,
+    Instance,
+    Revision,
+    validate_instance,
+    validate_why,
+)
+from waypost.model._limits import NUMBER_MAX
+
+
+class Registered(msgspec.Struct, frozen=True, gc=False):
+    """The result of a registration."""
+
+    revision: Revision
+    incarnation: int
+    instance: Instance
+    """The instance that was submitted, with its service name in canonical form."""
+    is_new: bool
+    """Whether this node knew no instance with the same id before."""
+    has_new_address: bool
+    """Whether the instance is new, or its address differs from the one that was registered."""
+
+
+class Leases:
+    """The registrations and renewals of one node."""
+
+    def __init__(self, node: Node, writer: Writer, unfiltered: ReadView) -> None:
+        self._node = node
+        self._writer = writer
+        self._unfiltered = unfiltered
+
+    async def register(
+        self,
+        instance: Instance,
+        *,
+        ttl_ms: int,
+        suspect_ms: int = 0,
+        health: Health = "passing",
+        why: str = "",
+        cause: Cause = "",
+        checks: tuple[Check, ...] | None = None,
+        sender: str = "",
+    ) -> Registered:
+        """Register an instance that is kept alive by ``renew`` calls instead of a connection.
+
+        Args:
+            instance: The instance to register.
+            ttl_ms: The lease duration. With 0, the instance stays until it is deregistered.
+            suspect_ms: If nonzero and less than ``ttl_ms``, the time without a renewal after which
+                the instance becomes suspect.
+            health: The initial health state.
+            why: The reason for the health state.
+            cause: The state of another API that ``health`` represents.
+            checks: The checks that replace the instance's current checks, or None to keep them.
+            sender: The client's address, if known, which becomes the origin of the lease.
+
+        Returns:
+            The result of the registration.
+
+        Raises:
+            Invalid: A field of the instance, a check or ``why`` is malformed or too large.
+        """
+        node = self._node
+        principal = PRINCIPAL.get()
+        instance = validate_instance(instance)
+        if why:
+            validate_why(why)
+
+        # A permanent instance has no session.
+        session = lease_of(instance.service, instance.id) if ttl_ms else ""
+        # The grace period of a lease is the time after which its instance becomes suspect.
+        grace_ms = min(suspect_ms, ttl_ms) if suspect_ms else ttl_ms
+        requested: Register | RegisterChecked = Register(instance, session, health, why, cause)
+        if checks is not None:
+            requested = RegisterChecked(Register(instance, session, health, why, cause), checks)
+            validate_fields(requested)
+
+        while True:  # The write is repeated only if the session expires in the meantime.
+            if principal is not None:
+                principal.require((requested,))
+
+            # 1. If the id is already registered, a new process may be taking it over.
+            service = node.catalog.services.by_name.get(instance.service)
+            row = None if service is None else service.rows.get(instance.id)
+            has_new_address = row is None or not has_address_of(row, instance)
+            commands: list[Command] = [requested]
+            if instance.incarnation:
+                validate_incarnation(
+                    node.catalog, instance.service, instance.id, instance.incarnation
+                )
+                commands = [prepare_takeover(node.catalog, requested)]
+            elif row is not None and has_new_address:
+                commands = [without_old_checks(node.catalog, requested)]
+
+            # 2. Renew the lease if this node owns it with the same durations, or else attach it.
+            owned = node.owned(session) if session else None
+            origin = origin_of(sender, principal)
+            is_attaching = False
+            if (
+                owned is not None
+                and owned.ttl_ns == ttl_ms * 1_000_000
+                and owned.grace_ns == grace_ms * 1_000_000
+            ):
+                # A renewal sets only a missing origin, but a new address needs its sender's origin.
+                if has_new_address:
+                    owned.origin = origin
+                node.sessions.renew(owned, node.clock(), origin)
+            elif session:
+                assert 0 < grace_ms <= ttl_ms <= NUMBER_MAX, "Each API limits the lease."
+                # The permission to register with a session includes the permission to attach it.
+                commands.insert(0, Attach(session, node.name, ttl_ms, grace_ms))
+                is_attaching = True
+
+            # 3. Write the commands. ``unwrap`` raises the error of a rejected command.
+            done = await self._writer.submit(principal, commands)
+            if is_attaching:  # The session exists now, even if the registration was rejected.
+                attachment = Attachment(unwrap(done.outcomes[0]))
+                node.own_session(
+                    session, attachment, ttl_ms, grace_ms, connection=None, origin=origin
+                )
+
+            try:
+                incarnation = unwrap(done.outcomes[-1])
+            except UnknownSession:
+                # Another node has just expired the session. The next attempt attaches a new one.
+                node.sessions.untrack(session)
+                continue
+
+            is_new = row is None
+            return Registered(done.revision, incarnation, instance, is_new, has_new_address)
+
+    async def renew(
+        self, service: str, instance_id: str, incarnation: int = 0, sender: str = ""
+    ) -> Revision:
+        """Renew the lease of an instance that was registered with ``register``."""
+        lease = lease_of(service, instance_id)
+        # A renewal needs the same grant as attaching the lease, so this command is only checked,
+        # never written. The grant also allows seeing the service, so no filtered view is needed.
+        require(Attach(lease, self._node.name, ttl_ms=0, grace_ms=0))
+        if self._node.is_cut_off:
+            await self._node.freshness.require_majority()
+
+        try:
+            record = self._unfiltered.record(service, instance_id)
+        except (UnknownService, UnknownInstance):
+            # The instance may have just been registered through another node. Catch up with the
+            # log, and then repeat the lookup.
+            await self._node.barrier()
+            record = self._unfiltered.record(service, instance_id)
+
+        if incarnation:
+            validate_incarnation(self._node.catalog, service, instance_id, incarnation)
+        if record.session == "":
+            return self._node.revision  # A permanent instance has no lease.
+        if record.session != lease:
+            raise Rejected(
+                f"{service}/{instance_id} is kept alive by its provider's connection and cannot "
+                "be renewed. To renew an instance over HTTP, register it over HTTP."
+            )
+
+        owned = self._node.owned(record.session)
+        is_suspect = has_silent_session(record)
+        origin = origin_of(sender, PRINCIPAL.get())
+        if owned is not None and not is_suspect:
+            self._node.sessions.renew(owned, self._node.clock(), origin)
+        else:
+            await self._forward_or_reattach(record.session, origin, is_suspect=is_suspect)
+            # This lookup raises if the instance was evicted before the renewal took effect.
+            self._unfiltered.record(service, instance_id)
+        return self._node.revision
+
+    async def _forward_or_reattach(self, lease: str, origin: str, *, is_suspect: bool) -> None:
+        """Forward a renewal to the node that owns the session, or attach the session to this node.
+
+        A suspect session is always attached again, even if this node owns it, because only that
+        clears the suspect state.
+        """
+        node = self._node
+        session = node.catalog.sessions.find(lease)
+        if session is None:
+            raise UnknownSession("The session's lease has expired. Register the instance again.")
+
+        if session.node != node.name and not is_suspect:
+            try:
+                await node.peers.forward_renewal(session.node, lease)
+            except (Unavailable, UnknownSession):
+                pass  # The owner cannot renew the session, so this node takes it over.
+            else:
+                return
+
+        principal = PRINCIPAL.get()
+        commands: list[Command] = [Attach(lease, node.name, session.ttl_ms, session.grace_ms)]
+        check_write(principal, commands)
+        done = await self._writer.submit(principal, commands)
+        attachment = Attachment(unwrap(done.outcomes[0]))
+        node.own_session(
+            lease, attachment, session.ttl_ms, session.grace_ms, connection=None, origin=origin
+        )
+
+
+def lease_of(service: str, instance_id: str) -> str:
+    """Return the id of the session that ``register`` creates for an instance with a TTL."""
+    return f"{LEASE_PREFIX}{service}/{instance_id}"
